@@ -1,28 +1,37 @@
 """Decides which waiting tasks a node keeps in memory (pure).
 
+The others are on disk, in one of two places. The *log* has the submitted tasks in partitions, which the node reads
+in order. A task that it reads and does not keep is *left* there: the node notes its offset, and gets it back by a
+*second read*. The *store* is a table of waiting tasks beside the log, from which the node *fetches* them. A *piece*
+is some neighbouring tasks of one batch; ``piece.row`` is its row in the store, or None if it came from the log.
+
 A node has room for ``ready_max`` tasks that wait for a claim. The tasks of one handler in one queue are a *stream*.
-No stream may take all of the room, or the node would not even read the tasks that stand behind it. So a stream may
-keep only as many tasks as there is room still unused (Choudhury and Hahne, "Dynamic Queue Length Thresholds for
+No stream may take all of the room, or the node would not even read the tasks that stand behind it. So a stream's
+*share* is only as large as the room that is still unused (Choudhury and Hahne, "Dynamic Queue Length Thresholds for
 Shared-Memory Packet Switches", IEEE/ACM Transactions on Networking 6 (2), 1998).
 
-Tasks that were submitted with a priority are a stream for each priority, and delayed tasks have streams of their
-own. So the node finds them behind any number of other tasks of their handler, and the others behind them.
+Each priority given at a submit makes a separate stream, and so does a delay: a stream's name is (queue, handler,
+priority or None, whether delayed). So a flood of ordinary tasks cannot keep an urgent one out of memory, nor the
+reverse.
 
-A stream is *slow* if it has a limit, or its tasks are long or pulled. It may keep its room for days, so it gets
-much less, and an equal part for each partition. Thus the oldest tasks of all partitions are in memory.
+A stream is *slow* if it has a limit of rate or concurrency, if its tasks run long, or if they wait for an outside
+program to pull them. It may keep its room for days, so it gets much less, and an equal part for each partition.
+Thus the oldest tasks of all partitions are in memory.
 
-    tasks beyond the room        stay                     and come back
-    that were just read          in the log               by another read
-    that came from the store     in the store             by another fetch
-    that have waited in memory   go to the store first    by a fetch
+    a task for which there is no room   waits          and comes back
+    if it was just read from the log    in the log     by a second read
+    if it came from the store           in the store   by another fetch
+    if it has been in memory            in the store   by a fetch, once the node has written it there
 
 A retry takes its turn like a new task. So it waits in the store while older tasks of its stream are not in memory.
 Otherwise tasks that are tried again and again would keep their room for ever, and the others would never be read.
 
-A stream also has no room while its bodies take too much memory (base/body_room.py).
+Tasks with large arguments (*bodies*) are *heavy*, and are bounded by their bytes, too (base/body_room.py).
+``piece.weight`` is the size of a heavy piece's batch, and 0 for all other pieces.
 
-A task in the log holds the position of its partition. The next owner reads all tasks above it again, and the ledger
-must still know how they ended. So tasks that have waited for a day go to the store, too, and the position moves on.
+A partition's *position* is the offset at which its next owner would begin to read. It cannot pass a task that waits
+only in the log. That owner would read all later tasks again, and the ledger must then still know that they have
+run. So tasks that have waited for a day are *old*: they go to the store, and the position moves on.
 """
 
 from __future__ import annotations
@@ -44,11 +53,14 @@ from oncekeeper.node.coordinator.waiting.delays import Delays
 from oncekeeper.node.coordinator.waiting.second_copies import SecondCopies
 
 SLOW_PART = 16
-"""A slow stream gets 1 / SLOW_PART of the free room."""
+"""A slow stream gets 1 / SLOW_PART of the unused room. The same part of all room is the least share of a stream
+that is not slow and has no priority."""
 PRIORITY_PART = 256
-"""A stream of tasks with a priority of their own gets at least 1 / PRIORITY_PART of all room. So the streams of all
-priorities of a handler cannot fill it."""
-SLOW_TASKS_MIN = 2  # of each partition: one is claimed, and the next one gets a place in the ledger's queue
+"""The least share of a stream with a priority is only 1 / PRIORITY_PART of all room. A handler may have many such
+streams, and together they must not fill the room."""
+SLOW_TASKS_MIN = 2
+"""A slow stream's least share in each partition: one task to claim, and one more that the limit refuses. That
+refusal gives the node a place in the ledger's queue of those who wait for the limit."""
 OLD_MS = 86_400_000
 OLD_LOOKS = 288
 """How often in OLD_MS a node looks for tasks that have waited so long."""
@@ -60,33 +72,40 @@ class Backlog:
     _settings: CoordinatorSettings
     _ledger: LedgerReads
     _lanes: Lanes
+    """The tasks in memory that wait for a claim, by pool of workers. It counts them, and knows their handlers."""
     _gate: LimitGate
+    """Knows which queues and handlers have a limit."""
     _partitions: Partitions
+    """The partitions that this node owns, each with the tasks that were left in it."""
     _bodies: BodyRoom
+    """Counts the bytes of the heavy tasks in memory."""
     _copies: SecondCopies
-    """Looks for second submits of a key. The tasks that it has will soon need room."""
+    """Holds tasks that were just read, while the node finds out whether their idempotency key was submitted before.
+    They will soon need room, so they count for their stream already."""
 
     store: Delays | None = field(default=None, init=False)
-    """None if the store cannot keep tasks that have no due time."""
+    """The node's access to the store. Its ``left`` lists the rows that wait there only for room. None while the
+    ledger's version is so old that other nodes might not fetch such rows."""
     _old_ms: int = field(default=0, init=False)
     """Tasks that have been ready to run since before this time (epoch) go to the store."""
     _old_look_ms: int | None = field(default=None, init=False)
     """When to look for such tasks again. None before the first call of ``take_old``."""
     _stored_bytes: dict[StreamName, int] = field(factory=dict, init=False)
-    """The size of a task of each stream that has left heavy tasks in the store."""
+    """For each stream whose heavy tasks were fetched and found no room: the average bytes of one such task."""
 
     @property
     def _may_store(self) -> bool:
+        """Whether more tasks may wait in the store for room. The list of their rows takes memory, and is
+        bounded."""
         return self.store is not None and not self.store.left.is_full
 
     # --- room -------------------------------------------------------------------------------------------------
 
     def free(self) -> int:
-        """How many more tasks may be read or fetched.
+        """Returns how many more tasks may be read or fetched.
 
-        Slow streams never stop the reading while their further tasks have another place to wait. If queues have
-        partitions of their own, those of paused queues are not read. Their tasks that were read before the pause
-        are not counted, so that other queues can still be read.
+        Slow streams must not stop the reading for all others. So together they count for at most half of the room,
+        unless the list of rows in the store is full, and their further tasks would have to stay in memory.
         """
         if self._bodies.free <= 0:
             return 0
@@ -98,6 +117,8 @@ class Backlog:
         return min(self._settings.ready_max, free + max(0, slow - half))
 
     def _unused(self) -> int:
+        """If queues have partitions of their own, those of a paused queue are not read. Its tasks that were read
+        before the pause do not count here, so that other queues can still be read."""
         return self._settings.ready_max - self._lanes.ready_tasks(self._partitions.unread_queues)
 
     def _is_slow(self, stream: StreamName) -> bool:
@@ -126,10 +147,13 @@ class Backlog:
         vain."""
         wanted = self.wanted(stream, partition)
         if size := self._stored_bytes.get(stream):
+            # All partitions together fetch up to a quarter of the free bytes.
             return min(wanted, max(1, self._bodies.free // 4 // size // max(1, len(self._partitions))))
         return wanted
 
     def wanted_from_log(self, stream: StreamName, partition: int, left: LeftStream) -> int:
+        """Like ``wanted``. But if the tasks that it has ``left`` are old, all are read, to move them to the
+        store."""
         return self._settings.read_max if self._is_old(left.since_ms) else self.wanted(stream, partition)
 
     # --- tasks in the log -------------------------------------------------------------------------------------
@@ -146,8 +170,10 @@ class Backlog:
         rooms: dict[StreamName, int] = {}
         for piece in pieces:
             stream = stream_name(piece.batch)
-            # Once tasks of a stream were left, all further ones must be: the second read takes all of them.
-            if not _may_stay(piece) or (stream not in left and self._lanes.rule_of(piece) is not None):
+            # If only the handler's code has a rule of ``per``, and not the message, the tasks are kept, too. But
+            # not once their stream has left tasks: a second read takes all from the first left one on, and would
+            # get these twice.
+            if not _may_be_left(piece) or (stream not in left and self._lanes.rule_of(piece) is not None):
                 yield piece
                 continue
             room = rooms.get(stream)
@@ -173,9 +199,9 @@ class Backlog:
         """Returns the tasks that the stream gets back from a second read, which went up to the offset ``end``."""
         left = self._partitions.left(partition).streams[stream]
         share, waiting = self._share(stream, partition)
-        # The read was no larger than the free room. A stream that is not slow takes all its tasks, so that none is
-        # read a third time.
-        # A slow one gets the room that it had when it asked, even if tasks from the store have come meanwhile.
+        # The read was no larger than the free room. So a stream that is not slow takes all its tasks, and none is
+        # read a third time. A slow one asked when half of its share was free (``wanted``). It gets that half, even
+        # if tasks from the store have filled it meanwhile.
         room = max(share - waiting, share // 2) if self._is_slow(stream) else self._settings.ready_max
         since_ms = left.since_ms
         first = left.first
@@ -184,7 +210,7 @@ class Backlog:
         for piece in pieces:
             low = max(first, piece.offset)
             high = min(last, piece.offset + piece.count)
-            if low >= high or stream_name(piece.batch) != stream or not _may_stay(piece):
+            if low >= high or stream_name(piece.batch) != stream or not _may_be_left(piece):
                 continue
             since_ms = piece.ready_ms
             count = high - low
@@ -220,19 +246,21 @@ class Backlog:
         Retries among the former wait like new tasks."""
         if self._must_go(piece):
             return None, piece
-        if piece.sort_key is not None:  # it comes back from a claim that a limit has refused
+        if piece.sort_key is not None:  # it has its place already, as after a claim that a limit refused
             return piece, None
         is_retry = any(is_retry for _, is_retry in self._ledger.retries(piece.ids))
         if (is_retry or is_delayed(piece.batch)) and self._would_pass_left(piece):
             return None, piece
         here, stored = self._by_room(piece)
         if is_retry and here is not None:
-            here.sort_key = AS_NEW
+            here.sort_key = AS_NEW  # it queues as if it were submitted now, not by its age
         return here, stored
 
     def _would_pass_left(self, piece: TaskSlice) -> bool:
-        """Whether older tasks of the piece's stream wait in the log or the store. Tasks with a rule for their value
-        and dependents have had their turn before they come here."""
+        """Whether the piece must wait in the store, because older tasks of its stream wait on disk.
+
+        Not if it was just fetched because its turn has come. Nor if it has waited for other tasks (``after``), or
+        under a rule of ``per``: that wait was its turn."""
         if self.store is None or not self._may_store or self.store.was_wanted(piece):
             return False
         if piece.batch.after or self._lanes.rule_of(piece) is not None or not self._partitions.is_ours(piece):
@@ -259,8 +287,8 @@ class Backlog:
         return piece.part(0, room), piece.part(room, piece.count - room)
 
     def _must_go(self, piece: TaskSlice) -> bool:
-        """Whether the tasks have held their position for too long. That does no harm in a paused partition, where
-        they hold up no other task."""
+        """Whether the tasks are old and only in the log, so that they keep the position from moving. That does no
+        harm in a paused partition, because no later task runs there."""
         is_old = piece.row is None and self._is_old(piece.ready_ms)
         return is_old and not self._partitions.is_paused(piece.partition)
 
@@ -268,10 +296,12 @@ class Backlog:
         return 0 < since_ms < self._old_ms and self._may_store
 
     def take_old(self, now_ms: int, wall_ms: int) -> list[TaskSlice]:
-        """At intervals, removes from the lanes all tasks that have held their position for too long."""
+        """At intervals, takes the old tasks out of the lanes, and returns them for the store."""
         if self._old_look_ms is not None and now_ms < self._old_look_ms:
             return []
         kept = self._ledger.settings
+        # The position must move long before the ledger forgets how the tasks behind it have ended. So if the ledger
+        # remembers for less than eight days, tasks are old after an eighth of that time.
         age_ms = min(OLD_MS, kept.closed_retention_ms // 8, kept.keyed_retention_ms // 8)
         is_first = self._old_look_ms is None
         self._old_look_ms = now_ms + max(OLD_LOOK_MS_MIN, age_ms // OLD_LOOKS)
@@ -281,7 +311,8 @@ class Backlog:
         return self._lanes.take_out(self._must_go)
 
 
-def _may_stay(piece: TaskSlice) -> bool:
-    """Whether tasks may be left in the log. Delayed ones may not: they must be found in the store. Nor may those
-    with a rule for their value, or one value would hide the others."""
+def _may_be_left(piece: TaskSlice) -> bool:
+    """Delayed tasks may not be left: they must be found in the store. Nor may those whose message has a rule of
+    ``per``, such as one task at a time for each customer: one customer's backlog would hide all other customers. An
+    entry without a handler could not be decoded, and becomes a dead letter."""
     return bool(piece.batch.handler) and not piece.batch.per and not is_delayed(piece.batch)

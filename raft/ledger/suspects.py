@@ -1,19 +1,36 @@
 """Tasks in doubt (``Suspect``): how a claim becomes one, what evidence counts, and what resolves it.
 
+A claim is the right to run a task, and its *fence* is a number that tells it from the task's other claims. Its
+*holder* is a node or a remote worker; an *incarnation* is one run of that program. If the holder is lost, the task
+may or may not have taken effect. A holder that has only gone silent first gets a *grace*, a time in which its tasks
+may still finish. Two things end the doubt:
+
+- *testimony* (the command ``Testify``): the holder reports what its own records say of the attempt;
+- a *resolution* (the command ``Rule``): the handler's check or policy, or a person, gives a ``Verdict``.
+
+So no task runs again merely because of a timeout.
+
     claimed --its session closes, or its grace is over--> suspect
-    suspect --testimony: finished--> executed        suspect --resolve: executed-->     executed
-            --testimony: never started--> waiting            --resolve: not executed--> waiting (next attempt)
-            --testimony: failed--> waiting (next)            --resolve: held-->         suspect, for a person
+    suspect --testimony: finished--> executed        suspect --resolution: executed-->     executed
+            --testimony: never started--> waiting            --resolution: not executed--> waiting (next attempt)
+            --testimony: failed--> waiting (next)            --resolution: held-->         suspect, for a person
             --testimony: started, unknown--> suspect
 
-Only the node that had the claim can testify, in the same incarnation or a later one. Each incarnation can testify
-once; a different testimony later is refused. A late settle of the lost session counts as the testimony of its
-incarnation. Only testimony and resolutions (``Rule``) free a suspect, so no task runs again merely because of a
-timeout. A report that comes after a resolution still counts (raft/ledger/late_reports.py).
+Only the holder can testify, in the incarnation that had the claim or a later one. Each incarnation can testify once
+about a suspect; a different testimony later is refused. If the holder settles its claim (reports the attempt's
+result in the usual way) when it is a suspect already, that counts as the testimony of the claim's incarnation.
 
-The ledger does not know how many retries a handler allows, and must not call a task dead before its message is
-parked. So a task becomes waiting even after its last allowed failure. The node that claims it next learns of the
-failures from the record of its earlier attempts (dedup/pasts.py).
+A claim that is resolved as "not executed" while its holder is silent is *overruled*. The holder may yet report that
+the task went on. Then the ledger stops the next attempt, or notes a possible second effect (late_reports.py).
+
+The testimony "failed" makes a task waiting even after its last allowed failure. The ledger does not know how many
+retries a handler allows, and a task may be called dead only once a node has *parked* its message (stored it for a
+person). The node that claims it next sees the failures in its *past*, the record of its earlier attempts
+(dedup/pasts.py), and gives it up. Only a late settlement can say "dead", because its node has parked the task
+before.
+
+In this file an id's *value* is its state in the ledger, such as an OpenClaim or a Suspect. It is None if the task
+is new or executed. A command's answer is a list of *spans*, each with the outcome for some neighbouring ids.
 """
 
 from __future__ import annotations
@@ -46,7 +63,9 @@ from oncekeeper.raft.ledger.late_reports import hear_late, overrule
 from oncekeeper.raft.ledger.records import Session, WorkerLease
 from oncekeeper.raft.ledger.state import LedgerState, TaskValue, put
 
-_OPEN = (Fact.STARTED, Fact.UNKNOWN, Fact.RAN_ON)  # the facts that close no suspect
+_OPEN = (Fact.STARTED, Fact.UNKNOWN, Fact.RAN_ON)
+"""The facts that leave a task in doubt. RAN_ON: it started, and still ran after its deadline, because its machine
+was frozen."""
 
 
 class HolderReport(NamedTuple):
@@ -60,7 +79,11 @@ class HolderReport(NamedTuple):
 
 
 def standing(value: TaskValue) -> tuple[Outcome, int, int]:
-    """Returns the answer (outcome, fence, detail) to a command that cannot act on an id with this value."""
+    """Returns the answer to a command that cannot act on an id with this value: where the task stands instead.
+
+    The answer is (outcome, fence, detail). ``Outcome.HELD`` means that the task is claimed, and its detail is the
+    holder's session; it has nothing to do with ``Verdict.HELD``. Only SUSPECT has a fence, that of the lost claim.
+    MERGED: another task runs in its place. A task that waits for its next attempt is answered like a new one."""
     if isinstance(value, OpenClaim):
         return Outcome.HELD, 0, value.session
     if isinstance(value, Suspect):
@@ -75,7 +98,8 @@ def standing(value: TaskValue) -> tuple[Outcome, int, int]:
 def suspect_claim(
     state: LedgerState, holder: Session | WorkerLease, ids: Ids, claim: OpenClaim, why: str
 ) -> None:
-    """Turns an open claim into a suspect, because its tasks have surely stopped and nobody has settled them."""
+    """Turns an open claim into a suspect. Call it only when the holder has ended, or the claim's grace is over: a
+    holder that cannot reach the ledger kills its tasks before then. ``why``: how the holder was lost."""
     suspect = Suspect(
         claim.fence, holder.session, holder.node, holder.incarnation, claim.attempt, why, state.now_ms
     )
@@ -84,7 +108,7 @@ def suspect_claim(
 
 
 def open_claims(state: LedgerState, session: int) -> list[tuple[Ids, OpenClaim]]:
-    """Returns the claims of a session, ordered by fence and attempt. Each batch of ids is in canonical order."""
+    """Returns the claims of a session, by fence and attempt. The ids are sorted too, so that all replicas agree."""
     held = state.open.get(session)
     if held is None:
         return []
@@ -108,7 +132,8 @@ def testify(state: LedgerState, command: Testify) -> Answered:
     spans: list[Span] = []
     holders = state.overruled.holders_named(command.node)
     for testimony in command.testimonies:
-        # "Unknown" is not final: a node says it of tasks that its own workers have yet to report.
+        # For an overruled claim the ledger takes one last report, and then forgets the claim. "Unknown" must not be
+        # that report: a node that has joined again says it of tasks that its own workers have yet to report.
         for holder in holders if testimony.fact is not Fact.UNKNOWN else ():
             hear_late(state, holder, testimony.fence, testimony.ids, testimony.fact)
         _testify_of(state, command, testimony, spans)
@@ -142,8 +167,8 @@ def take_report(
     if incarnation in suspect.testified:
         return report.fact in _OPEN
     if report.fact is Fact.NEVER_STARTED and suspect.testified:
-        # An earlier testimony says that the task was started. If a later incarnation found no record of that, the
-        # record was lost; the task was started all the same.
+        # An earlier testimony says that the task was started, or may have been. If a later incarnation finds no
+        # record of a start, the record may have been lost.
         return False
     state.events.append(Testified(ids, suspect.fence, suspect.node, report.fact))
     if report.fact in _OPEN:
@@ -169,6 +194,8 @@ def take_report(
 
 
 def _failed(state: LedgerState, ids: Ids, suspect: Suspect, gave_up: bool) -> None:
+    """Notes in the tasks' past that the attempt has failed. ``gave_up``: the handler said that a retry is
+    useless."""
     state.remember(ids, lambda past: replace(past, failed=past.failures(suspect.attempt), gave_up=gave_up))
 
 
@@ -177,7 +204,7 @@ def rule(state: LedgerState, command: Rule) -> Answered:
     check_name("by", command.by)
     check_text("reason", command.reason)
     check_number("fence", command.fence, 0, 2**63 - 1)
-    if state.version >= PASTS_SINCE:
+    if state.version >= PASTS_SINCE:  # older versions of the ledger keep no pasts, and ignore the delay
         check_number("delay_ms", command.delay_ms, 0, state.settings.retry_delay_ms_max)
     spans: list[Span] = []
     for part, count, value in state.parts(command.ids):
@@ -186,7 +213,7 @@ def rule(state: LedgerState, command: Rule) -> Answered:
                 put(spans, number, outcome)
         elif not isinstance(value, Suspect):
             put(spans, count, *standing(value))
-        elif command.fence not in (0, value.fence):
+        elif command.fence not in (0, value.fence):  # 0: the command means whichever claim is in doubt now
             put(spans, count, Outcome.FENCED)
         else:
             _rule_suspect(state, command, part, count, value)
@@ -195,7 +222,7 @@ def rule(state: LedgerState, command: Rule) -> Answered:
 
 
 def _rule_suspect(state: LedgerState, command: Rule, ids: Ids, count: int, suspect: Suspect) -> None:
-    if command.verdict is Verdict.HELD:
+    if command.verdict is Verdict.HELD:  # it stays in doubt until a person decides
         held = suspect.held_for(command.by, command.reason)
         if held == suspect:
             return  # a repeated resolution changes nothing
@@ -209,8 +236,11 @@ def _rule_suspect(state: LedgerState, command: Rule, ids: Ids, count: int, suspe
         if command.gave_up or command.failed:
             _failed(state, ids, suspect, command.gave_up)
         else:
+            # The handler has not failed, so this attempt uses up no retry.
             state.remember(ids, lambda past: replace(past, lost=past.lost + 1))
+        # ``may_repeat``: a second run does no harm, so nobody need be told if this attempt finishes after all.
         overrule(state, ids, suspect, command.may_repeat)
-        # Count the lost attempt, although no handler reported a failure: the attempt number counts possible starts.
+        # The attempt's number grows even without a failure, because it counts the times that the task may have
+        # started.
         state.move(ids, count, suspect, Waiting(suspect.fence, suspect.attempt + 1, due_ms, "ruled", now))
         state.events.append(Freed(ids))

@@ -1,12 +1,21 @@
-"""A replica whose commands a database orders. It fills the same port as a Raft replica (raft/port.py).
+"""One node's copy of the ledger, in a cluster in which a database orders the commands instead of Raft.
+
+Such a node has no disk; the manual calls it a container. It uses this class as other nodes use a Raft replica
+(``ReplicaPort`` in raft/port.py). All nodes append their commands as numbered *rows* to one table, *the list*, and
+apply the rows in that order. From the rows, each replica computes the same answers to two questions (rows.py):
+which rows *count* (their commands are applied), and which node *leads* (it writes the snapshots, and does the
+cluster's periodic jobs). The *term* grows with each new leader.
 
 One coroutine does all. In each *exchange* with the database it appends the proposals that have gathered as one row,
 and applies the rows that are new, its own among them. So a busy node pays one round trip and one commit for many
-proposals. raft/stored/rows.py decides which rows *count* (their commands are applied), and who leads.
+proposals.
 
-The database stamps each row with its *origin*, a text that changes with a restore or a failover. Rows of a new
-origin count only after a container that was active has confirmed that nothing was lost. If none does in time, the
-ledger is recovered. That begins a new *era* (an epoch), and the containers of the former one stop.
+The database stamps each row with its *origin*, a text that changes when the database is restored from a backup or
+fails over. It may then lack its last rows. So rows of a new origin count only once a node *confirms* that none are
+lost: it was active just before the change, and the database still has the last row that it has read. If no node
+does so in time, a *recovery* begins, in which the leader puts the tasks in doubt that may have run in the lost
+time. Each recovery begins a new *era*, and the nodes of the former era stop, because their memory may be ahead of
+the list.
 """
 
 from __future__ import annotations
@@ -39,14 +48,14 @@ log = logging.getLogger(__name__)
 WRITE_S: Final = 1.5
 """A replica writes a row at least so often: to keep or take the lead, and to show that it is active."""
 AGAIN_S: Final = 0.25
-"""The pause before another try, when the database gave no answer or our row did not count."""
+"""How long to wait before another try, when the database gave no answer or our row did not count."""
 APPLY_S: Final = 0.01
-"""Applying rows gives way to the rest of the event loop after so long."""
+"""After applying rows for so long, the replica lets the rest of the event loop run."""
 CONFIRM_WAIT_S: Final = 10.0
-"""After the origin has changed, a replica waits this long for a container to confirm that nothing was lost. Then it
+"""After the origin has changed, a replica waits this long for a node to confirm that nothing was lost. Then it
 begins a recovery."""
 UNASKED: Final = "it has not answered yet"
-"""The replica's trouble before the database has answered for the first time."""
+"""The value of ``_trouble`` before the database has answered for the first time."""
 SEALED: Final = "this cluster was moved to Raft nodes, so `oncekeeper run` cannot use its database any more"
 
 
@@ -66,19 +75,20 @@ class _Needs(Enum):
     ROWS = auto()
     """Go on from the last row that it has read. This is the usual state."""
     SNAPSHOT = auto()
-    """Load a snapshot first: it has just started, or the rows that it lacks were deleted."""
+    """Load a snapshot first: it has just started, or the rows that it lacks were deleted as too old."""
     RECOVERY = auto()
     """Ask for a recovery and stop, because the database has lost a row that this replica has applied."""
 
 
 @define(eq=False, slots=False)
 class StoredReplica:
-    """One container's copy of the ledger. Only simulations set ``snapshot_rows``, ``clock`` and ``draw``."""
+    """Only simulations set ``snapshot_rows``, ``clock`` and ``draw``."""
 
     node_id: str
     machine: StateMachine
     """The ledger, to which the commands are applied."""
     _store: RowStore
+    """The database that has the list and the snapshots."""
     _nodes: Callable[[], Iterable[str]]
     """Returns the nodes that the ledger knows to be live."""
     on_applied: Callable[[int, bytes, Any], None]
@@ -88,7 +98,8 @@ class StoredReplica:
     on_fatal: Callable[[BaseException], None]
     """Gets the error that has stopped the replica."""
     on_restored: Callable[[int], None]
-    """Gets the ledger's index when a snapshot has replaced its state after the replica was ready."""
+    """Gets the ledger's index when a replica that was ready has fallen behind, and has loaded a snapshot. The
+    commands in between never reach ``on_applied``. This is not about a restore of the database."""
     on_members: Callable[[int, Members], None]
     """Gets ``members`` when they have changed."""
     _snapshot_rows: int = 2_000
@@ -99,13 +110,16 @@ class StoredReplica:
     """The source of the random numbers that identify rows and proposals."""
 
     saves = False
-    """Always False. Only Raft replicas hold messages back to save work."""
+    """Whether the replica delays messages to save work, so that the node may delay its proposals, too. Only a Raft
+    replica ever does."""
     fatal: BaseException | None = field(default=None, init=False)
     """The error that has stopped the replica, if any."""
     standing: ListState = field(factory=ListState, init=False)
-    """How far this replica has read the list, and what follows from those rows."""
+    """How far this replica has read the list, and what follows from those rows: the leader, the era, the trusted
+    origin, and whether a recovery is under way (``restored_ms``)."""
     members: tuple[int, Members] = field(default=(0, Members(())), init=False)
-    """The number of the last row that was read when the live nodes changed, and these nodes. None of them votes."""
+    """The live nodes, from which this node learns whom it can ask. They come in Raft's form: first a number that
+    grows with each change (here that of the last row read), then the nodes, all marked as non-voting."""
     _snapshots: SnapshotWriter = field(init=False)
     _proposals: Proposals | None = field(default=None, init=False)
     """This node's proposals that have no outcome yet. None before the start."""
@@ -116,14 +130,19 @@ class StoredReplica:
     _barriers: list[asyncio.Future[None]] = field(factory=list, init=False)
     """The futures that callers of ``barrier`` wait for. The next exchange completes them."""
     _news: News = field(init=False)
-    """Decides when our rows are announced to the other nodes, and when we read theirs."""
+    """A node that has written a row may *announce* it by a notification, which wakes all others to read. This
+    decides when we announce and when we read, so that many nodes do not wake each other all the time."""
     _era: int | None = field(default=None, init=False)
-    """The only era in which this replica may go on. None until the node has begun to act on its ledger."""
+    """The era in which the node began to act on its ledger. The replica stops when the list has another. None
+    before that, when a recovery does no harm."""
     _reported: tuple[object, ...] = field(default=(), init=False)
-    """The facts with which ``_report`` last called ``on_status``."""
+    """The facts with which ``_report`` last called ``on_status``. Empty until the first try of an exchange is
+    over."""
     _needs = _Needs.SNAPSHOT
     _act = Act.NONE
-    """RECOVERED from the end of our recovery until the list shows that end. Each of our rows says it meanwhile."""
+    """What our rows tell the list besides their commands; usually nothing. When this node has finished a recovery,
+    it is RECOVERED. A row may get lost or not count, so each row repeats that until the list shows the recovery as
+    ended."""
     _may_lead = False
     """Whether our rows offer to lead."""
     _has_news = False
@@ -131,13 +150,15 @@ class StoredReplica:
     _is_ready = False
     """Whether a row of ours has come back with the trusted origin. Then we have read all rows before it."""
     _last_row_was_ignored = False
-    """Whether our last row did not count. Then we pause before we write again."""
+    """Whether our last row did not count. Then we wait AGAIN_S before we write again."""
     _wrote_ms = 0
-    """The database's time of our last row that counted. It shows later how recently we were active."""
+    """When our last row that counted was appended, by the database's clock. Each row of ours carries it. If the
+    origin changes, all replicas see from it whether we were active recently enough to confirm."""
     _took_ms = 0
     """How long the last exchange with a write took."""
     _patience_ms = 0
-    """How much longer than usual a leader may be silent, because writes are slow at present."""
+    """A leader that writes no row for LEAD_MS is replaced. If our writes are slow, the leader's probably are, too.
+    So our rows allow it this much more time, and as the leader we allow it to ourselves."""
     _write_at_s = -inf
     """When we write the next row, even if there are no proposals."""
     _wrote_s = -inf
@@ -147,8 +168,8 @@ class StoredReplica:
     _trouble = UNASKED
     """Why the database cannot be reached. Empty while it answers."""
     unused_origin = ""
-    """The database's origin, if it first appeared during the present recovery; otherwise empty. No container has
-    run a task with a database of this origin."""
+    """During a recovery: the database's origin, if the list first trusted it in this recovery; otherwise empty. No
+    task has run under that origin. So the recovery need not doubt the tasks that were submitted under it."""
 
     def __attrs_post_init__(self) -> None:
         self._snapshots = SnapshotWriter(self._store, self.machine, self._snapshot_rows)
@@ -156,8 +177,10 @@ class StoredReplica:
 
     async def start(self) -> None:
         loop = asyncio.get_running_loop()
-        origin = self._draw.randrange(INDEX_MAX) + 1
-        self._proposals = Proposals(loop, self._woken.set, 0, PENDING_MAX, PENDING_BYTES_MAX, origin)
+        proposer = self._draw.randrange(INDEX_MAX) + 1
+        # The 0 is a Raft term, by which Proposals notices what a deposed leader has lost. Here proposals do not go
+        # through the leader, so the term is 0 in all calls.
+        self._proposals = Proposals(loop, self._woken.set, 0, PENDING_MAX, PENDING_BYTES_MAX, proposer)
         self._running = loop.create_task(self._run(self._proposals))
 
     async def stop(self) -> None:
@@ -175,7 +198,8 @@ class StoredReplica:
         return await self._proposals.propose(kind, payload, timeout_ms)
 
     async def barrier(self, timeout_ms: int = 5000) -> bool:
-        """Waits for a read that begins after this call. It needs no commit."""
+        """Waits until this replica has applied all rows that the list had at this call. Returns False if that takes
+        too long. It only reads, so it costs the database no commit."""
         if self._is_stopped:
             return False
         if not self._barriers:
@@ -185,15 +209,19 @@ class StoredReplica:
         return bool(done)
 
     def want_news(self) -> None:
+        """Makes the replica read and announce rows without delay for a moment, because a caller waits for what
+        other nodes do."""
         self._news.want()
 
     def told(self, number: int) -> None:
-        """Notes that the list has a row with this number, so that it is read soon."""
+        """The node has learned that the list has a row with this number, for example by polling. If the row is new,
+        it is read soon."""
         if number > self.standing.number:
             self._news.found()
 
     def announced(self, number: int) -> None:
-        """Like ``told``, but the row's writer has announced it to all nodes."""
+        """Like ``told``, but the node has learned it from a notification. That has woken all other nodes, too, so
+        our own next row may need none."""
         self._news.announced()
         self.told(number)
 
@@ -212,7 +240,8 @@ class StoredReplica:
 
     @property
     def restored_ms(self) -> int:
-        """When it was noticed that the database went back; 0 if the ledger needs no recovery."""
+        """When a node noticed that the database may have lost rows (database's clock); 0 if the ledger needs no
+        recovery."""
         return 0 if self._act is Act.RECOVERED else self.standing.restored_ms
 
     @property
@@ -259,7 +288,7 @@ class StoredReplica:
                 await self._append(None, RowBody(self.node_id, self.standing.era, act=Act.RECOVER))
                 raise WentBack
             if self._needs is _Needs.SNAPSHOT:
-                await self._restore()
+                await self._load_snapshot()
             await self._exchange(proposals)
         except StoreAway as error:
             if str(error) != self._trouble:
@@ -287,6 +316,7 @@ class StoredReplica:
         self._has_news = False
         self._news.read_s = began_s
         try:
+            # An exchange with the nonce 0 and no body appends nothing, and only reads.
             page = await (self._write(commands) if writes else self._store.exchange(self.standing, 0, None))
             await self._apply(page.rows, proposals)
             while self.standing.number < page.last:
@@ -295,15 +325,19 @@ class StoredReplica:
             self._barriers += barriers
             raise
         if writes:
-            self._report()  # after a pause, the leader's jobs may have seen the lead lapse, and stopped
+            # If this process was frozen, ``is_leader`` has turned False by time alone, and the leader's jobs may
+            # have stopped. Report that before ``_wrote_s`` makes it True again, so that the next report starts them
+            # anew.
+            self._report()
             took_ms = int(1000 * (self._clock() - began_s))
-            self._patience_ms = 2 * min(took_ms, self._took_ms)  # a single slow write may have been a pause
+            # The faster of the last two writes counts. One slow write may only mean that this process was frozen.
+            self._patience_ms = 2 * min(took_ms, self._took_ms)
             self._wrote_s = began_s
             self._took_ms = took_ms
         for each in barriers:
             each.set_result(None)
         self._follow_nodes()
-        # No snapshot during a recovery. A container that loaded it would not see the rows at which the origin
+        # No snapshot during a recovery. A node that loaded it would not see the rows at which the origin
         # changed, and so could not know ``unused_origin``.
         if self.is_leader and not self.standing.restored_ms:
             self._snapshots.write_if_due(self.standing)
@@ -326,9 +360,10 @@ class StoredReplica:
         return page
 
     async def _append(self, known: ListState | None, body: RowBody) -> NewRows:
+        """Appends a row, if the list still has the last row of ``known``; without ``known``, in any case."""
         return await self._store.exchange(known, self._draw.randrange(INDEX_MAX) + 1, encode(body))
 
-    async def _restore(self) -> None:
+    async def _load_snapshot(self) -> None:
         found = await self._store.read_snapshot(self.machine.load)
         if found is not None and found[0].standing.number > self.standing.number:
             head, become = found
@@ -339,6 +374,8 @@ class StoredReplica:
             if self._is_ready:
                 self.on_restored(self.standing.index)
         elif self._reported:
+            # The rows that we lack are gone, yet no snapshot is ahead of us. Do not ask again at full speed. At the
+            # first try this is usual: a new cluster has no snapshot.
             await asyncio.sleep(AGAIN_S)
         self._needs = _Needs.ROWS
 

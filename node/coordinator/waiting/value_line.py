@@ -1,15 +1,22 @@
 """The tasks of one value that wait for a permit. This file alone decides which of them is next (pure).
 
-These tasks are the value's *line*. A line lists the offsets of its tasks, wherever in the node the tasks themselves
-are. Only the first offset may ask for a permit. An offset leaves the list in two ways: the ledger has dealt with
-its task (``finish``), or the store must be asked about it again (``release``). So if any other part of the node
-delays, misplaces or loses a task, the later ones wait for it. They cannot overtake it (docs/internals/order.md).
+With ``per="customer"``, each customer is a *value*. A task may start only with a *permit* for its value, for which
+the node *asks* the ledger. The tasks of a value that have no permit yet are its *line*, in the order of their
+offsets in the *log*, the partition to which they were submitted.
 
-A long line goes on in the log's store of waiting tasks, from which it is *loaded* again. An ordered task that waits
-there for a time or for other tasks has a *reservation*, which keeps its place in the line.
+A line *lists* offsets. A listed task is *present* if the line has its message, and *absent* while another part of
+the node has it. Tasks ask only from the front of the list, and never past an absent one. An offset leaves the list
+in two ways: the ledger has dealt with its task (``finish``), or the line must look for it on disk again
+(``release``). So if any other part of the node delays, misplaces or loses a task, the later ones wait for it. They
+cannot overtake it (docs/internals/order.md).
 
-If very many tasks of one value come, listing each would take too long. So rows of the log that have only this value
-are kept whole, as the line's *overflow*. Nothing behind the first offset of the overflow may ask.
+Only the front of a long line is in memory. The rest is in the *store*, a table of waiting tasks beside the log,
+from which the line *loads* it. An ordered task that waits in the store for a time or for other tasks has a
+*reservation* in its line. Later tasks may pass it only while it is known to be still waiting. After that it has its
+old place.
+
+If very many tasks of one value come, listing each would take too long. So batches from the log that have only this
+value are kept whole, as the line's *overflow*. Nothing behind the first offset of the overflow may ask.
 """
 
 from __future__ import annotations
@@ -29,6 +36,7 @@ from oncekeeper.node.coordinator.base.store_requests import ALL
 from oncekeeper.raft.ledger.value_table import Permit
 
 UNKNOWN: Final = -1
+"""An offset below all tasks. ALL is one above all tasks."""
 
 
 class LineState(Enum):
@@ -37,11 +45,11 @@ class LineState(Enum):
     ASKING = auto()
     """It is queued to ask the ledger for a permit, or has asked and has no answer yet."""
     LEAVING = auto()
-    """It cannot go on, so its tasks are moving to the store. Then it is forgotten, until its value has a free
-    permit, or a periodic search through the store (a *sweep*) finds it."""
+    """Its first task cannot get a permit now, so its tasks are moving to the store. Then it is forgotten, until its
+    value has a free permit, or a periodic search through the store (a *sweep*) finds it."""
     LEAVING_FOR_SWEEP = auto()
-    """The same, but it might go on, and only lacks room in memory. No freed permit will bring it back, so the store
-    must be swept soon."""
+    """The same, but its first task might get a permit, and only memory is short. No freed permit will bring it
+    back, so the store must be swept soon."""
 
 
 # These are read for each task, and Python finds a global faster than a member of an enum.
@@ -53,7 +61,8 @@ class InLine(msgspec.Struct, eq=False, gc=False):
     """A task that is present in its line."""
 
     piece: TaskSlice
-    """Contains the task, and usually tasks of other lines, too. ``slices_of`` cuts it."""
+    """Neighbouring tasks of one batch: this one, and usually tasks of other lines, too. ``slices_of`` cuts it
+    out."""
     rule: ValueRule
     """The rule for its value, such as its limit."""
 
@@ -75,8 +84,11 @@ def slices_of(tasks: Iterable[tuple[int, InLine]]) -> Iterator[TaskSlice]:
 
 
 def may_be_stale(permit: Permit, piece: TaskSlice, offset: int) -> bool:
-    """Whether only a lagging replica may show this permit. A person may have cancelled its task and retried it, and
-    then this later copy needs a new one."""
+    """Whether the permit that our replica of the ledger shows for the task at ``offset`` may be gone already.
+
+    If a person cancels a task and retries it, the task loses its permit, and is appended to the log again. A
+    replica that lags still shows the permit, with the earlier offset. If the new copy used it, it would overtake
+    its line. ``is_sure`` says that the replica was found to be up to date."""
     return (
         permit.rule.keeps_order
         and permit.partition == piece.partition
@@ -90,20 +102,20 @@ class ValueLine(msgspec.Struct, eq=False, gc=False):
     key: bytes
     """The value's key: a hash of it, by which the ledger gives permits."""
     short_hash: int
-    """The store finds the value's rows by this shorter hash. Rarely, another value has the same one."""
+    """The store finds the value's tasks by this shorter hash. Rarely, another value has the same one."""
     known_to: int
     """How far ``tasks`` is complete: below this offset, the store has no further task of this line. Only a task
     below it may ask for a permit. UNKNOWN: the store was not asked yet. ALL: it has no further task at all."""
     cleared_to: int
-    """The same for reservations: each one below this offset is in ``tasks``, or was found to be still waiting."""
+    """How far the reservations are checked: each one below this offset is listed in ``tasks``, or was found to be
+    still waiting. A task must be below this, too, to ask for a permit."""
     active_ms: int
     """When the line was made, or a task of it last got a permit (monotonic clock). An idle line leaves the
     memory."""
     tasks: dict[int, InLine | None] = {}
-    """The listed tasks, by offset. None: the task is *absent*, which means anywhere else in the node. The others
-    are *present*."""
+    """The listed tasks, by offset. None: the task is absent, for example on its way to the store."""
     overflow: list[InLine] = []
-    """Rows that have only this value, in order. Their offsets are listed when they leave the overflow."""
+    """Whole batches that have only this value, in order. Their offsets are listed when they leave the overflow."""
     count: int = 0
     """How many tasks are present."""
     end: int = 0
@@ -111,8 +123,9 @@ class ValueLine(msgspec.Struct, eq=False, gc=False):
     is_sorted: bool = True
     """Whether ``tasks`` is in the order of the offsets. It is sorted only when that is needed."""
     passed: tuple[Reservation, ...] = ()
-    """The reservations that later tasks may pass, because they were found to be still waiting. They are checked
-    again each time that a task would ask. Of those that wait for a time, only the soonest is here."""
+    """The reservations that the last load found to be still waiting, so that later tasks may pass them. Before a
+    task asks, the caller checks that they still wait, and else calls ``forget_passed``. Of those that wait for a
+    time only the soonest is here, because no other is due before it."""
     state: LineState = OPEN
     is_swept: bool = False
     """Whether a sweep (a search through the store for lines that are not in memory) has opened it. Such a line has
@@ -141,6 +154,8 @@ class ValueLine(msgspec.Struct, eq=False, gc=False):
         return None
 
     def _lists_all_before(self, offset: int) -> bool:
+        """Whether no unlisted task can come before this offset: none in the overflow, none in the store
+        (``known_to``), and none with a reservation (``cleared_to``)."""
         if self.overflow and self.overflow[0].piece.offset <= offset:
             return False
         return self.known_to > offset < self.cleared_to
@@ -158,7 +173,11 @@ class ValueLine(msgspec.Struct, eq=False, gc=False):
         return self.known_to != ALL
 
     def put(self, offset: int, entry: InLine | None) -> InLine | None:
-        """Lists a task. If the line has it from the log and from the store, returns the copy that is spare."""
+        """Lists a task; as absent if ``entry`` is None. A task that is present stays so.
+
+        The node may get a task twice, from the log and from the store (then ``piece.row`` is set). The line keeps
+        the copy from the store, and returns the other one, which the caller must put away. Otherwise returns
+        None."""
         if offset >= self.end:
             self.end = offset + 1
         elif offset not in self.tasks:
@@ -173,7 +192,10 @@ class ValueLine(msgspec.Struct, eq=False, gc=False):
         return None
 
     def extends_overflow(self, entry: InLine, long: int) -> bool:
-        """Adds a row to the overflow if it comes last, and the line is long or goes on in the store."""
+        """Tries to add a batch to the overflow, and returns whether it did.
+
+        It does if the batch lies behind all tasks of the line, and the line is long: it has an overflow, lists at
+        least ``long`` tasks, or has some of its tasks only in the store."""
         is_long = self.overflow or len(self.tasks) >= long or UNKNOWN < self.known_to < self.end
         if not is_long or entry.piece.offset < self.end:
             return False
@@ -193,7 +215,8 @@ class ValueLine(msgspec.Struct, eq=False, gc=False):
         return first
 
     def next_tasks(self, head: InLine, count: int) -> list[tuple[int, InLine]]:
-        """Returns up to ``count`` tasks from the head on, as long as one proposal can ask for them."""
+        """Returns up to ``count`` tasks from the head on, which may ask together. It stops before a task that is
+        absent, that an unlisted one may precede, or that is of another kind than the head."""
         if count == 1:
             return [(next(iter(self.tasks)), head)]
         found = []
@@ -206,13 +229,16 @@ class ValueLine(msgspec.Struct, eq=False, gc=False):
         return found
 
     def finish(self, offset: int) -> None:
-        """The ledger shows that this absent task has a permit, or needs none."""
+        """Takes an absent task off the list. Call it when the ledger shows that the task has a permit, or needs
+        none."""
         if self.tasks.get(offset, True) is None:
             del self.tasks[offset]
 
     def release(self, offsets: Iterable[int]) -> int:
-        """The store may have these tasks. Unless they are present, nothing behind them goes on before a load.
-        Returns the first offset that has left the list."""
+        """Takes these tasks off the list, unless they are present. Call it when they may have gone to the store.
+
+        The line then no longer knows what the store has from the lowest of them on, so no later task asks before
+        the next load. Returns that offset; ALL if all were present."""
         gone = [*filterfalse(self.tasks.get, offsets)]
         for offset in gone:
             self.tasks.pop(offset, None)
@@ -229,5 +255,8 @@ class ValueLine(msgspec.Struct, eq=False, gc=False):
 
 
 def _kind_of(entry: InLine) -> object:
-    """Keyed tasks and others go into two commands, in any order. That matters only for a debounce."""
+    """Returns what tasks must have in common to ask together.
+
+    Tasks with an idempotency key and tasks without one ask in two commands, in any order. With a debounce, each
+    task replaces the one that asked before it, so there the two kinds must not ask together."""
     return entry.rule, entry.piece.batch.handler, entry.rule.debounce_ms and is_keyed(entry.piece)
