@@ -2,13 +2,15 @@
 
 Words that all of its files use:
 
-    piece     a slice of neighbouring tasks that are in the same state (``TaskSlice``)
-    store     the log's store of waiting tasks. A task that has a *row* there need not stay in its partition
+    log       the partitions to which tasks are submitted. A task's *offset* is its place in its partition
+    store     a table of waiting tasks beside the log. A task that has a *row* there need not be read from the log
     position  the offset of a partition below which no task need be read again
     epoch     the number of this node's present ownership of a partition
-    stream    the tasks of one queue, handler and priority
+    piece     a slice of neighbouring tasks that are in the same state (``TaskSlice``)
+    stream    the tasks of one queue, handler and priority. Delayed ones are a stream of their own
     lane      a pool of workers, with the tasks that wait for it
-    line      the tasks of one value of ``per``, such as one customer, that wait for a permit
+    value     what ``per`` names, such as one customer. A task needs a *permit* for its value from the ledger
+    line      the tasks of one value that wait for a permit
     ticket    a number by which an event names the effect that it answers
 
 ``now_ms`` is the machine's monotonic clock, and ``wall_ms`` its wall clock. A ``look_ms`` is the time at which

@@ -3,8 +3,11 @@
 One proposal carries all settlements, rulings and claims that have gathered, and at most ``proposals_max``
 proposals are unanswered. So batches are small when the node is idle, and grow under load.
 
-A *ruling* resolves tasks in doubt. An *admit* asks for permits, for tasks with a rule for their value. A *guest* is
-a task that this node has borrowed from another one.
+A *claim* asks for the right to run tasks, and a *settlement* tells how their attempt has ended; a *closing* is a
+settlement that the ledger has not answered yet. A *ruling* resolves tasks in doubt. An *admit* asks for permits,
+which tasks with ``per`` need for their value, such as one customer. A *piece* is some neighbouring tasks of one
+batch, and a *lane* has those that wait for one pool of workers. A *guest* is a task that this node has borrowed
+from another one. A *scope* is a queue or handler that has a limit.
 """
 
 from __future__ import annotations
@@ -121,8 +124,8 @@ class Claimer:
                 yield self._borrower.heard.look_ms
 
     def look_at_classes(self) -> None:
-        """Updates the class of each handler (scheduling/learned_classes.py), and notes which handlers have stuck
-        tasks."""
+        """Updates the class of each handler (short or long, computing or waiting; scheduling/learned_classes.py),
+        and notes which handlers have stuck tasks."""
         self._learned += self._lanes.learn(self._ledger, self._state.now_ms)
         if self._state.now_ms >= self._stuck_look_ms:
             self._stuck_look_ms = self._state.now_ms + STUCK_MS
@@ -228,8 +231,9 @@ class Claimer:
     def _gather_claims(self) -> tuple[list[Claiming], list[list[TaskSlice]]]:
         """Takes from the lanes what may be claimed now, and what has expired.
 
-        Range ids and keyed ids are in separate claims. ``Ids`` puts all range ids first, so in a mixed claim the
-        answers would not be in the order of the pieces.
+        A task's id is a number (a *range id*), or the hash of its idempotency key. The two kinds are in separate
+        claims. ``Ids`` puts all range ids first, so in a mixed claim the answers would not be in the order of the
+        pieces.
         """
         claims: _Claims = {}
         expired: dict[tuple[bool, int], list[TaskSlice]] = {}
@@ -251,7 +255,8 @@ class Claimer:
 
     def _in_turn(self, enough: set[str]) -> Iterator[TaskSlice]:
         """Gives the free slots to guests, to more urgent tasks of other nodes, to this node's tasks, and to any
-        tasks of other nodes, in this order. Yields what may be claimed now."""
+        tasks of other nodes, in this order. Yields what may be claimed now. The caller adds to ``enough`` the
+        handlers of which it wants no more tasks."""
         state = self._state
         borrower = self._borrower
         yield from borrower.guests(state.paused, state.now_ms)
@@ -327,11 +332,13 @@ class Claimer:
         before_ms = self._state.wall_ms - expires_ms
         if not 0 < expires_from_ms(piece) < before_ms:
             return False
-        # A task that may stand for others is alone in its piece.
+        # If a newer task was merged into this one (``unique``, ``debounce``), it must still run for that one. Such
+        # a task is alone in its piece, so the first id is enough.
         return not self._ledger.values.stands_for_newer(next(iter(piece.ids)), before_ms)
 
     def _expiry(self, pieces: list[TaskSlice]) -> Expire | Cancel:
-        """Only the ledger knows whether a newer task was just merged into one of these."""
+        """Returns the command that cancels expired tasks. If a newer task was just merged into one of them, our
+        replica may not show it yet. So ``Expire`` lets the ledger check that."""
         ids = gather_ids(pieces)
         if self._ledger.version < SUBMITS_SINCE or not any(map(self._merges, pieces)):
             return Cancel(ids, EXPIRED)

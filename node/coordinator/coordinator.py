@@ -7,6 +7,12 @@
                                           and the store returns it when it may run (waiting/delays.py)
                      suspect -> (testimony, check, policy: suspects.py) -> ready | settled
 
+The *log* has the submitted tasks, and the *store* beside it those that wait for long. A partition's *position* is
+the offset at which its next owner would begin to read. The *ledger* grants the *claim* to run a task, under a
+number, the *fence*. To *settle* is to tell the ledger how the attempt has ended; until then the task is *closing*.
+A *suspect* is a task that may or may not have taken effect, and a *ruling* decides that. A task that needs a person
+is *parked*: stored outside of the partitions. A *piece* or *slice* is some neighbouring tasks of one batch.
+
 ``on(event)`` returns effects. The node performs them (node/effects/performer.py) and passes their outcomes back as
 events. This class only passes each event on to one of five duties, which share a ``CoordinatorState``:
 
@@ -25,7 +31,8 @@ Rules that hold:
   a crash;
 - "executed" is final, but "dead", "cancelled" and "held for a person" are not: somebody may have revived the task
   or ruled on it. Then the task was appended again, and we may read this new copy while our replica of the ledger
-  still has the old state. So the coordinator believes these three only after a ``Confirm``.
+  still has the old state. So the coordinator believes these three only after a ``Confirm``, which waits until our
+  replica is up to date.
 """
 
 from __future__ import annotations
@@ -62,6 +69,7 @@ class Coordinator:
     def __init__(self, ledger: LedgerReads, settings: CoordinatorSettings) -> None:
         self._state = CoordinatorState(ledger, settings)
         self.lanes = self._state.lanes
+        """The pools of workers, each with the tasks that are ready for it."""
         self._intake = Intake(self._state)
         self._reading = Reading(self._state, self._intake)
         self._dispatcher = Dispatcher(self._state, self._intake)
@@ -75,6 +83,7 @@ class Coordinator:
         self._holders: tuple[TaskHolder, ...] = (
             *waiting, state.closings, self._claimer, state.parking, self._intake, state.working
         )  # fmt: skip
+        """All parts that have tasks in memory, except the lines of values."""
         self._owes_poll = False
         """Events come in batches, and ``_poll`` acts on them only after the last one. Whether an event of such a
         batch was handled, and the last one has not come yet."""
@@ -134,7 +143,7 @@ class Coordinator:
             case m.SessionBegan(session):
                 state.session = session
                 state.leased_at = state.ledger.applied_index
-                state.strays.rescheduled()  # nobody tells a node without a session
+                state.strays.rescheduled()  # without a session, this node was not told of reschedules
                 intake.session_opened()
             case m.SessionLost():
                 state.session = 0
@@ -321,7 +330,7 @@ class Coordinator:
 
     @property
     def awaits_other_nodes(self) -> bool:
-        """Whether dependents wait here for tasks that another node may run."""
+        """Whether tasks wait here for others (``after``) that another node may run."""
         return self._state.dependents.awaits_other_nodes
 
     def awaits_any(self, ids: Ids) -> bool:
@@ -332,7 +341,8 @@ class Coordinator:
         return self._state.dependents.flows
 
     def waits_for(self, keys: tuple[bytes, ...]) -> bool:
-        """Whether tasks may wait here for one of these values, so that the node must send ``PermitsFreed``."""
+        """Whether tasks may wait here for a permit of one of these values of ``per``, so that the node must send
+        ``PermitsFreed``."""
         return self._state.partitions.waits_for(keys) or self._state.lines.waits_for(keys)
 
     @property
@@ -373,8 +383,8 @@ class Coordinator:
         return found
 
     def value_lines(self) -> list[ValueLine]:
-        """Returns the lines of values in memory. They may be too many to go through without giving way to the event
-        loop."""
+        """Returns the *lines* in memory: for each value of ``per``, the tasks that wait for a permit. They may be
+        too many to go through without giving way to the event loop."""
         return self._state.lines.all()
 
     def absent_from_lines(self) -> Iterator[tuple[int, int]]:

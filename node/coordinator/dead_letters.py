@@ -1,6 +1,9 @@
-"""Parks dead letters and suspects that wait for a person in the log's store (pure).
+"""Parks the tasks that need a person (pure).
 
-Log entries that cannot be decoded are parked here, too, and so are tasks that were refused because of their ids.
+To *park* a task is to store its message outside of the partitions, where it holds up no other task. That is done
+with *dead letters*, which have failed for good, and with *suspects* (tasks in doubt) that are *held* for a person's
+decision. Log entries that cannot be decoded are parked here, too, and so are tasks that were refused because of
+their ids. A *notice* is a task that tells the application of a parked one.
 """
 
 from __future__ import annotations
@@ -102,7 +105,7 @@ def refused(task: TaskSlice, why: str) -> TaskSlice:
 def occasions_of(put: Closing | TaskSlice, fence: int, ledger: m.LedgerReads) -> list[str]:
     """Returns a text for each task that is parked. A task gets one notice for each text.
 
-    A suspect gets one for each lost claim, whose ``fence`` is given. Several copies of it may be parked.
+    A suspect gets one for each lost claim, whose number (``fence``) is given. Several copies of it may be parked.
 
     A dead letter gets another only after a person has retried it, and not if its claim is lost before it is settled
     (raft/ledger/lost_fences.py). Older ledgers cannot tell these apart, so there its place in the log counts.
@@ -174,7 +177,7 @@ def notice_body(task: str, handler: str, arguments: bytes, reason: str, bytes_ma
 
 
 class Parking:
-    """The tasks that the log's store is writing and has not confirmed yet."""
+    """The tasks that are being parked: the log has not confirmed the write yet."""
 
     def __init__(self, numbers: Iterator[int]) -> None:
         self._numbers = numbers
@@ -207,5 +210,5 @@ class Parking:
         return [put.piece if isinstance(put, Closing) else put for put in self._storing.values()]
 
     def stored(self, ticket: int) -> Closing | TaskSlice:
-        """The store has confirmed: returns what was given to ``put``."""
+        """The log has confirmed the write: returns what was given to ``put``."""
         return self._storing.pop(ticket)

@@ -2,6 +2,9 @@
 
 - ``ClaimedIds``: the ids that this node has claimed or is claiming, until their settlement is answered.
 - ``Ticket``: a proposal to the ledger that is not answered yet.
+
+A *claim* is the ledger's grant to run a task, and a *settlement* tells the ledger how the attempt has ended. With
+``per``, a task also needs a *permit* for its value, such as one customer.
 """
 
 from __future__ import annotations
@@ -21,7 +24,7 @@ from oncekeeper.raft.ledger.limits import Scopes
 class ClaimedIds:
     """The ids that this node has claimed or is claiming. Each is in here at most once.
 
-    The ledger answers a repeated claim of one session with the same fence. So if the log has a task twice, both
+    The ledger answers a repeated claim of one session like the first one. So if the log has a task twice, both
     copies would be granted and run at the same time; this class lets only one of them be claimed.
     """
 

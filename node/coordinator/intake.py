@@ -5,8 +5,12 @@ a time or in the store, or it is queued for a claim (``line_up``). A slice that 
 refused, comes ``back`` and is sorted again. A *guest* (a task that another node has lent) is forgotten instead,
 because its owner has it, too.
 
-The *store* is the log's store of waiting tasks; ``piece.row`` is set for tasks that came from there. The *line* of
-a value of ``per`` has its tasks that wait for a permit. A *Confirm* waits until our replica is up to date.
+A *piece* or *slice* is some neighbouring tasks of one batch. The *store* is a table of waiting tasks beside the
+log; ``piece.row`` is set for tasks that came from there. A partition's *position* is the offset at which its next
+owner would begin to read, so it passes only tasks that have ended, or are on disk elsewhere. A *lane* has the tasks
+that wait for one pool of workers. A *dependent* waits for other tasks (``after``). With ``per``, a task needs a
+*permit* for its *value*, such as one customer, and waits for it in the value's *line*. A *suspect* is a task in
+doubt. A *Confirm* waits until our replica is up to date.
 """
 
 from __future__ import annotations
@@ -106,6 +110,8 @@ class Intake:
                 self.back(piece)
 
     def know(self, event: m.HandlersKnown) -> None:
+        """The application's handlers or the sizes of the pools have changed. With other handlers, all tasks in the
+        lanes and lines are sorted again."""
         self._lanes.size(event.slots, event.without_spare)
         self._lanes.remote = event.remote
         if event.handlers == self._lanes.handlers:
@@ -121,6 +127,7 @@ class Intake:
         self._lines.list_absent(taken)
 
     def reached(self, event: m.WorkerReached) -> None:
+        """A remote worker has come, changed or gone."""
         if self._state.fleet.know(event.lease, event.worker) and self._settings.served:
             # The tasks of other queues stay here only while remote workers serve them.
             self._forwarding.look_at_unserved()
@@ -175,8 +182,8 @@ class Intake:
             self.sort(piece)
 
     def may_join(self, piece: TaskSlice) -> bool:
-        """Whether tasks of this stream may be joined: nothing depends on their submit times or their exact
-        order."""
+        """Whether such tasks may share one slice if they were submitted one by one: nothing depends on their submit
+        times or their exact order."""
         queue = piece.batch.queue
         handler = piece.batch.handler
         info = self._lanes.info(piece)
@@ -199,11 +206,14 @@ class Intake:
                 self.route(part, span)
 
     def route(self, piece: TaskSlice, span: Span) -> None:
+        """Sends the piece to where it waits. ``span``: what the ledger says of all its tasks."""
         if piece.epoch != GUEST:
             for part in self._of_first_submits(piece, span):
                 self._route_first(part, span)
 
     def _of_first_submits(self, piece: TaskSlice, span: Span) -> Sequence[TaskSlice]:
+        """The log may have several submits of one id, and only the first may run. Returns the parts that may go on,
+        and disposes of the others."""
         if not self._later_submits.may_have_any(piece):
             return (piece,)
         return self._going_on(self._later_submits.fates(piece, span.outcome, self._state.wall_ms))
@@ -258,11 +268,12 @@ class Intake:
                 else:
                     self.line_up(piece)
             case Outcome.EXECUTED | Outcome.DEAD | Outcome.CANCELLED | Outcome.MERGED:
-                # A dead task was parked before it was settled, so the position may pass it.
+                # A dead task was stored for a person before it was settled, so the position may pass it.
                 self.settled(piece)
                 if piece.is_sure:
                     self._lines.ended(piece)
-                # A former owner may have written a row. A row with a copy may be that of another task.
+                # A former owner may have stored this delayed task, so delete its row. Not on Kafka, whose rows hold
+                # copies of the tasks: there the row at this offset may belong to another task.
                 if due_by_message(piece) and not self._partitions.costs.store_has_copies:
                     self._delays.ended(piece)
             case Outcome.SUSPECT:
@@ -273,6 +284,7 @@ class Intake:
                 look_ms = -(-due_ms // EARLY_LOOK_MS) * EARLY_LOOK_MS
                 self._partitions.wait(piece, look_ms, Outcome.EARLY)
             case Outcome.HELD if span.detail in self._state.fleet.workers:
+                # A remote worker has the claim, and perhaps no node waits for its report any more.
                 piece.enter(SliceState.HELD)
                 self._state.orphans.append(piece)
             case _:  # claimed by a live session, or an outcome that may be different at the next look
@@ -307,12 +319,15 @@ class Intake:
         )
 
     def _is_held(self, piece: TaskSlice) -> bool:
-        """A hold is no retry, however long: a task in its queue must get no row that a reschedule can move."""
+        """Whether the ledger refuses the tasks only because of a *hold*, which a reschedule sets while it works.
+        Unlike a retry, such a task does not go to the store, however long the hold is: with a row, a task that is
+        in its queue already could be rescheduled."""
         return all(self._ledger.describe(each).why == "held" for each in piece.ids)
 
     def _is_for_store(self, piece: TaskSlice, span: Span) -> bool:
         if span.outcome is Outcome.EARLY and is_far_retry(span.detail) and not self._is_held(piece):
-            # Without a permit it is no retry: a reschedule holds it. With a later time, others would pass it.
+            # An ordered task without a permit has not run, so this is no retry: a reschedule holds it back. If it
+            # were stored with that later time, the tasks behind it would pass it.
             return not has_order(piece.batch) or any(self._ledger.values.of(piece.ids))
         closed = span.outcome is Outcome.EXECUTED or span.outcome in _NOT_FINAL
         if piece.row is not None or closed or not is_kept(piece.batch):
@@ -403,12 +418,15 @@ class Intake:
         _make_ready(piece)
 
     def _is_plain(self, piece: TaskSlice) -> bool:
+        """Whether nothing special keeps the tasks from starting here: no due time, pause or limit, and no need for
+        a process of their own."""
         batch = piece.batch
         if batch.due_ms or batch.queue in self._state.paused or self._is_for_others(piece):
             return False
         return self.may_join(piece) and not any(past.runs_apart for _, past in by_past(self._ledger, piece))
 
     def _line_up_admitted(self, piece: TaskSlice, permit: Permit) -> None:
+        """Goes on with a task that has its permit. It may still have to wait for a debounce or its value's rate."""
         piece.enter(SliceState.SORTING)
         wall_ms = self._state.wall_ms
         is_due_by_row = piece.row is not None and piece.row.reason is WaitsFor.TIME
@@ -459,6 +477,8 @@ class Intake:
                 self._line_up_alike(part)
 
     def _line_up_alike(self, piece: TaskSlice) -> None:
+        """The last step: the tasks go into a lane, to the store, or to a node that serves their queue. Or they wait
+        for another node that has their handler."""
         handler = piece.batch.handler
         queue = piece.batch.queue
         is_paused = queue in self._state.paused and queue not in self._partitions.unread_queues
@@ -576,6 +596,6 @@ class Intake:
             part = piece.part(at, count)
             at += count
             if suspect is not None and suspect.held_by:
-                self.settled(part)  # it was parked before the ledger held it for a human
+                self.settled(part)  # it waits for a person, so its message was stored for that already
             else:
                 self.back(part)

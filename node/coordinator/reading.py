@@ -1,8 +1,9 @@
-"""Reads tasks from the log and from the store of delayed tasks, as far as there is room, and gives them to the
-intake (intake.py) (pure).
+"""Reads tasks as far as there is room, and gives them to the intake (intake.py), which sorts them (pure).
 
-A *second read* gets back the tasks of one stream (queue, handler and priority) that were left in the log for lack
-of room. A *line* has the tasks of one value of ``per`` that wait for a permit."""
+Tasks come from the *log*, to which they were submitted, and from the *store*, a table beside it in which waiting
+tasks have *rows*. A *piece* is some neighbouring tasks of one batch. A *second read* gets back the tasks of one
+stream (queue, handler and priority) that were left in the log for lack of room. A *line* has the tasks of one value
+of ``per``, such as one customer, that wait for the ledger's permit to run."""
 
 from __future__ import annotations
 
@@ -38,7 +39,8 @@ class Reading:
         self._delays = state.delays
         self._partitions = state.partitions
         self.unconfirmed: dict[int, m.LinesLoaded] = {}
-        """Loaded lines that wait until our replica of the ledger is up to date, by the ticket of that Confirm."""
+        """A line may pass a task that still waits for other tasks, but a lagging replica of the ledger cannot tell
+        that. So loads with such tasks wait here until ours is up to date, by the ticket of that Confirm."""
 
     def was_read(self, event: m.WasRead) -> None:
         if not self._partitions.was_read(event):
@@ -144,7 +146,7 @@ class Reading:
             assert row is not None
             for part in self._delays.take_in_hand(row):
                 piece = whole.part(part.offset - row.offset, part.count)
-                if row.reason is WaitsFor.TIME:  # its debounce is over nevertheless
+                if row.reason is WaitsFor.TIME:  # it has a permit, and its debounce is over, whatever its row says
                     self._delays.hand_on(piece, min(row.due_ms, self._state.wall_ms))
                 else:
                     self._bodies.add(piece)
@@ -172,7 +174,8 @@ class Reading:
     # --- reading on ---------------------------------------------------------------------------------------------
 
     def read_more(self, is_routine: bool) -> None:
-        """``is_routine``: what only waits for a time is left to a later call."""
+        """Asks for the next reads of the log, and the next reads and writes of the store. With ``is_routine``, what
+        only waits for a time is left to a later call."""
         skips_store = is_routine and not self._lines.has_met_rules and self._delays.is_idle
         if skips_store and self._partitions.are_read:
             return

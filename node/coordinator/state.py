@@ -1,4 +1,9 @@
-"""What the duties of the coordinator share: the clocks, the session, and the places where tasks wait (pure)."""
+"""What the duties of the coordinator share: the clocks, the session, and the places where tasks wait (pure).
+
+The *session* is this node's registration in the ledger, and its *lease* the time for which it may start tasks
+without another confirmed heartbeat. The *store* is a table of waiting tasks beside the log. With ``per``, a task
+needs a *permit* for its *value*, such as one customer, and waits for it in the value's *line*.
+"""
 
 from __future__ import annotations
 
@@ -51,6 +56,7 @@ class CoordinatorState:
 
     def __init__(self, ledger: LedgerReads, settings: CoordinatorSettings) -> None:
         self.ledger = ledger
+        """This node's replica of the ledger. It may lag behind the others."""
         self.settings = settings
         self.now_ms = 0
         """The machine's monotonic clock at the present event."""
@@ -68,7 +74,8 @@ class CoordinatorState:
         self.effects: list[m.Effect] = []
         """What was decided since the coordinator last returned effects."""
         self.numbers = itertools.count(1)
-        """Gives out the numbers by which answers name their effect, and reports their Work."""
+        """Gives out the numbers by which answers name their effect, and a worker's reports the tasks that it
+        got."""
 
         self.partitions = Partitions(settings)
         """The partitions that this node owns, and how far each is read and settled."""

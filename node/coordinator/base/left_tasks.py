@@ -1,8 +1,8 @@
 """Where the tasks stand that this node has seen, but does not keep in memory (pure).
 
-They stay in the log (``LeftTasks``) or in the store of delayed tasks (``LeftRows``), until their stream (the
-tasks of one queue, handler and priority) has room for them. node/coordinator/backlog.py decides which tasks are
-left there.
+Such tasks are *left*. They stay in the log (``LeftTasks``), or as *rows* in the store, a table of waiting tasks
+beside the log (``LeftRows``), until their stream (the tasks of one queue, handler and priority) has room for them.
+node/coordinator/backlog.py decides which tasks are left there.
 """
 
 from __future__ import annotations
@@ -88,7 +88,8 @@ class LeftRows:
 
     def __init__(self) -> None:
         self._rows: dict[tuple[StreamName, int], list[tuple[int, WaitRow]]] = {}
-        """A heap for each stream and partition. Each row comes after the ``_round`` in which it was left."""
+        """A heap for each stream and partition. Its entries are (the ``_round`` in which the row was left, the
+        row)."""
         self._round = 1
         """Grows with each row that is taken out. So a row that is left later sorts behind those that have waited
         longer."""

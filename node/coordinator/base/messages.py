@@ -11,7 +11,9 @@ These fields and words mean the same wherever they occur:
     number   names a Work: some tasks that were handed to a worker together
     lane     a pool of workers, such as "io" or "cpu"
     lease    the number of a remote worker's lease in the ledger
-    store    the log's store of waiting tasks, in which tasks have *rows*
+    store    a table of waiting tasks beside the log, in which tasks have *rows*
+    position of a partition: the offset at which its next owner would begin to read
+    value    what ``per`` names, such as one customer. A task needs a *permit* for its value from the ledger
 """
 
 from __future__ import annotations
@@ -70,7 +72,7 @@ class Assigned(msgspec.Struct, frozen=True):
     served: Mapping[int, frozenset[str]] = msgspec.field(default_factory=dict)
     """The queues that the owner of each partition serves (an empty set: all), if this node serves only some."""
     costs: Costs = msgspec.field(default_factory=Costs)
-    """Those of the log."""
+    """What the kind of log makes cheap or dear, such as whether its store needs a copy of each task."""
 
 
 class WorkersReady(msgspec.Struct, frozen=True):
@@ -149,7 +151,7 @@ class Unfollowed(msgspec.Struct, frozen=True):
     to settle: the ledger is asked about them again after ``wait_ms``."""
 
     number: int
-    runs: tuple[tuple[int, int], ...]  # positions: (first, count)
+    runs: tuple[tuple[int, int], ...]  # which tasks of the Work: (index of the first, count)
     wait_ms: int
 
 
@@ -303,7 +305,8 @@ class Tick(msgspec.Struct, frozen=True):
 
 
 class EconomyChanged(msgspec.Struct, frozen=True):
-    """Whether proposals come steadily, and no node waits for a task's end (raft/consensus/economy.py)."""
+    """``saves``: proposals come steadily, and no node waits for a task's end. So settlements may wait a moment, and
+    share a proposal (raft/consensus/economy.py)."""
 
     saves: bool
 
@@ -438,7 +441,8 @@ class FindArguments(msgspec.Struct, frozen=True):
 
 
 class WalkFlows(msgspec.Struct, frozen=True):
-    """Let ``FlowWalks`` go on with these flows."""
+    """Search on in these *flows* (a task with all that it submits, to any depth) for a task that has not ended. The
+    answer is FlowsWalked."""
 
     flows: tuple[Flow, ...]
 
@@ -476,7 +480,7 @@ class Release(msgspec.Struct, frozen=True):
 
     number: int
     at: int
-    """With ``count``: the positions of the tasks in that Work."""
+    """With ``count``: which tasks of that Work, by their index in it."""
     count: int
 
 

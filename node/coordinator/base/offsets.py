@@ -1,4 +1,6 @@
-"""Keeps track of which offsets of a partition are settled, because tasks settle out of order (pure)."""
+"""Keeps track of which offsets of a partition are *settled*: their tasks need not be read again (pure).
+
+Tasks settle out of order. The *position* is the lowest offset that is not settled."""
 
 from __future__ import annotations
 

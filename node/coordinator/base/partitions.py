@@ -1,12 +1,17 @@
 """The partitions that a node owns: what was read of each, what waits, and how far each is settled (pure).
 
-Tasks settle out of order, but a log keeps only one committed position for each partition. A position moves over a
-task only after ``settled`` was called for that task: committing a position above an unsettled task would lose the
-task in a crash. Nor does it move over a task that was *left* in the log, because the node had no room for it
-(left_tasks.py). A *second read* gets such tasks back, for one stream (queue, handler and priority) at a time.
+A task is *settled* here when nobody need read it from the log again: it has ended, or is on disk elsewhere. Tasks
+settle out of order, but a log keeps only one *position* for each partition, the offset at which its next owner
+begins to read. A position moves over a task only after ``settled`` was called for that task: committing a position
+above an unsettled task would lose the task in a crash. Nor does it move over a task that was *left* in the log,
+because the node had no room for it (left_tasks.py). A *second read* gets such tasks back, for one stream (queue,
+handler and priority) at a time.
 
 Each ownership of a partition is an *epoch*. Tasks that were read under an earlier epoch may still be settled in the
 ledger, but they neither wait here nor move the position, because the partition's next owner reads them again.
+
+A *piece* is some neighbouring tasks of one batch. The *store* is a table of waiting tasks beside the log. A *value*
+is what ``per`` names, such as one customer.
 """
 
 from __future__ import annotations
@@ -85,7 +90,7 @@ class Partitions:
         self._paused: frozenset[str] = frozenset()
         """The queues that are paused now."""
         self.costs = Costs()
-        """Those of the log."""
+        """What the kind of log makes cheap or dear, such as whether its store needs a copy of each task."""
 
     def describe(self, queues: Mapping[int, str], costs: Costs) -> None:
         """Call it with the fields of ``Assigned``, before ``assign``."""
@@ -196,9 +201,9 @@ class Partitions:
     # --- waiting by time --------------------------------------------------------------------------------------
 
     def wait(self, piece: TaskSlice, until_ms: int, why: Outcome | None, value: bytes = b"") -> None:
-        """Lets the piece wait. ``why``: NEW if only the due time in its message is ahead; None if only another
-        node has its handler; else the ledger's outcome. ``value``: the key for which ``take_freed`` ends the
-        wait early."""
+        """Lets the piece wait. ``why``: NEW if it waits only for a due time, a debounce or its value's rate; None
+        if only another node has its handler; else the ledger's outcome. ``value``: the key of a value of ``per``.
+        If ``take_freed`` is called with it, the wait ends early."""
         piece.enter(_WAITING.get(why, SliceState.TIMED))
         if self.is_ours(piece):
             self._waiting.add(piece, until_ms, why, value)
@@ -277,7 +282,8 @@ class Partitions:
 
         ``may_read_on``: whether further tasks of a partition may be read. ``wanted``: how many tasks a stream
         wants back, of those that it has left in a partition. ``in_overflows``: how many tasks of a partition do not
-        count for its window, because their memory has its own bound (node/coordinator/waiting/value_overflows.py).
+        count for ``window_max``, the bound on its unsettled tasks, because their memory has its own bound
+        (node/coordinator/waiting/value_overflows.py).
         """
         reads = []
         for number, partition in self._owned.items():

@@ -8,8 +8,9 @@ import msgspec
 class ValueSettings(msgspec.Struct, frozen=True):
     """Limits for tasks that wait behind others with the same value of ``per``, such as the same customer.
 
-    The waiting tasks of one value are its *line*. A *sweep* looks through the log's store for lines that are not in
-    memory. A line's *overflow* has whole rows of the log that hold only its value."""
+    A task needs a *permit* for its value from the ledger. The tasks that wait for one are the value's *line*, which
+    is *blocked* while no permit is free. A *sweep* looks through the store of waiting tasks for lines that are not
+    in memory. A line's *overflow* has whole batches (rows of the log) that hold only its value."""
 
     tasks_max: int = 65_536  # in memory; beyond, each line keeps one task, and a blocked line none
     line_tasks: int = 256  # of one line in memory
@@ -33,8 +34,8 @@ class CoordinatorSettings(msgspec.Struct, frozen=True):
     node: str
     """This node's name."""
     horizon_ms: int = 50  # how far ahead to claim (node/coordinator/scheduling/lane.py)
-    rerun_horizon_ms: int = 200  # the same for on_doubt="rerun": suspects of those handlers need no check
-    keeps_journals: bool = True  # False in a container without a disk
+    rerun_horizon_ms: int = 200  # the same for on_doubt="rerun", whose tasks in doubt just run again
+    keeps_journals: bool = True  # whether workers' records of tasks survive a crash; not in a container
     has_links: bool = True  # whether it reaches the remote workers of other nodes. Containers do not
     claim_max: int = 32_768  # tasks of one kind claimed and not ended
     work_ms: int = 20
@@ -51,7 +52,7 @@ class CoordinatorSettings(msgspec.Struct, frozen=True):
     read_max: int = 8_192  # tasks of one read
     window_max: int = 500_000  # unsettled tasks of one partition; beyond, reading it pauses
     held_look_ms: int = 100  # how often to look again at tasks that another node has claimed
-    testimony_wait_ms: int = 1_500  # how long a suspect waits for the testimony of its former holder
+    testimony_wait_ms: int = 1_500  # how long a task in doubt waits for a report of its former holder
     check_wait_ms: int = 300_000  # how long a check that cannot tell is asked again, before a person is asked
     grace_ms: int = 0
     """How long a task may usually run on after its holder's lease has ended."""

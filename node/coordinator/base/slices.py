@@ -7,6 +7,9 @@ Tasks that were submitted one by one are joined into slices (node/coordinator/jo
 The parts of the coordinator hand slices to each other. Each part that takes a slice calls ``enter`` with the state
 that it stands for, and ``MOVES`` has the transitions that are allowed. In the code a single slice is a ``piece``,
 because ``slice`` is a built-in of Python.
+
+The *log* has the submitted tasks in partitions, and a task's *body* is its arguments. The *store* is a table of
+waiting tasks beside the log. A partition's *position* is the offset at which its next owner would begin to read.
 """
 
 from __future__ import annotations
@@ -107,7 +110,7 @@ class Seat(NamedTuple):
 
 
 class TaskSlice(msgspec.Struct, eq=False):
-    """``count`` tasks of ``batch`` from position ``at``, which stand at ``offset`` of a partition.
+    """``count`` tasks of ``batch`` from its index ``at`` on, which stand at ``offset`` of a partition.
 
     ``epoch`` is the number of this node's ownership of the partition. Tasks of an earlier epoch may still be
     settled, but move no position. ``row`` is set if the tasks came from the store of delayed tasks
@@ -163,7 +166,7 @@ class TaskSlice(msgspec.Struct, eq=False):
         return self._ids
 
     def id_at(self, offset: int) -> TaskId:
-        """Returns the id of one task of a slice that is not joined."""
+        """Returns the id of one task. Not for a JoinedSlice."""
         ids = self.batch.ids
         at = self.at + offset - self.offset
         return ids.keys[at] if ids.keys else ids.runs[0][0] + at
@@ -340,7 +343,8 @@ class Mailbox(list[T]):
 
 
 class SpanReader:
-    """Reads an answer that runs over the ids of several pieces in order, piece by piece."""
+    """Reads an answer of the ledger, piece by piece. It is a list of *spans*, each with the outcome for the next
+    few ids, and runs over the ids of several pieces in order."""
 
     def __init__(self, spans: Iterable[Span]) -> None:
         self._rest = iter(spans)

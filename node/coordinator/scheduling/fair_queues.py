@@ -1,5 +1,8 @@
 """The tasks that wait for one pool of workers, and which of them is next (pure).
 
+A *slot* is the room for one running task in the pool, and *slot time* is how long tasks take it up. A *piece* is
+some neighbouring tasks of one batch.
+
 Between queues: start-time fair queueing (Goyal, Vin and Cheng, SIGCOMM 1996). Each queue has a virtual start time,
 which grows by the slot time that its tasks take, divided by the queue's weight. The queue with the lowest start is
 next. So queues that have tasks waiting share the workers' time by their weights, however many tasks one of them
@@ -14,7 +17,9 @@ Usually a task has waited since this node has read it. Under a limit, it has wai
 the nodes compare their tasks with each other (raft/ledger/limit_queue.py).
 
 The tasks of each handler and level wait in a list of their own (``Stream``). If no task of a handler may be claimed
-now, the others go on.
+now, the others go on. A task that higher levels pass for too long is *lifted* to their level. (A ``StreamName``
+groups tasks a little differently: by queue, handler, the priority given at the submit, and whether they are
+delayed.)
 """
 
 from __future__ import annotations
@@ -235,7 +240,7 @@ class FairQueues:
         return -between_queues(level_of(sort_key)) if self._order.is_strict else 0, start
 
     def give_away(self, stream: Stream, count: int) -> TaskSlice:
-        """Like ``take``, for tasks that use no slot of this pool."""
+        """Like ``take``, for tasks that use no slot of this pool, because another node borrows them."""
         queue = stream.queue
         sort_key = stream.sort_key
         piece = stream.pieces.popleft()
@@ -247,7 +252,8 @@ class FairQueues:
         if stream.overtaking is not None:
             place = piece.partition, piece.offset
             self._taken[stream_name(piece.batch)] = _Taken(place, stream.level, stream.overtaking)
-            # If the piece was not lifted, the urgent tasks have left a gap. So the next one is patient again.
+            # If the piece got its turn without being lifted, the urgent tasks have left a gap. Then the count of
+            # how often the stream was passed begins anew.
             stream.overtaking = (
                 stream.overtaking.after(slot_time) if level_of(sort_key) > stream.level else None
             )

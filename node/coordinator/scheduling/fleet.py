@@ -1,5 +1,9 @@
 """Which remote worker has room for the next tasks (pure).
 
+A worker is known by its *lease*, its number in the ledger. It has *lanes* (pools, such as "io"), each with a *slot*
+for every task that can run at once. A *seat* names the worker and lane that get some tasks. A *look* is one round
+in which this node chooses what to claim.
+
 Every node claims tasks for every worker, so the nodes share each worker's slots. They tell each other how many
 slots they use, and for which queues they find no room: for those they are *hungry*.
 
@@ -37,8 +41,9 @@ ROTATE_MS: Final = 1_000
 """The slots that cannot be shared equally go to other nodes after so long."""
 HUNGRY_LOOK_MS: Final = 250
 WORKERS_A_LOOK: Final = 64
-"""In one lane. A claim for thousands of workers would keep every node busy for longer than its session lasts. And
-all nodes would take the same slots before they hear that the others are hungry."""
+"""How many workers get tasks of one lane in one look. A claim for thousands of workers would keep every node busy
+for longer than its session lasts. And all nodes would take the same slots before they hear that the others are
+hungry."""
 
 
 class _Group(msgspec.Struct, eq=False):
@@ -72,7 +77,7 @@ class Fleet:
         self.workers: dict[int, RemoteWorker] = {}
         """The workers that this node reaches, by their leases."""
         self.by_queue: Counter[str] = Counter()
-        """How many of this node's tasks are at remote workers."""
+        """How many of this node's tasks are at remote workers, by queue."""
         self.has_news = False
         """Whether ``load`` has changed. Whoever tells the other nodes resets it."""
         self._groups: dict[tuple[frozenset[str], bytes], _Group] = {}
@@ -226,7 +231,8 @@ class Fleet:
                 if (room := self._free(worker, lane, parts == SLOT, rivals, kept) // parts) > 0:
                     self._groups[name] = self._groups.pop(name)  # groups take turns
                     self._seated[lane].add(lease)
-                    # Tasks are spread, but not in less than a slot takes: each worker costs a claim and a message.
+                    # Spread the tasks over the workers. But give each at least enough to fill one slot, because
+                    # each worker costs a claim and a message.
                     spread = max(-(-count // len(workers)), SLOT // parts)
                     return Seat(lease, worker.name, lane, parts), min(room, count, spread)
         return None
@@ -252,7 +258,8 @@ class Fleet:
         return sorted([self._node, *others])
 
     def _free(self, worker: RemoteWorker, lane: str, is_long: bool, rivals: list[str], kept: int) -> int:
-        """Returns how many parts of the worker's slots this node may still take."""
+        """Returns how many parts of the worker's slots this node may still take. ``rivals``: the nodes that share
+        them. ``kept``: the slots that are reserved for other queues."""
         slots = worker.rooms[lane]
         share, larger = divmod(slots, len(rivals))
         if larger:

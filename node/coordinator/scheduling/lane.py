@@ -1,5 +1,9 @@
 """How much a node may claim for one of its own pools of workers (pure).
 
+A *lane* is one pool with the tasks that wait for it. The pool has a *slot* for each task that it can hold at once.
+A *Work* is the tasks that a worker gets in one message. *Isolated* tasks do not run beside others in their process,
+and *pulled* ones are fetched and run by a program outside of the cluster.
+
 A node claims only tasks that it is about to start, so that few are in doubt when it dies. "About to" is a span of
 time and not a number of tasks. The target is twice what was finished of a handler in the last ``horizon_ms`` (an
 exponentially weighted rate), and never less than one task for each free slot and a small prefetch. So tasks of five
@@ -9,7 +13,8 @@ The factor of two lets the claim grow while the workers keep up: it doubles with
 start (Jacobson, 1988). When something limits the workers (their number, a lock, a disk),
 the rate stops growing, and so does the claim.
 
-Handlers with ``on_doubt="rerun"`` get a longer horizon, because their suspects cost a rerun and no check.
+Handlers with ``on_doubt="rerun"`` get a longer horizon, because their tasks in doubt simply run again, and need no
+check.
 
 Long tasks (learned_classes.py) are claimed only for a slot that is free, and never for the last slots of a pool:
 these slots are kept for short tasks, so that they never wait behind long ones. A small pool whose size the
@@ -35,7 +40,7 @@ from oncekeeper.worker.messages import (
 )
 
 RATE_MS = 50.0  # time constant of the exponentially weighted rate
-GROWTH = 2.0
+GROWTH = 2.0  # the factor of two above
 RUN_US_UNKNOWN = 10_000.0  # a first guess, replaced by the first report
 AHEAD_US = 1_000_000  # while tasks take longer than this, long tasks are claimed only for free places
 ISOLATED_WORK_US = 10_000  # running time of one Work of isolated tasks
@@ -88,8 +93,9 @@ class Lane:
     """How many tasks the pool can hold at once."""
     _settings: CoordinatorSettings
     _learned: LearnedClasses
+    """Knows which handlers are short, and which are long."""
     _ahead: int = 0  # how many of the slots only hold tasks that are claimed ahead, and run nothing
-    number: int = 0  # its name in the ledger's queue for limits
+    number: int = 0  # names the lane in the ledger, where lanes queue up for a limit of rate or concurrency
 
     name: str = field(default="", kw_only=True)
     """The kind of the pool, such as "io" or "cpu"."""
@@ -171,7 +177,8 @@ class Lane:
     def idle_slots(self, name: str, ready: int, is_claimed_ahead: Callable[[str], bool]) -> int:
         """Returns in how many of the ``ready`` slots a task of the handler would start at once.
 
-        Short tasks that are claimed ahead do not count. They would never leave a slot, and the workers take turns.
+        Short tasks that are claimed ahead do not count as taking a slot. There are so many that no slot would ever
+        seem idle, and yet a new task need not wait for them, because the workers take the handlers in turns.
         """
         long = short = 0
         for other, stats in self._handlers.items():
@@ -184,7 +191,8 @@ class Lane:
         idle = ready - long - short
         is_its_only_slot = idle == 1 and not self.handler(name).outstanding
         if ready >= SHARED_SLOTS_MIN and not is_its_only_slot and self._starves_another(name):
-            # Otherwise the oldest tasks would take each idle slot, until their whole backlog has run.
+            # Leave one slot to that other handler. Otherwise the handler with the oldest tasks would take each idle
+            # slot, until its whole backlog has run.
             return idle - 1
         return idle
 

@@ -1,6 +1,9 @@
 """The lanes of a node, one for each kind of pool: in which one a task waits, and who gets it (pure).
 
-lane.py says how much may be claimed for a pool.
+A *lane* is a pool of workers with the tasks that wait for it. The pool has a *slot* for each task that it can hold
+at once, and lane.py says how much may be claimed for it. A *piece* is some neighbouring tasks of one batch, and a
+*stream* the waiting tasks of one queue, handler and priority. *Pulled* tasks are fetched and run by a program
+outside of the cluster.
 
 An I/O handler that turns out to compute moves to the lane COMPUTING, and moves back when it stops computing. All
 its tasks move with it, those that wait and those that run. So their counts stay right.
@@ -74,6 +77,7 @@ class Lanes:
     def __init__(self, settings: CoordinatorSettings, fleet: Fleet) -> None:
         self._settings = settings
         self._fleet = fleet
+        """The remote workers."""
         self.handlers: Mapping[str, HandlerInfo] = {}
         """What the application registers, by name."""
         self.remote: frozenset[str] = frozenset()
@@ -97,8 +101,8 @@ class Lanes:
         """The pairs of queue and handler whose ready tasks found no slot when this node last chose what to claim.
         Other nodes are offered these. Each has the time since which this node has claimed none of them."""
         self._was_crowded: dict[Kind, int] = {}
-        """``crowded`` of the time before, from which it takes these times. A pair is removed when one of its tasks
-        is claimed."""
+        """What ``crowded`` was after the choice before. A pair that is still crowded keeps its time from here,
+        unless one of its tasks is claimed: that removes it."""
         self.counts = StreamCounts()
         """How many tasks wait in all lanes, by stream and partition."""
         self._order = QueueOrder()
@@ -134,7 +138,8 @@ class Lanes:
         waiting = self.take_out(lambda piece: True)
         for name, info in handlers.items():
             if info.lane not in self._lanes:  # a handler whose tasks are pulled has a lane of its own
-                # Only the cluster in memory has slots for that kind. It runs such tasks itself, without a program.
+                # Usually it begins without slots. Only the in-memory cluster for tests has some for the kind
+                # "pulled", because it runs such tasks itself.
                 of_kind = self._lanes.get(info.kind) if info.kind == "pulled" else None
                 self._lanes[info.lane] = self._lane(info.lane, of_kind.slots if of_kind else 0)
             if (former := self._ever.get(name)) is not None and former.lane != info.lane:
@@ -154,6 +159,8 @@ class Lanes:
         return self.handlers.get(piece.batch.handler)
 
     def rule_of(self, piece: TaskSlice) -> ValueRule | None:
+        """Returns the rule of ``per`` that the tasks obey, if any. It may be the handler's, or come with their
+        message."""
         info = self.handlers.get(piece.batch.handler)
         carried = piece.batch.per
         text = "" if info is None else info.per
@@ -291,8 +298,8 @@ class Lanes:
     def seat_guest(self, piece: TaskSlice, gate: LimitGate, now_ms: int, is_urgent: bool) -> TaskSlice | None:
         """Returns as many of another node's tasks as may be claimed now, with their seat.
 
-        With links, their owner reaches the same remote workers, and finds the idle ones itself. So only tasks that
-        go ahead of this node's own get its share of these."""
+        If nodes reach each other's remote workers (``has_links``), the tasks' owner finds the idle ones itself.
+        Then guests go to a remote worker only if they are more urgent than this node's own tasks."""
         only_own = self._settings.has_links and not is_urgent
         seat, room = self._room(self.of(piece), piece.batch.handler, piece, gate, now_ms, only_own)
         if room <= 0:

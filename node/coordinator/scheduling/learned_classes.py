@@ -1,9 +1,9 @@
 """How the tasks of a handler are classed, learned from how long they run and compute (pure).
 
-**Short or long.** Long tasks never get the last slots of a pool (lane.py), so short ones need not wait for them. A
-handler is long if its last tasks took more than LONG_US on average, and short if they took less than SHORT_US.
-A handler that was declared ``length="long"`` is long, whatever is measured. One that nobody has measured yet counts
-as long, but may try one of the last slots.
+**Short or long.** A pool of workers has a *slot* for each task that it can hold. Long tasks never get the last
+slots (lane.py), so short ones need not wait for them. A handler is long if its last tasks took more than LONG_US on
+average, and short if they took less than SHORT_US. A handler that was declared ``length="long"`` is long, whatever
+is measured. One that nobody has measured yet counts as long, but may try one of the last slots.
 
 **I/O or CPU.** A handler on threads is a CPU handler if its tasks need more than CPU_US of processor time each.
 Then they run in other processes than those of I/O handlers, because only one thread of a process at a time can run

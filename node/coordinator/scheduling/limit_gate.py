@@ -1,8 +1,9 @@
 """How much the cluster's limits let this node claim now (pure).
 
 The ledger enforces the limits (raft/ledger/limits.py). This node reads its own replica first, so that it rarely
-asks in vain. If nothing is free, it asks once for one task, to get a ticket in the ledger's queue, and then waits
-for its turn. Each lane (a pool of workers) asks for itself, so that none of them can starve another.
+asks in vain. If nothing is free, it asks once for one task, in order to be refused: that gives it a *ticket*, a
+place in the ledger's queue of those who wait for the limit. Then it waits for its turn. Each lane (a pool of
+workers) asks for itself, so that none of them can starve another.
 
 A *scope* names a limit, such as "queue:mail". A task's *sort key* says since when it is ready, and how urgent it
 is. The tickets are in that order.
@@ -90,7 +91,8 @@ class LimitGate:
         self.reserved: dict[str, int] = {}
         """For each queue that has some: how many slots long tasks of other queues do not take."""
         self.look_ms: int | None = None
-        """When to look again, because something may be free then."""
+        """When to try to claim again, because a limit may allow more then. None: no limit has held anything
+        back."""
 
     # --- what the code declares -------------------------------------------------------------------------------
 
@@ -216,7 +218,7 @@ class LimitGate:
             limits.ticket_until_ms(waiter, sort_key, ledger.version) >= ledger.now_ms + TICKET_MS // 2
         )
         if queues_up and not has_ticket and (lane, scopes) not in self._asked:
-            return 1
+            return 1  # the ledger will probably refuse this task, and so give us a ticket
         look_ms = self._now_ms + min(max(wait_ms, LOOK_MS_MIN), LOOK_MS_MAX)
         self.look_ms = look_ms if self.look_ms is None else min(self.look_ms, look_ms)
         return 0

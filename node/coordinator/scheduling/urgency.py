@@ -12,7 +12,7 @@ level. So the key of an ordinary task is just its time, as in every release, and
 (raft/ledger/limit_queue.py) sorts by levels without knowing them.
 
 Levels alone would let a steady stream of urgent tasks starve all others. So tasks that are passed again and again
-get a share of the workers (``Overtaking``).
+get a share of the workers (``Overtaking``). It is counted in *slot time*: how long tasks take up a worker's room.
 """
 
 from __future__ import annotations

@@ -1,9 +1,10 @@
 """Asks the ledger for permits for the first tasks of the lines that may go on (value_lines.py) (pure).
 
-A *line* has the waiting tasks of one value of ``per``, such as one account. The request for a task goes into the
-same proposal as the settlement of the task before it. If a worker is free, its claim goes there, too
-(node/coordinator/claimer.py). So the next task of an account starts one entry of the ledger after that one has
-ended.
+A *line* has the waiting tasks of one value of ``per``, such as one account. A task may start only with a *permit*
+for its value, and is *admitted* when it has one. A *settlement* tells the ledger how a task has ended, which may
+free its permit. The request for a task goes into the same proposal as the settlement of the task before it. If a
+worker is free, its claim goes there, too (node/coordinator/claimer.py). So the next task of an account starts one
+entry of the ledger after that one has ended.
 """
 
 from __future__ import annotations
@@ -152,6 +153,7 @@ class Admissions:
         return list(found.values())
 
     def _given_up(self, closings: Iterable[Closing]) -> Iterator[bytes]:
+        """Yields the key of the value for each permit that these settlements will free."""
         for closing in closings if self._ledger.values.permits else ():
             if closing.result is Result.DONE:
                 yield from [permit.key for permit in self._ledger.values.of(closing.piece.ids)]

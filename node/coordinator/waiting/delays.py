@@ -3,15 +3,20 @@
     read, not due --Defer--> store -- due_queue.py --> a piece with a row --claimed, run, settled--> dropped
                                                   |  retry: MoveDelayed, back to the store
 
+The *store* is a table beside the log. It has a *row* for some neighbouring tasks (in memory: a *piece*), with the
+time at which they are due. To *hand on* or *defer* tasks is to write that row. Then the partition's *position*, the
+offset at which its next owner would begin to read, may pass them. An *epoch* is one ownership of a partition, and a
+*ticket* the number by which an answer names its request.
+
 A former owner of the partition may have handed a task on already, and somebody may have rescheduled it since. So
 the message alone decides whether a task goes to the store (``is_kept``), and every owner hands such a task on,
 however soon it is due. The store keeps a row that it has already, and the row alone says when the task is due.
 Otherwise a rescheduled task would run by the time in its message.
 
-A task that is due soon after it was submitted waits in memory, unless it has an order. When its time has come, it
-is looked up in the store (``look_up``): it has a row there only if somebody rescheduled it, and then the row says
-when it is due. A piece that could not run yet is looked up or fetched again before it runs (``again``), for the
-same reason.
+A task that is due soon after it was submitted waits in memory, unless ``per`` keeps it in order with other tasks.
+When its time has come, it is looked up in the store (``look_up``): it has a row there only if somebody rescheduled
+it, and then the row says when it is due. A piece that could not run yet is looked up or fetched again before it
+runs (``again``), for the same reason.
 
 Tasks of a paused queue are handed on, too, until the queue is resumed (``until_resumed``). In memory they would
 take the room of other tasks, and the position of their partition could not move for as long as the pause lasts.
@@ -71,7 +76,7 @@ memory, by the machine's monotonic clock. The position cannot pass it meanwhile.
 """
 DEFERRING_MAX = 32_768
 """How many tasks may be on their way to the store. Above this, reading pauses."""
-DEFERRING_SLICES_MAX = 4_096
+DEFERRING_SLICES_MAX = 4_096  # the same for pieces
 DEFER_ROWS_MAX = 512
 """Rows of one write to the store. They are made on the event loop, and holding it for long would delay Raft."""
 RELOAD_MS = 15_000
@@ -132,17 +137,20 @@ class DueEntry:
 class Delays:
     _partitions: Partitions
     _numbers: Iterator[int]
+    """Gives out the tickets."""
     _due_queue: DueQueue
     """The rows that this node has loaded, until they are due."""
     _dependents: Dependents
+    """Knows which rows wait for other tasks, and says when to look at them again."""
     _ledger: m.LedgerReads
 
     tasks = 0
     """How many tasks are on their way to the store, or being looked up there."""
     left: LeftRows = field(factory=LeftRows, init=False)
-    """Due rows that stay in the store, because their stream has no room in memory."""
+    """Due rows that stay in the store, because their *stream* (the tasks of one queue, handler and priority) has no
+    room in memory."""
     lines_written: Mailbox[TaskSlice] = field(factory=Mailbox, init=False)
-    """Pieces from ``until_admitted`` that the store has now."""
+    """Pieces that wait for their value of ``per`` (``until_admitted``), and whose rows were just written."""
     _wanted: set[WaitRow] = field(factory=set, init=False)
     """Rows that were left, and are being fetched again."""
     _arrived: set[WaitRow] = field(factory=set, init=False)
@@ -230,8 +238,8 @@ class Delays:
     def until_resumed(self, piece: TaskSlice, may_have_run: bool) -> None:
         """Lets the piece wait in the store until its queue is resumed.
 
-        The row also records ``may_have_run`` (see ``Intake.may_have_run``), because after a long pause
-        the age of the task does not tell it any more.
+        ``may_have_run``: the tasks are so old that they may have run, and the ledger has forgotten it. The row
+        records that, because after a long pause all tasks are old, also those that surely have not run.
         """
         self._without_time(piece, when_resumed(piece.batch.queue) + may_have_run)
 
@@ -267,7 +275,8 @@ class Delays:
         self._without_time(piece, when_executed(before.key, may_have_run))
 
     def until_admitted(self, piece: TaskSlice, due_ms: int) -> bool:
-        """Lets the piece wait in the store for its value. Returns whether that needs a write."""
+        """Lets the piece wait in the store for a permit of its value of ``per``. ``due_ms`` is a hash of that
+        value. Returns whether that needs a write."""
         self._without_time(piece, due_ms)
         return piece.row is None or piece.row.due_ms != due_ms
 
@@ -308,7 +317,8 @@ class Delays:
                 self._dependents.stored(WaitRow(due_ms, piece.partition, piece.offset, piece.count), piece)
 
     def deferred(self, ticket: int) -> list[TaskSlice]:
-        """The store has written the tasks. Returns the pieces that ``confirmed`` must get after a Confirm.
+        """The store has written the tasks. Returns the pieces that ``confirmed`` must get once our replica of the
+        ledger is up to date.
 
         A task may have ended before its row was written. Nobody else would delete that row before its wait is over,
         which may be never. But a task that only seems cancelled, because our replica lacks its retry, needs its

@@ -4,6 +4,10 @@
                            |                          |
                            `-- the awaited task ended --> looked at again: it runs, or waits for the next
 
+Such a task is a *dependent*. The *store* is a table beside the log, in which waiting tasks have *rows*. A *piece*
+is some neighbouring tasks of one batch. A partition's *position* is the offset at which its next owner would begin
+to read.
+
 Only the ledger says what was executed, and "executed" is final. So a dependent never starts early, whatever was
 lost or forgotten here: the worst that can happen is that nobody looks at it again. The node may miss the end of a
 task, so it looks at its dependents again when it gets a partition, after a snapshot, and at intervals.
@@ -21,7 +25,8 @@ The tasks of a chain are neighbours in one partition (oncekeeper/log/partitionin
 the proposal that settles the one before (``take_next``). The ledger rejects that claim if the settlement has
 failed.
 
-A dependent of a whole flow waits in the same way, for the task that a walk of the flow has found (flows.py).
+A *flow* is a task with all that it submits, to any depth. A dependent of a whole flow waits in the same way, for an
+unfinished task that a *walk* (a search through the flow) has found (flows.py).
 
 The ledger does not store dependents, because a million of them would fill the memory and snapshots of all nodes,
 and each new rule about them would need a new ledger version. The node that runs a task does not submit the next one
@@ -59,14 +64,18 @@ ROWS_MAX = 200_000
 Tasks with an order are always indexed, because later tasks of their value pass them only then."""
 _STARTED = frozenset({"retry", "released", "testimony"})
 """The ledger's reasons for waiting that show an earlier claim of the task. At that claim, the tasks before it had
-been executed. A ruling shows no such claim: a recovery also puts dependents in doubt that could not start yet."""
+been executed. The resolution of a doubt shows no such claim: a recovery also puts dependents in doubt that could
+not start yet."""
 _NOT_WALKED = Before(0, None)
 """Stands for the awaited task while a flow was not walked yet. No task has this id."""
 
 
 def look_before(ledger: LedgerReads, batch: TaskBatch) -> Before:
+    """Returns the task that the batch must wait for, and the last task before it that has failed. Each may be
+    None."""
     after = batch.after
-    # A recovery has left the dependents that it knew to a person, who may have let these start.
+    # After a recovery, a task in ``after`` may have been merged into another one, which must then be awaited, too.
+    # Not for dependents with a fence: the recovery has left those to a person, who may have let them start.
     if ledger.values.lost_leads and not all(ledger.describe(each).fence for each in batch.ids):
         after = with_lost_leads(ledger, after)
     still = failed = -1

@@ -3,10 +3,14 @@
     store --LoadDue--> wheel --due--> FetchDue --> the coordinator runs them ----settled----> drops
                             `--due--> EnqueueDue (appended anew, and no longer here)
 
-The wheel holds rows, not messages: those that are due within the horizon, and at most about ``rows_max`` for
-each partition. The rows of a partition are loaded in due order. The cursor is the last row that was
-loaded. A row that is stored later and is due before the cursor goes directly into the wheel, because no
-later page will contain it.
+The *store* is a table beside the log. Each of its *rows* names some neighbouring tasks, and when they are due. To
+*load* is to get rows, and to *fetch* is to get their tasks' messages. A *drop* is a row that the store may delete.
+An *epoch* is one ownership of a partition.
+
+The *wheel* is a timer. It holds rows, not messages: those that are due within the horizon, and at most about
+``rows_max`` for each partition. The rows of a partition are loaded in due order. The cursor is the last row that
+was loaded. A row that is stored later and is due before the cursor goes directly into the wheel, because no later
+page will contain it.
 
 A message is fetched when its row is due. The store returns it only if it still waits for that time. So other nodes
 need not tell us when they delete or move a row.
@@ -283,7 +287,8 @@ class DueQueue:
         return latest if due_ms is None else min(due_ms, latest)
 
     def resumed(self, rows: Iterable[WaitRow]) -> None:
-        """The queue of these rows was resumed, so they are due now."""
+        """Makes rows without a due time due now: their queue is not paused any more, or a task that they wait for
+        may have ended."""
         for whole, run in _runs(rows):
             if whole.partition not in self._known:
                 continue
@@ -343,7 +348,7 @@ class DueQueue:
         self._settled.append(part_of(row, offset, count))
 
     def forget(self, place: LogPosition) -> None:
-        """Lets the store delete these tasks, because they were cancelled."""
+        """Lets the store delete these tasks, because they have ended without being fetched from it."""
         self._drops.append(place)
 
     def moved(self, row: WaitRow, offset: int, count: int, due_ms: int) -> None:
@@ -376,7 +381,8 @@ class DueQueue:
     # --- what people see ------------------------------------------------------------------------------------
 
     def untimed_by_partition(self) -> dict[int, int]:
-        """Counts the tasks in hand whose rows have no due time: they waited for their queue, or for other tasks."""
+        """Counts the tasks in hand whose rows have no due time: they waited for their queue, their value, or other
+        tasks."""
         return {
             number: sum(
                 len(offsets) for offsets, due_ms in busy.items() if waits_for(due_ms) is not WaitsFor.TIME

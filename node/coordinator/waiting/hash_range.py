@@ -1,9 +1,9 @@
 """Decides when a node looks for the lines of a partition that are only in the store (pure).
 
-A *line* has the waiting tasks of one value of ``per``, such as one customer. The store finds its rows by a short
-hash of the value. The hashes of one handler, or of handlers that share an order, lie in one range. A *sweep* goes
-through that range, and loads the first tasks of each hash. That finds the lines of a former owner, and those for
-which there was no room in memory.
+A *line* has the waiting tasks of one value of ``per``, such as one customer. The *store*, a table of waiting tasks
+beside the log, finds its rows by a short hash of the value. The hashes of one handler, or of handlers that share an
+order, lie in one range. A *sweep* goes through that range, and loads the first tasks of each hash. That finds the
+lines of a former owner, and those for which there was no room in memory.
 
 Two values can have the same hash, because they collide or a rule has changed. If the value whose tasks come first
 is stuck, a sweep would never find the other one. So each owner of the partition reads all rows of a hash once, if a

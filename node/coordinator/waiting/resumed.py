@@ -1,14 +1,16 @@
 """When a queue is resumed, finds its tasks that have waited in the log's store (pure).
 
-Their rows have a due time that stands for the queue (``when_resumed`` in oncekeeper/log/delay_port.py), so the
-rows of one queue lie beside each other in due order. A scan goes through all such rows of a partition, page by
-page, and leaves out the queues that are paused: their rows are not even read, however many there are.
+The store is a table beside the log, sorted by due time. The rows of such tasks have no real due time, but a very
+large number that stands for the queue (``when_resumed`` in oncekeeper/log/delay_port.py), so the rows of one queue
+lie beside each other in due order. A scan goes through all such rows of a partition, page by page, and leaves out
+the queues that are paused: their rows are not even read, however many there are.
 
 A partition is scanned when this node gets it, when a queue was paused or resumed, and again at intervals,
 because a write of the partition's former owner may reach the store late. A scan also finds the tasks that wait for
-other tasks (node/coordinator/waiting/dependents.py): their rows come after those of the queues. The rows of values
-come last. There may be millions, so a scan only finds out which ranges have some. In place of a due time, such a
-row has a hash of its value, and the hashes of one handler lie in one range (hash_range.py).
+other tasks (node/coordinator/waiting/dependents.py): their rows come after those of the queues. The rows that wait
+for a value of ``per``, such as one customer, come last. There may be millions, so a scan only finds out which
+ranges have some. In place of a due time, such a row has a hash of its value, and the hashes of one handler lie in
+one range (hash_range.py).
 """
 
 from __future__ import annotations

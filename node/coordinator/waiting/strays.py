@@ -1,15 +1,20 @@
 """Keeps the order of a value whose tasks stand in several partitions (pure).
 
-A submitter chooses the partition by the handler's rule. A *stray* is a task whose submitter lacked the rule:
-another Kafka producer, a client that no node has answered, or older code. So it may stand anywhere, and its value
-has a line (value_line.py) in each such partition.
+A *value* is what ``per`` names, such as one customer. An *order* is a rule of ``per`` under which a value's tasks
+start as they were submitted; several handlers may share one. The waiting tasks of a value in one partition are its
+*line*, and the first asks the ledger for a *permit* to run.
+
+A submitter chooses the partition by the handler's rule, so that a value has one line. A *stray* is a task whose
+submitter lacked the rule: another Kafka producer, a client that no node has answered, or older code. So it may
+stand anywhere, and its value has a line (value_line.py) in each such partition.
 
 While an order has strays, each node also reads the partitions of the others (``StraySearch``), and lists the
 tasks that it finds (stray_index.py). The first task of a line may then ask for a permit only if a search has begun
 after it was read, and no line of its value has a first task that was submitted earlier. Only first tasks are
 compared, so one of them can always go on, whatever the submitters' clocks show. A task that is still waiting for
-its time or for other tasks does not count. Before a line passes it, the node makes sure that it still waits: by a
-Confirm, by a walk of its flow, and after a reschedule by a new index.
+its time or for other tasks does not count. Before a line passes it, the node makes sure that it still waits: by
+letting its replica of the ledger catch up (``Confirm``), by searching the tasks that it waits for, and after a
+reschedule by a new index.
 
 Reading everything costs time, so the ledger says until when an order may have strays (``NoteStrays``). A node that
 knows of one moves that time on, and until then all nodes keep an index, so that a stray may wait for long.
@@ -88,7 +93,9 @@ class Strays:
     _ledger: LedgerReads
     _partitions: Partitions
     _numbers: Iterator[int]
+    """Gives out the tickets, by which answers name their requests."""
     _flows: Flows
+    """Finds out whether a *flow*, a task with all its descendants, is over. Such a search is a *walk*."""
 
     notes: Mailbox[NoteStrays] = field(factory=Mailbox, init=False)
     """Commands for the next proposal, which tell the ledger until when an order may have strays. If they are lost,
@@ -106,7 +113,7 @@ class Strays:
     _awaiting_search: dict[tuple[int, bytes], None] = field(factory=dict, init=False)
     """The lines whose first task no search has covered yet, so that an earlier stray may be unknown."""
     _awaiting_walk: dict[tuple[int, bytes], None] = field(factory=dict, init=False)
-    """The lines whose value has a task that waits for a *flow*: a task with all its descendants. They wait until
+    """The lines whose value has a task that waits for a flow. They wait until
     the node has found out whether that flow is over."""
     _awaiting_index: dict[tuple[int, bytes], _Passing] = field(factory=dict, init=False)
     """The lines that would overtake delayed tasks, whose times in the index may be outdated by a reschedule. They
@@ -122,7 +129,7 @@ class Strays:
     _index: StrayIndex | None = None
     """The waiting tasks of all partitions, by value. None while no order may have strays."""
     _ends: Mapping[int, int] = field(factory=dict, init=False)  # up to which the index has the partitions
-    _has_store = False  # whether the index has the store, too
+    _has_store = False  # whether the index also has the tasks that wait in the store beside the log
     _covered: dict[int, int] = field(factory=dict, init=False)
     """For each of our partitions: the tasks below this offset were in the log before the last finished search
     began. Only such a task can be compared with the index, because an earlier one may be missing there
@@ -183,7 +190,8 @@ class Strays:
                 self._want(piece.partition, piece.end)
 
     def rescheduled(self) -> None:
-        # A step that is under way may bring the first due time.
+        """Somebody may have changed the due times of tasks, so those in the index may be wrong."""
+        # Even if the index has no due times yet, the search that is under way may bring an outdated one.
         self._has_old_times |= self._index is not None and (
             self._index.has_times or self._covering is not None
         )

@@ -1,15 +1,16 @@
 """Decides which lines stay in memory, and what each does next (pure).
 
-A *line* has the waiting tasks of one value of ``per``, such as one customer (value_line.py). It may ask the ledger
-to let its first task run, load more tasks from the store, or be evicted.
+A *line* has the waiting tasks of one value of ``per``, such as one customer (value_line.py). It may *ask* the
+ledger for a *permit* to run its first task, *load* more tasks from the *store* (a table of waiting tasks beside the
+log), or be *evicted*: its tasks go to the store, and the node forgets it.
 
 Every task is read, however many wait before it, so a flood of one value hides no other value. What does not fit
 into memory goes to the store: the later tasks of a long line, lines that are *blocked* for long (their value has no
 free permit), and further lines of a handler that has many already. The order depends on none of this.
 
 A *sweep* finds the lines that are only in the store. It goes through the range of hashes under which one handler's
-lines are stored. A line's *overflow* has whole rows of the log that hold only its value, and are not listed task by
-task yet.
+lines are stored. A line's *overflow* has whole batches that hold only its value, and are not listed task by task
+yet. Tasks with large arguments are *heavy*, and ``piece.weight`` is 0 for all others.
 """
 
 from __future__ import annotations
@@ -48,6 +49,7 @@ class ValueCache:
     _settings: ValueSettings
     _ledger: LedgerReads
     _bodies: BodyRoom
+    """Counts the bytes of the heavy tasks in memory."""
     _lines: ValueLines
 
     _idle_check_ms = 0
@@ -92,6 +94,8 @@ class ValueCache:
             owned.wanted[line.key] = line
 
     def _is_crowded(self, line: ValueLine, first: InLine, group: LineGroup) -> bool:
+        """Whether the line must leave the memory, because too many lines of its handler wait to ask. If there are
+        too many, it also slows down the sweep, which would only bring more."""
         is_heavy = first.piece.weight > 0 and group[2] and self._lacks_bytes(first)
         if self.has_room(group, is_heavy) or not self._lines.may_store:
             return False
@@ -100,7 +104,8 @@ class ValueCache:
         return not (line.is_swept and self.has_room(group, is_heavy, 2 * self._settings.sweep_rows))
 
     def has_room(self, group: LineGroup, is_heavy: bool, more: int = 0) -> bool:
-        """Whether a further line may wait for its turn. One with large tasks may if nothing else waits."""
+        """Whether a further line may wait in memory to ask. A heavy one may only if no line of its group waits, and
+        no task of its handler and partition has a permit that it has not used yet."""
         waiting = len(self._lines.ready.get(group, ()))
         if is_heavy:
             return not (waiting or group[:2] in self._ledger.values.unclaimed)
@@ -122,10 +127,11 @@ class ValueCache:
             return 1
         kept = settings.line_tasks if 2 * tasks < settings.tasks_max else settings.line_tasks // 16
         if line.count > kept and line.state is ASKING and (first := _first(line)) and first.rule.merges:
-            kept = settings.tasks_max // 4  # they all go at once
+            kept = settings.tasks_max // 4  # they are merged into one task, so one request takes them all
         return kept or 1
 
     def _cut(self, line: ValueLine, kept: int) -> None:
+        """Sends the line's tasks to the store, except the first ``kept``."""
         if line.count > kept and self._lines.may_store:
             self._lines.store(line, slices_of(self._lines.take(line, [*islice(line.present(), kept, None)])))
 
@@ -147,7 +153,7 @@ class ValueCache:
             hash_range = self.hash_range(line.partition, line.short_hash)
             if self._ledger.values.is_in_use(line.key):
                 owned.blocked.add(line.key)
-            # The sweep is asked for only now. During the write it could have missed the line.
+            # Ask for the sweep only now that the line is in the store. An earlier one could have missed it.
             if line.state is LineState.LEAVING_FOR_SWEEP:
                 hash_range.is_due = True
             if line.short_hash in hash_range.long_hashes:

@@ -1,11 +1,13 @@
 """Goes through the permits of a node's partitions at intervals, and mends what would keep a value waiting (pure).
 
-A permit may have an older rule than the handler's code, and then gets the new one.
+With ``per``, a task may start only with the ledger's *permit* for its *value*, such as one customer. That task is
+the permit's *holder*. The permit carries the *rule* of ``per``, such as a limit or a debounce. If the handler's
+code has a newer rule, the permit gets that one.
 
 The task that holds a permit is usually in the node's hands, or the first of its line (the waiting tasks of its
 value). But a former owner may have asked for it, and an earlier task may have joined the line since. Or its
-debounce is over, but its row has the time of an older rule or a wrong clock. So the node looks by id for each
-holder that it does not have.
+debounce is over, but its row in the store of waiting tasks has the time of an older rule or a wrong clock. So the
+node looks by id for each holder that it does not have.
 """
 
 from __future__ import annotations
@@ -38,7 +40,7 @@ class ValueHolders:
     _store: Delays
 
     found: Mailbox[TaskSlice] = field(factory=Mailbox, init=False)
-    """Holders that were taken out of their lines, and must be sorted."""
+    """Holders that were taken out of their lines. The caller must decide anew where they wait."""
     changes: Mailbox[ChangeRule] = field(factory=Mailbox, init=False)
     """For the next proposal. If they are lost, the next round finds them again."""
     _look_ms = 0
@@ -74,7 +76,8 @@ class ValueHolders:
         self._look_ms = now_ms + (STEP_MS if self._rest else self._settings.idle_ms)
 
     def _waiting_for(self, permit: Permit) -> list[OwnedLines]:
-        """A holder may have been forwarded to another partition, and stand in a line there."""
+        """Returns our partitions in which the holder may be: the one that the permit names, and each one with a
+        line of its value, because the holder may have been forwarded there."""
         key = permit.key
         owned = self._lines.owned.values()
         return [

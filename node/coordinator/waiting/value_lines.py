@@ -14,11 +14,14 @@ permit costs nothing until the ledger says that one is free.
 
 A line lists its tasks by offset. A task is *present* if the line has its message, and *absent* while another part
 of the node has it, for example to store it. If one value floods the log, listing each task would take too long. So
-whole rows of the log wait behind the list, as the line's *overflow*.
+whole batches wait behind the list, as the line's *overflow*.
 
-There may be millions of lines, so most are only in the log's store. It finds a line's rows by a short hash of the
-value. To *load* a line is to fetch its next tasks from there. A *sweep* goes through a range of hashes, to find the
-lines of which this node knows nothing (hash_range.py).
+There may be millions of lines, so most are only in the *store*, a table of waiting tasks beside the log. It finds a
+line's rows by a short hash of the value. To *load* a line is to fetch its next tasks from there. A *sweep* goes
+through a range of hashes, to find the lines of which this node knows nothing (hash_range.py).
+
+A *piece* is some neighbouring tasks of one batch; ``piece.row`` is set if they came from the store. The *position*
+of a partition is the offset at which its next owner would begin to read.
 """
 
 from __future__ import annotations
@@ -262,7 +265,7 @@ class ValueLines:
             self.wake(line)
 
     def take(self, line: ValueLine, tasks: list[tuple[int, InLine]]) -> list[tuple[int, InLine]]:
-        """Makes these tasks absent, and returns them. They keep their positions."""
+        """Makes these tasks absent, and returns them. They stay listed, so no later task passes them."""
         for offset, _ in tasks:
             line.tasks[offset] = None
         line.count -= len(tasks)
@@ -279,6 +282,8 @@ class ValueLines:
         return self._ledger.version >= VALUES_SINCE
 
     def store(self, line: ValueLine, pieces: Iterable[TaskSlice]) -> None:
+        """Sends absent tasks of the line to the store. The hash is even; 1 is added to it for tasks that may have
+        run so long ago that the ledger has forgotten it."""
         for piece in pieces:
             may_have_run = is_keyed(piece) and self._partitions.may_have_run(piece)
             if self._store.until_admitted(piece, line.short_hash + may_have_run):
@@ -387,7 +392,8 @@ class ValueLines:
     def free(self, line: ValueLine, head: InLine) -> int:
         """Returns how many tasks from the head of a line on would get a permit."""
         values = self._ledger.values
-        # A task that was passed may be waiting for the very one that ends.
+        # Usually the line may count on the permits that this proposal frees. Not if it would pass a task that still
+        # waits: that one may wait for the very task that ends now, and is then first.
         free = values.free(line.key, head.rule, 0 if line.passed else self.ending.get(line.key, 0))
         offset = next(iter(line.tasks))
         if free and self.strays.hold_back(line.key, head.piece, offset, self.wall_ms):

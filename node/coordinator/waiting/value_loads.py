@@ -1,8 +1,9 @@
 """Loads the lines of values (value_lines.py) from the store, and sweeps for those that are only there (pure).
 
-A *line* lists the waiting tasks of one value. A listed task is *absent* while it is elsewhere in the node. The
-store finds a line's rows by a short hash of the value. A *sweep* goes through the range of hashes of one handler,
-and loads the first tasks of each hash.
+A *line* lists the waiting tasks of one value of ``per``, such as one customer, by their offsets in the log. A
+listed task is *absent* while it is elsewhere in the node. The *store* is a table of waiting tasks beside the log.
+It finds a line's rows by a short hash of the value. A *sweep* goes through the range of hashes of one handler, and
+loads the first tasks of each hash.
 
 A line does not pass a row that this node has not read from the log yet. The partition's former owner may have
 stored the later tasks of a line, and lost the first ones with its memory. Those are only in the log. This does not
@@ -212,7 +213,8 @@ class ValueLoads:
             self._swept(owned, owned.hash_ranges[range_start_of(event.load.sweep[0])], event)
 
     def _list_reservations(self, line: ValueLine, known_to: int, missed: int, event: LinesLoaded) -> None:
-        """A task with a reservation counts as absent, unless it is known to be still waiting."""
+        """An ordered task that waits in the store for a time or for other tasks has a *reservation* in its line. It
+        is listed as absent, and so holds back the later ones, unless it is known to be still waiting."""
         cleared_to, reservations = event.reserved.get(line.short_hash, (ALL, ()))
         passed = []
         for each in reservations:

@@ -1,9 +1,9 @@
 """Moves the overflows of long lines (value_line.py) to the store, in the background (pure).
 
-A *line* has the waiting tasks of one value. If very many of them come, they fill whole rows of the log. These rows
-wait in the line as they were read, as its *overflow*, so the node soon reaches the other values behind them. A line
-takes tasks from its overflow when it needs them. The rest must go to the store, or the position of the partition
-could not move.
+A *line* has the waiting tasks of one value of ``per``, such as one customer. If very many of them come, they fill
+whole batches. These wait in the line as they were read, as its *overflow*, so the node soon reaches the other
+values behind them. A line takes tasks from its overflow when it needs them. The rest must go to the *store*, a
+table of waiting tasks beside the log. Until then the partition's committed offset cannot pass them.
 
 On Kafka the store needs a copy of each task, which every node indexes. That is much slower than reading, so only a
 few tasks go at a time, unless the overflows take too much memory.
@@ -20,7 +20,7 @@ from oncekeeper.node.coordinator.waiting.delays import DEFERRING_MAX, Delays
 from oncekeeper.node.coordinator.waiting.value_lines import ValueLines
 
 STEP_MS = 100
-"""The time between two writes. A write for each row would keep the submits of all other values from the log."""
+"""The time between two writes. A write for each batch would keep the submits of all other values from the log."""
 WITHOUT_COPIES = 32
 """The stores of the other logs are quick, because they copy no task. So there ``overflows_bytes_max`` is divided by
 this."""
