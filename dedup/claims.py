@@ -2,8 +2,9 @@
 
 The ledger has one map from ids to these states (dedup/task_states.py), so an id is in at most one state. States
 are frozen and compared by content: ids that one command moved together share one state and are one entry of the
-map. The fence of a state is that of the last claim (0: never claimed). It stays when the claim is closed. So the
-ledger can tell a repeated settle from a late one, and no entry of the journal can grant an id twice.
+map. A *claim* is the right to run a task, its *fence* is its number, and to *settle* is to close it with a result.
+The fence of a state is that of the last claim (0: never claimed). It stays when the claim is closed. So the ledger
+can tell a repeated settle from a late one, and no entry of the journal can grant an id twice.
 
 ``attempt`` counts a task's attempts from 1, and ``at_ms`` is the ledger time at which the task got its state.
 

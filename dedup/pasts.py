@@ -21,13 +21,14 @@ class Past(msgspec.Struct, frozen=True, array_like=True, gc=False):
     runs_apart: bool = False
     """The task ran in a shared process that died. It may be the cause, so it never shares a process again."""
     failed: int = 0
-    """How often the task had failed, as of the last failure that its node did not settle. The next node to claim
-    the task then decides whether another attempt may follow."""
+    """Usually the node on which a task fails decides whether it is retried. If that node was lost first, the
+    failure reaches the ledger only as evidence. This is how often the task had failed by then, so that the next
+    node to claim it can decide."""
     gave_up: bool = False
     """At that failure the handler said that another try would not help."""
     away_fence: int = 0
-    """With ``away_until_ms``: a program outside of the cluster has pulled the task under the claim with this fence.
-    It runs on if its node is lost."""
+    """With ``away_until_ms``: a program outside of the cluster has pulled the task under the claim with this number
+    (its *fence*). It runs on if its node is lost."""
     away_until_ms: int = 0
     """That program may run the task until then (ledger time). If the task is in doubt, its policy or check waits so
     long."""

@@ -1,9 +1,13 @@
 """Tasks in doubt (``Suspect``), and the evidence about them. Such a task may have run, but its holder was lost.
 
-A suspect stays until evidence closes it: testimony of the holder's node, the handler's check or policy, or a
-person's decision. The testimony "started" closes nothing, so it is recorded in the suspect. Any other testimony
-("never started", "finished", "failed") closes the suspect. Each incarnation of a node can testify only once about
-an id and fence; its later testimonies change nothing.
+The *holder* is the node or remote worker that had claimed it, an *incarnation* is one run of that program, and a
+*fence* is the number of a claim. A *range id* is a task's number; a *run* is consecutive ones. Other tasks have the
+hash of a *key* as their id.
+
+A suspect stays until evidence closes it: *testimony* (the holder's report from its own records), the handler's
+check or policy, or a person's decision. The testimonies "started" and "unknown" close nothing, so they are recorded
+in the suspect. Any other testimony ("never started", "finished", "failed") closes the suspect. Each incarnation of
+a node can testify only once about an id and fence; its later testimonies change nothing.
 """
 
 from __future__ import annotations
@@ -35,7 +39,7 @@ class Suspect(msgspec.Struct, frozen=True, array_like=True, tag="s"):
     since_ms: int
     """When the claim became a suspect."""
     testified: tuple[int, ...] = ()
-    """The incarnations of ``node`` that testified "started", in the order in which they did."""
+    """The incarnations of ``node`` that testified "started" or "unknown", in the order in which they did."""
     held_by: str = ""
     """Who ruled that a person must decide about this suspect; empty if nobody did."""
     held_reason: str = ""

@@ -1,9 +1,10 @@
 """Joins tasks that were submitted one by one into slices, so that they cost as little as a batch (pure).
 
-Each single submit is a row of the log, with a header of its own. Rows of one read are joined if they differ only
-in id, key, body, ``traceparent``, and in when and by whom they were submitted. The cost for the ledger, the work
-journal and the history grows with the number of runs of consecutive ids. Each program counts its ids up, so a
-joined slice has its tasks in the order of their ids. Keyed tasks stay in the order of the log.
+A *slice* or *piece* is a group of tasks that the node handles as one. Each single submit is a row of the log, with
+a header of its own. Rows of one read are joined if they differ only in id, key, body, ``traceparent``, and in when
+and by whom they were submitted. The cost for the ledger, the work journal and the history grows with the number of
+runs of consecutive ids. Each program counts its ids up, so a joined slice has its tasks in the order of their ids.
+Keyed tasks stay in the order of the log.
 
 Rows of one fetch from the store of delayed tasks are joined in the same way, if they have only waited for their
 queue.
@@ -154,7 +155,8 @@ def _joined(group: _Group) -> TaskSlice:
         ids=ids,
         bodies=tuple([member.batch.bodies[member.at] for member in members]),
         keys=(),
-        # Use the newest time: if the log's reach covers it, it covers all members (node/session/reach.py).
+        # Use the newest time. A node records up to which submit time tasks may have started
+        # (node/session/reach.py), and that must hold for all members.
         submitted_ms=max([member.batch.submitted_ms for member in members]),
         submitted_by="",
     )

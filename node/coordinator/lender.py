@@ -1,7 +1,10 @@
 """Lends ready tasks to a node that wishes for them, and follows them until they are back (pure).
 
-A loan promises nothing: the task stays this node's, and holds the position of its partition. The node only leaves
-it alone for a moment, and then reads in the ledger what has become of it. Nobody reports back.
+A loan promises nothing: the task stays this node's, and its partition's committed offset cannot pass it yet. The
+node only leaves it alone for a moment, and then reads in the ledger what has become of it. Nobody reports back.
+
+A *wish* asks for tasks of one queue and handler. A *piece* is some neighbouring tasks of one batch. The outcome
+HELD means that a node or remote worker has claimed them.
 """
 
 from __future__ import annotations
@@ -89,7 +92,8 @@ class Lender:
             self._intake.back(piece)
 
     def _may_lend(self, piece: TaskSlice) -> bool:
-        """False if only the owner knows what must be done with the tasks."""
+        """Tasks that are so old that the ledger may have forgotten their run must be put in doubt. Only the owner
+        knows that, so they are not lent."""
         if self._intake.may_have_run(piece):
             return False
         # An older ledger does not know the time of a rescheduled task, and only its owner is told to forget it.

@@ -19,9 +19,9 @@ from oncekeeper.dedup.runmap import RunMap
 ASKING_LOOK_MS = 50
 KNOWN_LOOK_MS = 1_000
 LOOK_US = 200
-"""The time between two looks at waiting tasks of one handler. A look takes some 10 µs. After a rollback to older
-code, programs may submit tasks of a new handler for hours. To look at 100,000 each second would take that whole
-second, and the node would lose its lease."""
+"""The time between two *looks*: checks whether a waiting task of one handler may go on now. A look takes some 10
+µs. After a rollback to older code, programs may submit tasks of a new handler for hours. To look at 100,000 each
+second would take that whole second, and the node would lose its lease."""
 TRUSTED_MS = 5_000
 """How long an answer holds: the other nodes may be restarted with another application, too."""
 UNSURE_MS_MAX = 60_000

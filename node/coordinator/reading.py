@@ -146,7 +146,9 @@ class Reading:
             assert row is not None
             for part in self._delays.take_in_hand(row):
                 piece = whole.part(part.offset - row.offset, part.count)
-                if row.reason is WaitsFor.TIME:  # it has a permit, and its debounce is over, whatever its row says
+                if row.reason is WaitsFor.TIME:
+                    # Only a task with a permit is loaded from such a row. Its debounce is over, whatever time the
+                    # row has.
                     self._delays.hand_on(piece, min(row.due_ms, self._state.wall_ms))
                 else:
                     self._bodies.add(piece)

@@ -1,4 +1,8 @@
-"""What was handed to workers and not reported on yet (pure)."""
+"""What was handed to workers and not reported on yet (pure).
+
+A worker gets tasks in a message, a *Work*, and answers with one or more *reports*. A *piece* is some neighbouring
+tasks of one batch; its *seat* names the remote worker that gets them, if any. A *fence* is the number of the claim
+under which they run. To *follow* tasks is to wait for their report, in order to tell the ledger how they ended."""
 
 from __future__ import annotations
 
@@ -19,7 +23,7 @@ STUCK_MS: Final = 250
 
 
 class _Running(msgspec.Struct):
-    """One *Work*: tasks that were handed to a worker in one message."""
+    """One Work that a worker has."""
 
     piece: TaskSlice
     work: Work

@@ -3,8 +3,10 @@
     live --silent for its timeout--> absent --no claim is left, or it is known to be dead--> closed
          <--------heard again-------
 
-An absent holder gets no claims and owns no partitions. Each of its claims stays open until the grace that the claim
-carries is over, because its task may still run. Before version 7 no claim has a grace, so nobody is ever absent.
+A *holder* is the session of a node, or the lease of a remote worker; it holds the *claims* to run tasks. An absent
+holder gets no claims and owns no partitions. But its tasks may still run, for a time that each claim carries: its
+*grace*. Only then does the claim become a *suspect*, a task in doubt. Before version 7 no claim has a grace, so
+nobody is ever absent.
 """
 
 from __future__ import annotations
@@ -25,7 +27,7 @@ Holder = Session | WorkerLease
 
 
 def deadline_ms(holder: Holder, claim: OpenClaim) -> int:
-    """Returns the ledger time at which the claim of an absent holder becomes a suspect."""
+    """Returns the ledger time at which the claim of an absent holder becomes a suspect; 0 without a grace."""
     return claim.grace_ms and holder.expires_ms + claim.grace_ms + claim.grace_ms // DRIFT_PARTS
 
 

@@ -7,16 +7,21 @@
     claimed       --DEAD-->     dead
     claimed       --DOUBT-->    suspect
 
+A *claim* is the right to run a task. A node asks for it in the name of its *session*, its registration in the
+ledger, and *settles* it with the result of the attempt. A *suspect* is a task in doubt. An id's *value* is its
+state in the ledger; None if it is new or executed. An answer is a list of *spans*, each with the outcome for some
+neighbouring ids.
+
 A session may also claim ids for a remote worker. Then the worker's lease holds the claim, and any node may settle
 it in the lease's name (raft/ledger/leases.py).
 
 A claim may be granted only in part, because a limit allows no more (raft/ledger/limits.py), or because a
-task has no permit for its value (raft/ledger/values.py).
+task has no permit under its rule of ``per`` (raft/ledger/values.py).
 
-The fence of a claim is the index of its log entry. One entry never grants an id twice: if the same entry freed the
-id, the claim gets EARLY. So the fences of an id strictly grow. A settle closes only the claim whose fence and
-session it names. If that claim has become a suspect meanwhile, the settle counts as testimony
-(raft/ledger/suspects.py).
+The *fence* of a claim is the index of the ledger's entry that granted it. One entry never grants an id twice: if
+the same entry freed the id, the claim gets EARLY. So the fences of an id strictly grow. A settle closes only the
+claim whose fence and session it names. If that claim has become a suspect meanwhile, the settle counts as
+*testimony*, its holder's report of what happened (raft/ledger/suspects.py).
 """
 
 from __future__ import annotations
@@ -234,7 +239,7 @@ def _claimable(state: LedgerState, command: Claim, value: TaskValue) -> tuple[Ou
         if value.due_ms > state.now_ms:
             return Outcome.EARLY, 0, value.due_ms - state.now_ms
         if value.fence >= state.index:
-            # This same log entry freed the id. If it also granted it, the id would get the same fence twice.
+            # This same entry freed the id. If it also granted it, the id would get the same fence twice.
             return Outcome.EARLY, 0, 1
         return Outcome.GRANTED, 0, value.attempt
     return standing(value)
@@ -283,7 +288,8 @@ def settle(state: LedgerState, command: Settle) -> Answered:
 def _settle_overruled(state: LedgerState, session: int, settlement: Settlement) -> None:
     """Takes a settlement for claims that were already resolved as "not executed"."""
     fact = _report_of(state, settlement).fact
-    # A plain DOUBT is not the holder's last report: a node sends it ahead of its remote worker's testimony.
+    # The ledger takes one last report about such a claim, and then forgets it. A plain DOUBT must not be that
+    # report: a node sends it ahead of its remote worker's testimony.
     if fact not in (Fact.STARTED, Fact.UNKNOWN):
         hear_late(state, session, settlement.fence, settlement.ids, fact)
 

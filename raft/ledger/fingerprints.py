@@ -1,4 +1,8 @@
-"""Binds ids to the fingerprints that a command names (dedup/first_submits.py). Version 8."""
+"""Binds ids to the fingerprints that a command names (dedup/first_submits.py). Version 8.
+
+The task log may have several submits of one id, with different arguments, and only the first may run. A
+*fingerprint* is a checksum of a submit. The first command that asks for an id *binds* it to its fingerprint, and a
+command with another one may not go on."""
 
 from __future__ import annotations
 
@@ -68,7 +72,8 @@ def parked_submits(state: LedgerState, command: Revive, count: int) -> dict[Task
 
 
 def bind_revived(state: LedgerState, ids: Ids, parked: Mapping[TaskId, tuple[bytes, int]]) -> None:
-    """The parked message is the one that will be appended, so it replaces any earlier fingerprint."""
+    """When a person retries a task, the message that was stored (*parked*) for that is appended to the log again.
+    So its fingerprint replaces any earlier one."""
     for task_id in ids if parked else ():
         fingerprint, due_ms = parked[task_id]
         state.firsts.bind(task_id, fingerprint)

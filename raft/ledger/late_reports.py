@@ -1,5 +1,6 @@
-"""What follows if the holder of an *overruled* claim reports that its task has gone on. Such a claim was resolved
-as "not executed" while its holder was silent (dedup/overruled.py).
+"""What follows if the holder of an *overruled* claim reports that its task has gone on. The *holder* is the node or
+remote worker that had the claim. The claim was put in doubt (a *suspect*), and resolved as "not executed" while its
+holder was silent (dedup/overruled.py).
 
 A task is killed before it is in doubt, but not if its whole machine is frozen. Then it goes on for a moment when
 the machine wakes, perhaps long after a check or a person has said "not executed".
@@ -9,7 +10,8 @@ the machine wakes, perhaps long after a check or a person has said "not executed
     in doubt again            executed, and a late effect            a late effect
     running, or has ended     a late effect                          a late effect
 
-A *late effect* stays in the ledger until a person dismisses it. None is noted for a task that may be repeated.
+A *late effect* is a note that the task may have taken effect twice. It stays in the ledger until a person dismisses
+it. None is noted for a task that may be repeated.
 """
 
 from __future__ import annotations

@@ -1,9 +1,10 @@
 """The leases of remote workers.
 
-A lease holds claims as a session does, but a worker proposes nothing itself: a node claims tasks for it, and any
-node renews it. So the claims of a worker outlive every node. A lease lapses by ledger time
-(raft/ledger/absences.py). Leases are numbered from LEASES_FROM, so a claim's number tells which kind of holder it
-has.
+A *lease* is a remote worker's registration in the ledger, as a *session* is a node's. It holds *claims* (the right
+to run tasks) as a session does, but a worker proposes nothing itself: a node claims tasks for it, and any node
+renews it. So the claims of a worker outlive every node. A lease that is not renewed in time *lapses*; it is
+*absent* first, while its tasks may still run (raft/ledger/absences.py). Leases are numbered from LEASES_FROM, so a
+claim's number tells which kind of holder it has.
 """
 
 from __future__ import annotations

@@ -1,9 +1,10 @@
 """The queue in which sessions wait for limits, oldest task first. It exists from ledger version 6 on.
 
-A session whose claim a limit refuses gets a ``LimitTicket``. It names all limited queues and handlers that
-the tasks need (``scopes``), and since when the oldest of these tasks could run (``sort_key``). Tickets are sorted
-by that time, and all scopes share this one order. With an order for each scope, two sessions could each be first in
-one scope, and wait for each other for ever.
+A *session* is a node's registration in the ledger. If a limit of rate or concurrency refuses its claim to run
+tasks, it gets a ``LimitTicket``. That names all limited queues and handlers that the tasks need (``scopes``), and
+since when the oldest of these tasks could run (``sort_key``). Tickets are sorted by that time, and all scopes share
+this one order. With an order for each scope, two sessions could each be first in one scope, and wait for each other
+for ever.
 
 A ticket counts only while all of its scopes have something free. So tasks that wait a day for their handler's rate
 take nothing from the other handlers of their queue. The first ticket that counts may take all that is free. So

@@ -1,13 +1,14 @@
 """Limits for the whole cluster: how many tasks of a queue or handler run at once, and start within a time.
 
-The ledger sees every claim, so it grants no more than a limit allows. The other ids of the claim are answered
-``LIMITED``. A limit belongs to a scope, ``queue:NAME`` or ``handler:NAME``. The ledger does not know the queue
-and the handler of an id, so a claim names the scopes whose limits hold for its ids. It also names the last change
-of the limits that its node knew (``revision``). A claim that was made under older limits is answered LIMITED as a
-whole.
+A node needs the ledger's grant of a *claim* to run a task, and asks for it in the name of its *session*. The ledger
+sees every claim, so it grants no more than a limit allows. The other ids of the claim are answered ``LIMITED``. A
+limit belongs to a scope, ``queue:NAME`` or ``handler:NAME``. The ledger does not know the queue and the handler of
+an id, so a claim names the scopes whose limits hold for its ids. It also names the last change of the limits that
+its node knew (``revision``). A claim that was made under older limits is answered LIMITED as a whole.
 
 **Never more than N run.** The ledger counts the open claims of a scope. A claim closes when its task has ended, or
-when its grace is over, and the task is killed before that. So every running task is counted.
+some time (its *grace*) after its node has gone silent, and the task is killed before that. So every running task is
+counted.
 
 **Never more than N start in any window of W.** The ledger keeps the grants of the last W, and grants no more than N
 in that time (a sliding window log). Two things could make the tasks start closer together than their grants:
@@ -15,9 +16,9 @@ in that time (a sliding window log). Two things could make the tasks start close
 - A node starts a task some time after the grant. So its claim says how long after asking the node may start the
   tasks (``start_within_ms``). It gives back the tasks that have not started by then, and these do not count. A node
   that gets slow answers asks for more time: with a fixed time, a busy cluster would give back all tasks for ever.
-- Ledger time moves in steps. The first step after a grant may contain time from before the grant. The leader
-  measured the second step after the first had been applied. So all time after the second step is surely time after
-  the grant, and only that time counts.
+- *Ledger time*, the ledger's own clock, moves in steps. The first step after a grant may contain time from before
+  the grant. The leader measured the second step after the first had been applied. So all time after the second step
+  is surely time after the grant, and only that time counts.
 
 So the ledger remembers each grant for W + ``start_within_ms`` after the second step. The price is that a queue that
 always has work starts slightly fewer than N tasks in a window.
@@ -76,7 +77,7 @@ def usual_start_within_ms(window_ms: int) -> int:
 
 
 class Grants(msgspec.Struct, frozen=True, array_like=True):
-    """``count`` tasks whose starts were granted by the log entries from ``first`` to ``fence``."""
+    """``count`` tasks whose starts were granted by the ledger's entries with the indexes ``first`` to ``fence``."""
 
     first: int
     fence: int

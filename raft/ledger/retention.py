@@ -2,8 +2,10 @@
 
 A task that was claimed before and waits again has not ended: its queue may be paused for months. If it were
 forgotten, it would begin at attempt 1, with all its retries, and its worker would not look for what an earlier
-attempt has left. Nor is a task forgotten that has a permit for its value, such as a dead letter that holds back its
-account.
+attempt has left. Nor is a task forgotten that has the *permit* for its value of ``per``, such as a dead letter that
+holds back its account's later tasks.
+
+A variable ``value`` is a task's state in the ledger. A task with a ``fence`` has been claimed before.
 """
 
 from __future__ import annotations
@@ -45,7 +47,9 @@ def retire(state: LedgerState, before_ms: int) -> None:
 
 
 def _retire_lost_leads(state: LedgerState) -> None:
-    """Forgets them no later than their ends could be forgotten. A dependent would wait for ever for such a lead."""
+    """After a recovery, a task that waits for a merged one also waits for each task that may have run in its place
+    (a *lost lead*). This forgets those links before the ledger could forget that the leads have ended. Otherwise
+    the wait would never end."""
     kept_ms = min(state.settings.keyed_retention_ms, state.settings.closed_retention_ms)
     if state.values.lost_leads and state.values.lost_leads.noted_ms + kept_ms <= state.now_ms:
         state.values.lost_leads = LostLeads(LostLeadsRow())
@@ -70,7 +74,7 @@ def _retire_failed(state: LedgerState, step: int, entries_max: int) -> None:
 
 def _forget(state: LedgerState, ids: Ids, value: TaskValue) -> None:
     """Forgets the tasks, except those that have a permit. Their retention begins anew."""
-    # A cancelled run may have a million ids, and none of them has a permit.
+    # One cancel may have named a million ids, and none of them has a permit.
     if isinstance(value, Cancelled) or not state.values.permits or not any(state.values.of(ids)):
         state.forget(ids, len(ids), value)
         return

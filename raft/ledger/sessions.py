@@ -1,8 +1,9 @@
 """Sessions and the ledger's clock.
 
-A session is a node's lease. Ledger time moves only by ``Advance``, in which the timekeeper (the leader) reports how
-much monotonic time has passed. One ``Advance`` adds a limited time at most. The first ``Advance`` of a new
-timekeeper adds nothing, because the time that it measured may overlap with time that its predecessor has added
+A *session* is a node's registration in the ledger. Its heartbeats renew it, and it *lapses* without them. An
+*incarnation* is one run of a node. *Ledger time* moves only by ``Advance``, in which the timekeeper (the leader)
+reports how much monotonic time has passed. One ``Advance`` adds a limited time at most. The first ``Advance`` of a
+new timekeeper adds nothing, because the time that it measured may overlap with time that its predecessor has added
 already. If ledger time ran too fast, a session could lapse before its node has stopped working. If it runs a little
 slow, a session only lapses later. raft/ledger/standstills.py makes up for long times without a timekeeper.
 

@@ -1,13 +1,15 @@
 """What the ledger remembers so that something late cannot undo a person's cancel or reschedule. Version 8.
 
-A retry says how far its proposer's replica was. If the task was retried by somebody else and cancelled since, its
-parked message is used up, and it would wait for ever. A cancelled task has only its ledger time, which moves in
-steps. So a cancel in the same step as a retry also gets its index (``cancels``).
+A person may retry a dead or cancelled task, whose message is *parked* (stored apart) for that. The command may
+arrive late, when somebody else has retried the task and it was cancelled again. The parked message is used up then,
+and a task that the late command made waiting would wait for ever. So the command says how far its proposer's
+replica was, and does not undo a later cancel. A cancelled task has only its ledger time, which moves in steps. So a
+cancel in the same step as a retry also gets the index of its entry (``cancels``).
 
-A reschedule moves the rows of all copies that the log has of a task. But a leader that stood still may append
-another copy of a retried task at any time, with the old due time. And the task may be on its way to a node that
-has borrowed it. So the ledger keeps the new time (``due_times``), and grants no claim before it, by the clock of
-the claiming node.
+A reschedule changes the due time of all copies that the task log has of a task. But a leader that stood still may
+append another copy of a retried task at any time, with the old due time. And the task may be on its way to a node
+that has borrowed it. So the ledger keeps the new time (``due_times``), and grants no claim before it, by the clock
+of the claiming node.
 
 The cancel of a workflow's run must not interrupt its steps, and must not let them be tried again. So the ledger
 notes that their present attempt is the last (``last_attempts``), also while they are in doubt.
@@ -65,7 +67,7 @@ class Steering:
         )
 
     def changed(self, ids: Ids, old: TaskValue, new: TaskValue, index: int, now_ms: int) -> None:
-        """Call it when ids that had a value get another one."""
+        """Call it when ids that had a state in the ledger get another one."""
         stays_waiting = isinstance(old, Waiting) and isinstance(new, Waiting)
         stays_at_work = isinstance(old, OpenClaim | Suspect) and isinstance(new, OpenClaim | Suspect)
         if not (stays_waiting or stays_at_work):
@@ -82,7 +84,8 @@ class Steering:
             self.last_attempts.remove(ids)
 
     def reschedule(self, ids: Ids, due_ms: int, is_stored: bool) -> None:
-        """A reschedule may end at any step. So until its time is stored, the earlier of both times counts."""
+        """A reschedule takes several steps, and its node may die after any of them. So until the task log has the
+        new time (``is_stored``), the earlier of the old and the new time counts."""
         for part, _, former_ms in cut(ids, self.due_times.spans(ids)):
             if is_stored or (former_ms is not None and due_ms < former_ms):
                 self.due_times.set(part, due_ms)

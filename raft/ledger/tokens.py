@@ -1,5 +1,8 @@
 """Makes proposals idempotent: remembers the first answers to each token (proposer, sequence).
 
+A *proposal* is a batch of commands for the ledger. Each *proposer* has a random id, and numbers its proposals
+(*sequence*). The size of answers is counted in *spans*, each of which is the outcome for some neighbouring ids.
+
 A node that got no answer proposes the same again. It must then get the first answers, and the commands must not
 take effect twice. The memory is limited: it holds the last sequences of each proposer, a number of proposers, and a
 total size. A sequence that is older than the remembered ones is refused, because it may have been applied before.

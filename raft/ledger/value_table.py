@@ -2,8 +2,9 @@
 
 A *value* is what ``per`` names, such as one customer. A task with a ``ValueRule`` is granted a claim only while it
 has a permit (raft/ledger/values.py gives it one). The ledger knows nothing of the tasks that wait for a permit, so
-its memory does not grow with their number. A *lead* is a task that runs in place of others, which were merged into
-it.
+its memory does not grow with their number. A *lead* is a task that runs in place of others, which were *merged*
+into it (``unique``, ``debounce``). *Ledger time* is the ledger's own clock. A *recovery* rebuilds the ledger after
+its last changes were lost.
 
     the rule has       the task keeps its permit until
     only limits        its attempt has ended; a retry needs a new permit
@@ -271,7 +272,8 @@ class ValueTable:
         """Returns (count, whether they surely got their permit after waiting for their turn) for these ids.
 
         A recovery gives permits without that wait. It does so only for tasks whose message has a rule
-        (``carries_rule``), and names the offset 0."""
+        (``carries_rule``), and gives these permits the offset 0. So for such a task, the offset 0 proves
+        nothing."""
         if not self.permits:
             return [(len(ids), False)]
         first = 1 if carries_rule else 0
@@ -412,7 +414,7 @@ class ValueTable:
             permit.is_running = permit.was_claimed = True
             value.running += 1
             if permit.is_open and permit.rule.unique != "unfinished":
-                self.close(permit)  # this run may miss what a later submit is about
+                self.close(permit)  # a submit after this start needs a run of its own
 
 
 def order_of(permit: Permit, submit: SubmitTimes) -> SubmitOrder:

@@ -1,7 +1,11 @@
 """The command Admit: tasks get a permit for their value (raft/ledger/value_table.py), or are merged into another.
 
-**Exclusion and limits.** A value has only as many permits as its rule allows, and a claim needs a permit. Only
-a dead letter, or a suspect that waits for a person, may get one more.
+A *value* is what ``per`` names, such as one customer, and its *rule* has the options that go with it. (But a
+variable ``value`` is a task's state in the ledger.) With ``unique`` or ``debounce``, tasks are *merged*: one of
+them, the *lead*, runs and *stands for* the others. A *suspect* is a task in doubt.
+
+**Exclusion and limits.** A value has only as many permits as its rule allows, and a claim needs a permit. Only a
+dead letter, or a suspect that waits for a person, may get one more.
 
 **Order.** The ledger does not know the order. All tasks of a value stand in one partition, and each owner of that
 partition asks for them in the order of the log. An ordered task keeps its permit until it has ended, so the next
@@ -21,7 +25,8 @@ Then it is merged into a newer task of its value, even if that one has started o
 
 A merged task never runs. It is executed when the task that stands for it is executed. If that task dies or is
 cancelled, the merged one is cancelled. Either way the ledger keeps the link until the leader has copied it to the
-log (node/leader/merge_lister.py), because a flow includes what the other task has submitted.
+log (node/leader/merge_lister.py), because a task may wait for a merged one and all that it submits. That must then
+include what the lead has submitted.
 """
 
 from __future__ import annotations
@@ -221,7 +226,8 @@ def _admit_one(state: LedgerState, command: Admit, task_id: TaskId, at: int) -> 
     value = state.states.get(task_id)
     if isinstance(value, MergedTask):
         return Outcome.MERGED  # by an earlier id of this command
-    # A parked task stands in no line, so nobody would ask for it again.
+    # A task that waits for a person is stored outside of the partitions, and no node would ask for it again. So it
+    # gets its permit even if none is free.
     is_parked = isinstance(value, Dead) or (isinstance(value, Suspect) and bool(value.held_by))
     if not (is_parked or values.free(key, rule)):
         return Outcome.LIMITED
@@ -245,14 +251,18 @@ def _admit_one(state: LedgerState, command: Admit, task_id: TaskId, at: int) -> 
             _cancel_expired(state, other.id)
             permit.is_open = True
         elif state.entries + values.ended.runs < state.settings.entries_max // 2:
-            return _merge(state, permit, submit, other)  # the other half of the entries is for claims
+            # Each merged task takes an entry of the ledger, and half of these are kept for claims. Beyond that, the
+            # task gets a permit of its own.
+            return _merge(state, permit, submit, other)
     values.add([permit])
     if submit is not None:
         values.submits[task_id] = submit
     if permit.is_open and command.queue and state.version >= IN_TURNS_SINCE:
         values.queues[task_id] = command.queue
     if rule.debounce_ms and permit.was_claimed:
-        values.put_before_newer(permit)  # a node asks for keyed tasks and for others in separate commands
+        # A newer task may have got its permit first, because a node asks for tasks with and without an idempotency
+        # key in separate commands.
+        values.put_before_newer(permit)
     return Outcome.SETTLED
 
 
@@ -290,7 +300,8 @@ def _merge_into_newer(state: LedgerState, late: Permit, submit: SubmitTimes) -> 
             _merge_into(state, late.id, other)
             _keep_fresh(state, other, submit)
             return Outcome.MERGED
-        # It would be cancelled with that task. But it must not run if that one is executed after all.
+        # Somebody has cancelled the newer task while it runs. If this one were merged into it, it would be
+        # cancelled, too. But it must not run either, if that one is executed after all. So it waits.
         outcome = Outcome.HELD
     return outcome
 

@@ -1,8 +1,9 @@
 """The replica of a process that is no container, such as a person's command.
 
-It reads the list of rows in the database when it is asked to, and appends only what a person has ordered. Its rows
-name no node and no earlier row. So it never leads, begins no recovery, and cannot confirm that a new database
-server has all rows (rows.py)."""
+In a cluster without disks, the nodes (*containers*) append their commands for the ledger as *rows* to one table,
+*the list*. A row *counts* if the replicas apply its commands (rows.py). A guest reads the list when it is asked to,
+and appends only what a person has ordered. Its rows name no node and no earlier row. So it never leads, begins no
+recovery, and cannot confirm that a new database server has all rows."""
 
 from __future__ import annotations
 

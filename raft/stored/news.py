@@ -1,8 +1,10 @@
 """When a replica announces its rows, and when it reads those that others have announced.
 
-Each announcement wakes every node, and each node then makes a query. So the cost grows with the square of the
-nodes. From MANY nodes on, an announcement therefore stands for all rows of a short *window*: nobody announces
-another row within it, and all read at its end. A node that waits for others still announces and reads at once.
+Nodes append their commands for the ledger as *rows* to a table in the database, and *announce* them by a
+notification. Each announcement wakes every node, and each node then makes a query. So the cost grows with the
+square of the nodes. From MANY nodes on, an announcement therefore stands for all rows of a short *window*: nobody
+announces another row within it, and all read at its end. A node that waits for others still announces and reads at
+once.
 """
 
 from __future__ import annotations
@@ -16,11 +18,12 @@ NEWS_S: Final = 0.02
 """Unless the node waits for the rows of others, it reads them no more often than this."""
 IMPATIENT_S: Final = 1.0
 """For how long one call of ``want`` makes the node announce and read at once."""
-MANY: Final = 10
-WINDOW_S_EACH: Final = 0.003  # for each node
+MANY: Final = 10  # nodes
+WINDOW_S_EACH: Final = 0.003  # a window lasts this long for each node
 WINDOW_S_MAX: Final = 0.1
 QUIET_SHARE: Final = 0.75
-"""Nodes hear an announcement at slightly different times, so they announce again before its window ends."""
+"""Nodes hear an announcement at slightly different times, so their windows end at different times. So a node relies
+on an announcement only for this share of the window, and then announces its rows itself."""
 
 
 class News:

@@ -1,4 +1,5 @@
-"""The stored list in PostgreSQL. Its tables are in oncekeeper/diskless/ledger_tables.py.
+"""The list of rows in which nodes without disks order the ledger's commands, in PostgreSQL. Its tables are in
+oncekeeper/diskless/ledger_tables.py.
 
 A node sends only statements that commit by themselves, on one connection. So a paused node holds no lock, a pooler
 may stand in between, and a snapshot needs no further connection. It goes in parts, so appends wait only for one.
@@ -124,13 +125,16 @@ class PostgresRows:
             return _page(await self._ask(_EXCHANGE, *place, nonce, body), body or b"")
         except RowLost:
             if known is not None:
-                # This only spares later tasks the doubt. It fails if the tables went back to version 1.
+                # Note in the database that it went back, so that the recovery need not doubt the tasks that are
+                # submitted from now on. This may fail without harm, as it does if the tables went back to version
+                # 1.
                 with suppress(StoreAway):
                     await self._ask(WENT_BACK, known.origin)
             raise
 
     def announce(self, number: int) -> None:
-        # Not with the append: during its commit, it would keep all others waiting who notify.
+        # A statement of its own. PostgreSQL commits the transactions that notify one at a time, so an append that
+        # notified would make all others wait for its disk write.
         if self._link is not None:
             values = self._address.schema, f"{TOPIC} {number}"
             self._link.ask("SELECT pg_notify(?, ?)", values, lambda rows: None, lambda reason: None)

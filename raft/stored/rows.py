@@ -1,11 +1,13 @@
 """The rows of the stored list, and what they mean: whose commands count, and who leads (pure).
 
-Containers without disks append their commands as rows to one list in the database. The database only numbers the
-rows, and stamps each with its time and its origin. Every replica draws the same conclusions from them, so none of
-this needs a lock or an election. A row *counts* if replicas apply its commands; they ignore all others.
+Nodes without disks (*containers*) append their commands for the ledger as *rows* to one table, *the list*. The
+database only numbers the rows, and stamps each with its time and its origin. Every replica draws the same
+conclusions from them, so none of this needs a lock or an election. A row *counts* if replicas apply its commands;
+they ignore all others.
 
 The *origin* is a text that changes when the database is restored or fails over. Rows may have been lost then.
-Unless a container confirms that none were, the ledger is recovered, which begins a new *era* (an epoch).
+Unless a container confirms that none were, the leader must *recover* the ledger: it puts the tasks in doubt that
+may have run in the lost time. That begins a new *era*. The *term* is something else: it counts the leaders.
 
 New rules need a new FORMAT.
 """

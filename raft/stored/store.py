@@ -1,4 +1,7 @@
-"""What a stored replica needs of its database. PostgreSQL fills this port, and so does the simulation."""
+"""What a stored replica needs of its database. PostgreSQL fills this port, and so does the simulation.
+
+Nodes append their commands for the ledger as numbered *rows* to one table, *the list*. The *known row* is the last
+one that the caller has read."""
 
 from __future__ import annotations
 

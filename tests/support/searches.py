@@ -20,8 +20,8 @@ def first(count: int, seeds: Iterable[object]) -> list[object]:
 
 
 def each_once(*factors: Iterable[object]) -> list[object]:
-    """Returns all combinations for ``parametrize``. `make nightly` runs the fewest in which each value of each factor
-    occurs, and `make search` the others."""
+    """Returns all combinations for ``parametrize``. `make nightly` runs the fewest in which each value of each
+    factor occurs, and `make search` the others."""
     lists = [list(factor) for factor in factors]
     kept = {tuple(at % len(each) for each in lists) for at in range(max(map(len, lists)))}
     return [

@@ -1,6 +1,7 @@
 """What nodes tell each other to share ready tasks (pure). docs/internals/sharing.md has the argument.
 
-A node *offers* the tasks for which it has no slot. A node with a free slot sends it a *wish*, and gets a *loan*.
+A node *offers* the tasks for which its workers have no *slot* (room for one more task). A node with a free slot
+sends it a *wish*, and gets a *loan*.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Turns what a worker reported of a claimed task into the settlement that the ledger gets (pure)."""
+"""Turns what a worker reported of a claimed task into the settlement that the ledger gets (pure).
+
+A *claim* is the ledger's grant to run a task, and its *fence* is the claim's number. A *settlement* closes it, with
+the result of the attempt. A *piece* is some neighbouring tasks of one batch, and a *Work* the tasks that a worker
+gets in one message. To *park* a task is to store its message for a person."""
 
 from __future__ import annotations
 
@@ -48,10 +52,10 @@ class Closing:
     """With ``trace`` and ``cause``: what went wrong, for the history."""
     trace: str = ""
     cause: Cause | None = None
-    number: int = 0  # the Work in which the tasks were handed over; 0: none, or released already
+    number: int = 0  # of the Work that had the tasks; 0: none, or the worker's journal may forget it already
     number_at: int = 0
-    """The position of the first of these tasks in that Work."""
-    start_by_ms: int = 0  # until when it must have started; 0: at any time
+    """The index of the first of these tasks in that Work."""
+    start_by_ms: int = 0  # under a rate: until when it must have started (monotonic clock); 0: at any time
     grace_ms: int = 0
     """How long the tasks may run on after their holder's lease has ended."""
     result: Result = Result.DONE
@@ -241,7 +245,8 @@ def make_work(
     info: HandlerInfo,
     ledger: LedgerReads | None = None,
 ) -> Work:
-    """Returns the Work that a worker gets for a piece. Without ``ledger``, its worker reports no step."""
+    """Returns the Work that a worker gets for a piece. Without ``ledger``, the worker may not report the end of a
+    workflow's step to its run."""
     traceparents = piece.traceparents
     run_keys = run_keys_of(piece.keys, info.starts_runs) if is_keyed(piece) else ()
     return Work(

@@ -1,5 +1,8 @@
 """Wishes for other nodes' ready tasks when this node has a slot for them, and passes them on to be claimed (pure).
 
+A *slot* is the room for one task in a *lane*, a pool of workers. Other nodes *offer* the tasks for which they have
+none. This node sends such a node a *wish*, and gets a *loan*. A *piece* is some neighbouring tasks of one batch.
+
 A borrowed task is a *guest*. It is claimed within LOAN_MS or forgotten, and then its owner takes it back by itself.
 All that follows a claim, such as a retry or a doubt, is the owner's job (node/coordinator/lender.py).
 
@@ -208,7 +211,8 @@ class Borrower:
                 rest = rest.part(piece.count, rest.count - piece.count)
 
     def _account_for(self, lane: Lane, guest: TaskSlice) -> None:
-        """A guest counts for the weight of its queue, and against the patience of the tasks that it passes."""
+        """A guest uses up its queue's share of the workers like a task of this node. And the less urgent tasks that
+        it passes earn credit towards a turn, so that they do not starve."""
         assert guest.sort_key is not None
         queue = guest.batch.queue
         slot_us = guest.count * lane.handler(guest.batch.handler).run_us
