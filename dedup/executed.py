@@ -1,12 +1,14 @@
 """The executed set: the ids of all tasks that were executed.
 
-Range ids stay in the set for ever, because a run of them needs next to no memory (dedup/ranges.py). Keyed ids stay
-for the retention. It must be longer than the time in which the task could be delivered again: log retention,
-longest delay and all retries together.
+A *range id* is a number, and a *keyed id* (here also: a *key*) is the hash of an idempotency key. Range ids stay in
+the set for ever, because a *run* of consecutive ones needs next to no memory (dedup/ranges.py). Keyed ids stay for
+a set time, the *retention*. It must be longer than the time in which the task could be delivered again: log
+retention, longest delay and all retries together.
 
-Keyed ids are kept in generations of ledger time (dedup/key_generation.py). A generation takes new keys for a
-quarter of the retention, and is removed as a whole once its newest key is older than the retention. So a key is
-remembered for at least the retention and at most a quarter longer, and there are at most six generations.
+Keyed ids are kept in *generations*, one for each period of the ledger's own clock (dedup/key_generation.py). A
+generation takes new keys for a quarter of the retention, and is removed as a whole once its newest key is older
+than the retention. So a key is remembered for at least the retention and at most a quarter longer, and there are at
+most six generations.
 
 Answers are always exact. The Bloom filters only save the exact look-up of ids that are surely new.
 

@@ -1,9 +1,11 @@
 """The tasks that have ended without being executed: dead letters, and cancelled, expired and closed tasks.
 
 The ledger remembers them for weeks, so there may be millions. This map answers as a ``RunMap`` does, but keeps its
-entries as bytes (dedup/sorted_records.py). An entry is a key, or a run of range ids with an equal state. The name
-of a run's record is (end, start), so the first record from an id on is the only one that can hold this id. Runs
-that touch have unequal states, so equal content has exactly one representation.
+entries as bytes (dedup/sorted_records.py). An entry is a *key* (an id that is the hash of an idempotency key), or a
+*run* of consecutive *range ids* (numbers) with an equal state. Its *record* is a name, by which it is sorted, then
+the time of the task's end, then the rest of its state. The name of a run's record is (end, start), so the first
+record from an id on is the only one that can hold this id. Runs that touch have unequal states, so equal content
+has exactly one representation.
 
 Nearly all ids that are looked up are those of new tasks, and need no search. Their range ids lie above all entries.
 For keys, a bitmap tells with which prefixes the entries begin. Unlike a Bloom filter it can forget a key.
@@ -151,7 +153,7 @@ class FailedMap:
 
     def _read_runs(self, runs: Runs) -> list[tuple[int, Failure | None]]:
         spans: list[tuple[int, Failure | None]] = []
-        # Ids without an entry; the next run usually lies there, too.
+        # A stretch of ids that is known to have no entry. The next run usually lies in it, and needs no search.
         free_from = self._end
         free_to = _BEYOND
         unknown = 0  # ids without an entry that are not in ``spans`` yet

@@ -1,9 +1,10 @@
 """Fingerprints of first submits, for ids that several records may have. Ledger version 8.
 
-Some logs store every submit of a key, and in each log a producer may name a number that is not its own. Then
-several records have one id, in any partitions, and they may differ. The first ``Claim``, ``Admit`` or ``Revive``
-that names a fingerprint binds the id to it. From then on, a record with another fingerprint gets no claim and no
-permit. So all attempts of a task have the same arguments and options.
+A *record* is one submit in the task log. Some logs store every submit of an idempotency key, and in each log a
+producer may name a number (a *range id*) that is not its own. Then several records have one id, in any partitions,
+and they may differ. The first ``Claim``, ``Admit`` or ``Revive`` that names a fingerprint binds the id to it. From
+then on, a record with another fingerprint gets no claim and no permit. So all attempts of a task have the same
+arguments and options.
 
 A fingerprint has a checksum of handler and arguments, and then one of the options (oncekeeper/log/fingerprints.py).
 It is kept until its task is executed or forgotten. The first checksum is kept a while longer, so that a later
@@ -99,8 +100,8 @@ class FirstSubmits:
     def __init__(self, row: FirstSubmitsRow | None = None) -> None:
         row = row or FirstSubmitsRow()
         self.unknown_until = row.unknown_until
-        """Claims from before version 8, and those of a recovery, name no fingerprints. So if a task's fence is at
-        most this one, a missing fingerprint proves nothing."""
+        """Claims from before version 8, and those of a recovery, name no fingerprints. So if the number of a task's
+        last claim (its *fence*) is at most this one, a missing fingerprint proves nothing."""
         self.unknown_until_ms = row.unknown_until_ms
         """The same limit as a time (epoch), for executed tasks: the ledger does not keep their fences."""
         self.bound = dict(row.bound)

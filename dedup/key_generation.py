@@ -1,5 +1,8 @@
 """The executed keyed ids of one generation: an exact hash table, with a Bloom filter in front of it.
 
+A *keyed id* (here: a *key*) is the 16-byte hash of an idempotency key. A *generation* has those that were executed
+in one period, and is forgotten as a whole. A *view* shows it as it was at one moment, while it goes on changing.
+
 The table uses linear hashing (Litwin 1980): it grows by one bucket at a time. A bucket is a ``bytes`` object that
 holds its keys end to end, and ``bytes.find`` searches it in C. The low bits of a key's hash select its bucket. The
 hash is seeded, because a client may send any 16 bytes as a keyed id, and could otherwise fill one bucket on

@@ -1,7 +1,8 @@
 """What the ledger remembers of claims that were resolved as "not executed" while their holder was silent.
 
-Such a claim is *overruled*. Its holder may only have been frozen, and may still report that the task has finished
-(raft/ledger/late_reports.py). Without this record, that report would look like the repetition of an old settlement.
+Such a claim is *overruled*. Its *holder*, the node or remote worker that had it, may only have been frozen, and may
+still report that the task has finished (raft/ledger/late_reports.py). Without this record, that report would look
+like the repetition of an old settlement.
 """
 
 from __future__ import annotations
@@ -67,7 +68,7 @@ class OverruledClaims:
         return sorted(holder for holder, name in self._nodes.items() if name == node)
 
     def find(self, holder: int, fence: int, ids: Ids) -> list[tuple[Ids, Overruled]]:
-        """Returns those of the ids whose claim with this holder and fence was overruled."""
+        """Returns those of the ids whose claim with this holder and number (``fence``) was overruled."""
         claims = self.by_holder.get(holder)
         parts = () if claims is None else cut(ids, claims.spans(ids))
         return [(part, claim) for part, _, claim in parts if claim and claim.suspect.fence == fence]

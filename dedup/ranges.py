@@ -1,6 +1,7 @@
 """The executed range ids: an exact set, stored like Roaring bitmaps (Lemire et al. 2016), and made for runs.
 
-The ids are divided into containers of 65,536. What a container holds decides how it is stored:
+A *range id* is a task's number. A *run* is consecutive ids, and a *span* says of the next few ids whether they are
+in the set. The ids are divided into containers of 65,536. What a container holds decides how it is stored:
 
 - no id, or all ids: it needs no memory of its own. Neighbouring full containers are one run in a ``RunMap``;
 - few runs: an array of their bounds, ascending (start, end, start, end, …), with 8 bytes a run. So a client that
@@ -182,7 +183,7 @@ class RangeSet:
     """A set of range ids to which runs are added."""
 
     def __init__(self) -> None:
-        self._containers: RunMap[Container] = RunMap()  # by container index
+        self._containers: RunMap[Container] = RunMap()  # by index: an id divided by CONTAINER_IDS
         self._own: dict[int, Container] = {}  # those that no copy shares
         self.count = 0
         """How many ids are in the set."""

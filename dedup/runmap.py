@@ -1,8 +1,8 @@
 """A map from task ids to values, which stores neighbouring ids with an equal value as one entry.
 
-The ledger keeps the state of every task that has not ended in such a map. A batch of 1,000
-neighbouring range ids is a run: it is set, read and removed with a bisection and one splice, not with 1,000 steps.
-Keyed ids have no neighbours, so each of them is an entry of its own.
+The ledger keeps the state of every task that has not ended in such a map. A *range id* is a number, and 1,000
+consecutive ones are one *run*: it is set, read and removed with a bisection and one splice, not with 1,000 steps. A
+*keyed id* is the hash of an idempotency key. It has no neighbours, so each is an entry of its own.
 
 Range ids are stored in three parallel lists, ascending: the start of each run, its end (exclusive), its value.
 Runs never overlap, none is empty, and two runs that touch have unequal values. So equal content has exactly one
@@ -29,7 +29,8 @@ V = TypeVar("V")
 W = TypeVar("W")
 Runs = tuple[tuple[int, int], ...]
 MANY_RUNS = 16
-"""From this many runs on, ``set`` and ``remove`` work on a section of the map."""
+"""From this many runs on, ``set`` and ``remove`` change a copy of the section that has them, and splice it in
+once."""
 _SORTED_AT_ONCE = 8192
 
 

@@ -1,4 +1,7 @@
-"""``SubmitTimes``: what the ledger must know of a submit before it lets another task stand for it."""
+"""``SubmitTimes``: what the ledger must know of a submit before it lets another task stand for it.
+
+With ``unique`` or ``debounce``, one task runs in place of others that have the same *value* of ``per``, such as one
+customer. It *stands for* them."""
 
 from __future__ import annotations
 
@@ -8,7 +11,7 @@ from oncekeeper.dedup.ids import TaskId
 
 
 class SubmitTimes(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The times are epoch times."""
+    """The times are by the wall clock."""
 
     at_ms: int
     """When the task was submitted."""

@@ -15,7 +15,7 @@ from oncekeeper.dedup.runmap import RunMap
 from oncekeeper.dedup.suspects import Suspect
 
 TaskValue = OpenClaim | Suspect | Waiting | Dead | Cancelled | Closed | MergedTask
-FAILURES = (Dead, Cancelled)
+FAILURES = (Dead, Cancelled)  # Closed is a kind of Cancelled
 
 
 class TaskStates:

@@ -1,6 +1,8 @@
 """``ValueRule``: what a handler declares for each value of its arguments, such as each customer.
 
-Workers, task messages and the ledger all use this one definition. In messages it is a text:
+A task's *body* is its arguments, and its *value* is those that ``per`` names. It may start only with the ledger's
+*permit* for that value. Workers, task messages and the ledger all use this one definition. In messages it is a
+text:
 
     account_id concurrency=2 starts=10 window_ms=60000
 """

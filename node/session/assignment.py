@@ -1,9 +1,9 @@
-"""Decides which partitions are this node's, and from which positions it reads them.
+"""Decides which partitions are this node's, and from which offsets (*positions*) it reads them.
 
 A log with a group of its own (Kafka) assigns the partitions. For all other logs each node computes them from the
-live sessions of the ledger, by rendezvous hashing with bounded loads. Every node computes the same answer, so no
-message is needed. While one replica is behind another they may disagree for a moment; then a claim is refused,
-and nothing else happens.
+live *sessions* (the nodes' registrations in the ledger), by rendezvous hashing with bounded loads. Every node
+computes the same answer, so no message is needed. While one replica is behind another they may disagree for a
+moment; then a claim is refused, and nothing else happens.
 """
 
 from __future__ import annotations
@@ -111,7 +111,8 @@ class Assignment(ABC):
 
     @abstractmethod
     def must_step_aside(self, lacks: str) -> bool:
-        """Whether others get our partitions only if we tell the ledger of this lack (node/session/fitness.py)."""
+        """Whether this node must give up its partitions itself, now that it ``lacks`` the "log" or "workers"
+        (node/session/fitness.py)."""
 
     @property
     def _takes_part(self) -> bool:
@@ -229,7 +230,8 @@ class LedgerAssignment(Assignment):
         self._log.ask(lambda log: log.committed(), answer, failed)
 
     def _note_stranded(self, of_owners: frozenset[str]) -> None:
-        """Tasks are forwarded only to the owners of partitions."""
+        """Tells people if no owner of a partition serves one of our queues. Its tasks then wait, because they are
+        forwarded only to such owners."""
         if "*" not in of_owners and (stranded := self._config.served_queues - of_owners):
             self._notes["queues"] = (
                 f"it gets no partition, so the tasks of {', '.join(sorted(stranded))} wait. The task log has only "

@@ -1,8 +1,8 @@
 """Notices when this node cannot work, because it has no log or no workers, and gives its partitions to the others.
 
-Such a node keeps its session and its vote, and answers requests. It tells the ledger by another Join that it takes
-no tasks, like a node that stops. When it can work again, it takes its share back. The ledger decides who may run a
-task, so a wrong judgement here costs time, and nothing else.
+Such a node keeps its session and its vote, and answers requests. It *steps aside*: it tells the ledger by another
+Join that it takes no tasks, like a node that stops. When it can work again, it takes its share back. The ledger
+decides who may run a task, so a wrong judgement here costs time, and nothing else.
 
 The last node that takes tasks keeps its partitions: no other node could take them, and it can still finish the
 tasks that it has read.
@@ -52,6 +52,7 @@ class Fitness:
     _notes: dict[str, str]
     """What this node shows to people about its troubles, by topic."""
     _assignment: Assignment
+    """Decides which partitions are this node's. It knows whether the log does that itself, as Kafka does."""
 
     lacks = ""
     """Why this node cannot work: "log" or "workers"; "" if it can."""

@@ -1,23 +1,25 @@
 """Makes sure that this node's ledger is the one that belongs to the task log.
 
 A ledger that is empty, or an older copy, would give out ids again and run tasks again. So would the old nodes of a
-cluster that has been recovered elsewhere. Therefore the nodes write into the log how far their ledger has come
-(oncekeeper/log/generation.py), and no node works with a ledger that is behind that record. A recovery begins a new
-generation: it skips a large range of ids (node/recovery/recovery.py), so all former ledgers are behind for ever.
+cluster that has been recovered elsewhere. Therefore the nodes write into the task log how far their ledger has come
+(the *record*; oncekeeper/log/generation.py), and no node works with a ledger that is behind it. A *recovery* makes
+such a ledger usable again, by putting the tasks in doubt that may have run since. It begins a new *generation*: it
+skips a large range of ids (node/recovery/recovery.py), so all former ledgers are behind for ever. The last three
+points below let a recovery doubt fewer tasks.
 
 - **Admission.** Until a node has compared its ledger with the record, it gives out no ids, opens no session and
   does not move the ledger's clock. So a ledger that is behind stays behind. A node that cannot reach the log is
   admitted by the heartbeat of another node, because that one has compared.
-- **The lease.** If the log is on another machine, a node claims, reads and writes only for LEASE_MS after it last
-  compared. A recovery first notes itself in the record, and then waits for LEASE_MS. Tasks that run already are not
-  killed: an outage of the log must put no task in doubt.
+- **The lease** (not that of the node's session). If the log is on another machine, a node claims, reads and writes
+  only for LEASE_MS after it last compared. A recovery first notes itself in the record, and then waits for
+  LEASE_MS. Tasks that run already are not killed: an outage of the log must put no task in doubt.
 - **The horizon.** Before a node claims a task, the record must name a time after the task's submit, and after the
   present. So a recovery knows that later tasks have never started. The horizon counts only if the log can prove
   that it was not restored from a backup itself. PostgreSQL can.
 - **The reach.** In PostgreSQL the record also says how far the tasks of each handler have started, so that a
-  backlog is not in doubt (node/session/reach.py). A restart of the database (which changes ``log.life``) may lose a
-  part of the reach. Then the record names a ledger time by which all nodes have noticed the restart, and the reach
-  counts only for ledgers that have passed this time.
+  backlog is not in doubt (node/session/reach.py). A restart of the database (which begins a new *life* of the log)
+  may lose a part of the reach. Then the record names a ledger time by which all nodes have noticed the restart, and
+  the reach counts only for ledgers that have passed this time.
 - **The ledger's time.** With PostgreSQL, a node also starts tasks only until LEASE_MS after the ledger's time in
   the record. So a recovery knows that retries which were due later have not started.
 """
@@ -89,7 +91,7 @@ class LogState(NamedTuple):
     life: str
     """Changes with each start of the database server. Empty for a log that cannot tell."""
     progress: Progress
-    """The progress that a ledger must have reached to belong to this log."""
+    """How far a ledger must have come to belong to this log: the ids given out, its last session, and its time."""
     bases: Mapping[int, int] = {}
     """The offset at which each partition began this life. A task that was read below it may have a new place."""
 
@@ -165,7 +167,7 @@ class GenerationGuard:
     seen: LogState | None = field(default=None, init=False)
     """The last look at which the ledger belonged to the log."""
     _sure_until_ms = -inf
-    """Until this time (the lease's clock) the last comparison lets the node use the log."""
+    """Until this time (``Clock.lease_ms``) the last comparison lets the node use the log."""
     _knows_until_ms = -inf
     """Until this ledger time the node may trust the reach that it saw at that comparison."""
     _is_refused = False
@@ -360,8 +362,9 @@ class GenerationGuard:
         new = self.record
         if seen is None or not self.is_sure:
             return
-        # Without a majority a node claims nothing. So it must not answer that it runs. It must not move the horizon
-        # either, or a recovery would put tasks in doubt that were submitted during the outage.
+        # A recovery may ask in the record whether old nodes still run (``asked``). Without a majority a node claims
+        # nothing, so it must not answer that it runs. It must not move the horizon either, or a recovery would put
+        # tasks in doubt that were submitted during the outage.
         if (self._life or new.asked > new.answered[0]) and not await self._barrier():
             return
         if self._life:

@@ -4,7 +4,7 @@ Replicas that applied the same entries must hold the same state. If they do not 
 machine's memory), each believes its own ledger, and two nodes may start one task.
 
 Every ``EVERY_MS`` of ledger time each node takes a checksum of its ledger, all after the same entry, and sends it
-with the heartbeats of its session. Heartbeats are entries of the log, so each node sees those of all others.
+with the heartbeats of its session. Heartbeats are entries of the ledger, so each node sees those of all others.
 """
 
 from __future__ import annotations
@@ -63,7 +63,7 @@ class LedgerComparison:
         self._said = {self._node: self._ours}
 
     def restored(self) -> None:
-        """The ledger was replaced by a snapshot. Go on with the next checksum that all nodes take."""
+        """The ledger was replaced by a snapshot. Comparing goes on with the next checksum that all nodes take."""
         self.due_ms = 0
 
     def heartbeat(self, session: int) -> Heartbeat:

@@ -1,5 +1,8 @@
 """Records in the log how far tasks may have started, before this node starts them (oncekeeper/log/reach.py).
 
+If the ledger is lost, a recovery must put all tasks in doubt that may have started. This record lets it spare the
+others.
+
 The tasks of one handler in one queue form a stream, and each stream has a ``Front``: the offsets below which its
 tasks may have started. All fronts together are the *reach*. The node writes the front after the ledger has granted
 the tasks, so tasks that a limit holds back stay beyond it. A stream with few claims costs one write for each claim,
@@ -37,7 +40,8 @@ class _Span:
     newest_ms: int = 0
     """The latest submit of the tasks."""
     moved_ms: int = 0
-    """For tasks that the log may have moved since this node read them: a time after their latest submit."""
+    """A restart of the database may give tasks new offsets, so a front cannot name those that were read before it.
+    For such tasks: a time after their latest submit."""
     count: int = 0
     """How many tasks there are, without those that may have moved."""
     first: dict[int, int] = field(default_factory=dict)

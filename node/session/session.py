@@ -1,9 +1,10 @@
 """Keeps this node's session in the ledger, and the lease that lets it start tasks (docs/internals/pauses.md).
 
-The node joins, sends heartbeats, and holds a lease that the heartbeats renew. When the lease runs out, the node
-starts and claims nothing, but its running tasks go on. A heartbeat that is confirmed later shows whether the
-session still exists. If it does not, the node joins again under its next incarnation, and tells the ledger what it
-did under the last one (node/session/testimony.py).
+The *session* is the node's registration in the ledger; it *lapses* if no heartbeat renews it in time. The *lease*
+is the node's own, shorter count of that time. When the lease runs out, the node is *fenced*: it starts and claims
+nothing, but its running tasks go on, each for a time that is called its *grace*. A heartbeat that is confirmed
+later shows whether the session still exists. If it does not, the node joins again under a higher number, its next
+*incarnation*, and tells the ledger what it did under the last one (node/session/testimony.py).
 """
 
 from __future__ import annotations
@@ -88,6 +89,7 @@ class SessionKeeper:
     _on_fenced: Callable[[], None]
     _on_closed: Callable[[], None]
     _spawn: Callable[[Coroutine[Any, Any, None]], None]
+    """Runs a coroutine in the background."""
 
     lease: Lease = field(init=False)
     session = 0
@@ -250,7 +252,7 @@ class SessionKeeper:
 
     def _confirmed(self, sent_ms: int) -> None:
         if not self.lease.left_ms(self._clock.lease_ms()):
-            self._lease_ended()  # after a pause, this answer may come before the timer
+            self._lease_ended()  # if this process was frozen, this answer may come before the timer
         self.lease.confirmed(sent_ms)
         left_ms = self.lease.left_ms(self._clock.lease_ms())
         if left_ms <= 0:

@@ -1,9 +1,11 @@
 """After a restart: tells the ledger what the old work journals prove about the claims of former incarnations.
 
-The journals of each incarnation (node/pools/evidence.py) name claims and how far they came. If the journals are
-complete, a claim that they do not name was never handed to a worker. If they are not complete, nobody knows whether
-it has started. The node says so, because then the handler's check can begin at once instead of waiting
-for a testimony that cannot come.
+An *incarnation* is one run of this node, or a further number under which it has joined again. Its claims that were
+never settled are *suspects*, tasks in doubt, and what it tells about them is *testimony*. The *work journals*,
+files in which workers mark the start and end of each task (node/pools/evidence.py), name each claim by its number
+(*fence*), and say how far it came. If the journals are complete, a claim that they do not name was never handed to
+a worker. If they are not complete, nobody knows whether it has started. The node says so, because then the
+handler's check can begin at once instead of waiting for a testimony that cannot come.
 """
 
 from __future__ import annotations

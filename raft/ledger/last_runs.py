@@ -1,6 +1,7 @@
 """The last executed task of debounced values. A part of the ledger's state from version 8 on.
 
-A task may ask for its permit after a newer one was executed: it had a delay or ``after``, or a person has retried
+A *value* is what ``per`` names, such as one customer. With a debounce, only its newest task shall run. But a task
+may ask for its *permit* to run after a newer one was executed: it had a delay or ``after``, or a person has retried
 it. It must not run then, because its arguments would replace the newer ones.
 
 The ledger cannot remember all values. It remembers those for which such a task is *expected*, because one has

@@ -1,12 +1,12 @@
 """Lets a schedule follow a clock that has leapt. Version 8.
 
-A schedule's last time only grows, so that no time fires twice. But after a clock was far ahead, that would stop the
-schedule. So the leader may move the last time (node/leader/schedule_clock.py decides where to). A move back begins
-a new *era* of the schedule, whose tasks have other ids: the times that have fired too early fire again when they
-come.
+A schedule's *last time* is the one up to which it has fired, or left its firings out. It only grows, so that no
+time fires twice. But after a clock was far ahead, that would stop the schedule. So the leader may move the last
+time (node/leader/schedule_clock.py decides where to). A move back begins a new *era* of the schedule, whose tasks
+have other ids: the times that have fired too early fire again when they come.
 
-The ledger remembers the last leaps of each schedule, with ledger time. By these the leader recognises a clock that
-it has had before.
+The ledger remembers the last leaps of each schedule, with the time of its own clock. By these the leader recognises
+a clock that it has had before.
 """
 
 from __future__ import annotations

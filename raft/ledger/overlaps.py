@@ -1,8 +1,9 @@
 """Schedules with ``overlap="skip"``: a firing is left out while the task of the last one has not ended.
 
-``Fire`` decides this, in the entry that would make the next task. So it holds whichever node leads. A task has
-ended if it is executed, dead or cancelled. The ledger notes the last task of every schedule, so the rule holds from
-the first firing after a schedule was changed to "skip". A task that a person fires by hand is no firing.
+A *firing* is one time at which a schedule submits its task. The ledger's command ``Fire`` decides this, in the
+entry that would make the next task. So it holds whichever node leads. A task has ended if it is executed, dead or
+cancelled. The ledger notes the last task of every schedule, so the rule holds from the first firing after a
+schedule was changed to "skip". A task that a person fires by hand is no firing.
 
 The ledger knows neither a task that was never claimed nor one that ended long ago. To tell them apart, it notes how
 each last task stands before it forgets any ids. A task that the log has lost looks like one that waits. So it holds

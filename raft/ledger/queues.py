@@ -1,8 +1,12 @@
 """Commands for id ranges, queues and handler classes, and for cancelling, closing, reviving and holding tasks.
 
+To *revive* is a person's retry of a dead or cancelled task. To *close* a dead letter is to give it up for good. To
+*hold* a task is to delay its start while it is rescheduled. A handler's *class* says whether its tasks are short or
+long, and whether they compute.
+
 A command for tasks answers with a list of ``Span``: an outcome for each run of its ids (``put`` appends one).
-``state.parts`` splits the ids into runs with the same entry in the ledger. None is the entry of new and of
-executed tasks, which ``state.unknown`` tells apart.
+``state.parts`` splits the ids into runs with the same *value*, their state in the ledger. None is the value of new
+and of executed tasks, which ``state.unknown`` tells apart.
 """
 
 from __future__ import annotations
@@ -103,7 +107,8 @@ def cancel(state: LedgerState, command: Cancel) -> Answered:
             if command.running and isinstance(value, OpenClaim) and state.version >= STOPPED_SINCE:
                 state.stopped.set(part, command.by)
                 for permit in state.values.of(part) if state.version >= IN_TURNS_SINCE else ():
-                    state.values.close(permit)  # a later submit would be cancelled with it
+                    # Merge no further submit into this task: it would be cancelled with it.
+                    state.values.close(permit)
             put(spans, count, Outcome.BUSY)
     return Answered(tuple(spans))
 
@@ -158,7 +163,8 @@ def revive(state: LedgerState, command: Revive) -> Answered:
 
 
 def _was_cancelled_later(state: LedgerState, command: Revive, value: object) -> bool:
-    """Another retry may have used up the parked message in between. Then no node would read the revived task."""
+    """Whether the task was cancelled after the proposer had prepared this retry. Another retry may have used up the
+    task's stored message in between, and then no node would ever read the revived task."""
     if state.version < SEEN_ENDS_SINCE or not command.seen_index or not isinstance(value, Cancelled):
         return False
     return value.fence > command.seen_index or value.at_ms > command.seen_ms

@@ -1,7 +1,9 @@
 """The starts that count for the rates of values (``per``): a sliding window log, as in raft/ledger/limits.py.
 
-There may be millions of values, so nothing here is kept for each value except a count. The starts of one step of
-ledger time are one string of keys. A step looks only at the oldest groups, and a snapshot only copies the strings.
+A *value* is what ``per`` names, such as one customer, and its *key* is a hash of it. A *fence* is the index of the
+ledger's entry that granted a start. There may be millions of values, so nothing here is kept for each value except
+a count. The starts of one step of the ledger's clock are one string of keys. A step looks only at the oldest
+groups, and a snapshot only copies the strings.
 """
 
 from __future__ import annotations
@@ -18,7 +20,7 @@ _KEY = struct.Struct(f"{KEY_BYTES}s")
 
 
 class StartGroup(msgspec.Struct, array_like=True):
-    """The starts under rates of one window that the log entries from ``first`` to ``fence`` have granted."""
+    """The starts under rates of one window that the entries from ``first`` to ``fence`` have granted."""
 
     window_ms: int
     """The length of the rate's window."""

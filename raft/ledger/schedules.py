@@ -1,15 +1,16 @@
 """Schedules, and their firings that were decided but may not be in the task log yet.
 
-A firing is identified by (schedule, time). ``Fire`` decides it, once: it moves the schedule's last time forward,
-which goes back only with a clock (raft/ledger/leaps.py), and stores the firing together with its task. Then any
-leader may append that task to the task log, under an id that is computed from (schedule, time), and report
-``Launched``. So another leader can repeat each step, and the task still runs once:
+A *firing* is one time at which a schedule submits its task, and is identified by (schedule, time). ``Fire`` decides
+it, once: it moves the schedule's last time forward, which goes back only if the wall clock has jumped
+(raft/ledger/leaps.py), and stores the firing together with its task. Then any leader may append that task to the
+task log, under an id that is computed from (schedule, time), and report ``Launched``. So another leader can repeat
+each step, and the task still runs once:
 
 - a leader that dies before ``Fire`` is decided has changed nothing;
 - a leader that dies after it leaves the firing in the ledger, where the next leader finds it;
 - a task that was appended twice is claimed once;
-- a leader that stood still, and was replaced, may take times for missed that its successor has fired. So each
-  ``Fire`` names the time that it follows, and is refused if another one was decided since.
+- a leader that was frozen, and was replaced, may believe that times were missed which its successor has fired. So
+  each ``Fire`` names the time that it follows, and is refused if another one was decided since.
 
 The ledger does not decide when a firing is due, because it has no wall clock and does not interpret timetables.
 It does decide whether a firing is left out because the last one's task has not ended (raft/ledger/overlaps.py).

@@ -1,14 +1,15 @@
 """Lets the ledger's clock catch up after it has stood still, because no container ran or reached the database.
 Version 8.
 
-Retries, rates, debounces and the memory of keys count in ledger time. So the first ``Advance`` after a standstill
-adds the time that has passed. Three rules keep that from ending anything early:
+A *container* is a node without a disk, whose ledger is in the database. *Ledger time* moves only by the leader's
+command ``Advance``. Retries, rates, debounces and the memory of idempotency keys count in it. So the first
+``Advance`` after a standstill adds the time that has passed. Three rules keep that from ending anything early:
 
 - Only time counts on which the database's clock and the containers' clocks agree.
 - It counts from the last claim or settlement. After an outage these may come before the ``Advance``, and the
   delays that they begin must not be cut short.
-- Sessions, leases and graces move with the clock, and so does the memory of proposals. Their holders may only have
-  lost the database.
+- The deadlines of nodes and remote workers (*holders*) move with the clock, and so does the memory of proposals.
+  These may still run, and only have lost the database.
 
 Nodes with disks have no common clock, and name none.
 """
