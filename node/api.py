@@ -338,6 +338,10 @@ class NodeApi(LedgerAndLog, Protocol):
         """
         ...
 
+    async def result_refusal(self, handler: str, queue: str, result: bytes) -> str:
+        """Returns why a result does not fit the handler's return type; "" if it does, or if no worker can tell."""
+        ...
+
     async def check(self, work: Work) -> Part:
         """Asks a handler's check about a task, and returns how the check ended."""
         ...

@@ -293,6 +293,9 @@ class LocalNodeApi:
         except WorkerStartError as error:
             raise Unavailable(str(error)) from error
 
+    async def result_refusal(self, handler: str, queue: str, result: bytes) -> str:
+        return await self._node.runners.result_refusal(handler, queue, result)
+
     async def _store(self, submits: list[Batches]) -> list[Outcome]:
         # Only new submits are appended here. If two clients submit the same key at the same moment, only the first
         # of the tasks is stored.

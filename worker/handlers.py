@@ -45,6 +45,8 @@ class Calls(msgspec.Struct, frozen=True):
     are_equal: Callable[[bytes, bytes], bool] = operator.eq  # as Signature.are_equal
     run_inline: Callable[[CurrentTask, Any], Any] | None = None
     """Takes the place of ``run`` for a step without a task (worker/inline_steps.py)."""
+    result_refusal: Callable[[bytes], str] = lambda result: ""
+    """Returns why a result does not fit the handler's return type; "" if it does."""
 
 
 def calls_of_app(app: App, writer: ResultWriter | None = None) -> dict[str, Calls]:
@@ -113,6 +115,7 @@ def calls_of(
         handler.errors if handler.is_checked_after_errors else None,
         handler.signature.are_equal,
         attempts.run_inline if handler.inline else None,
+        lambda result: handler.signature.returns.refusal(msgspec.json.decode(result)),
     )
 
 

@@ -33,13 +33,24 @@ from oncekeeper.context import CurrentTask, running_task
 from oncekeeper.errors import InDoubt
 from oncekeeper.host.systems import BOOT_CLOCK, rss_bytes
 from oncekeeper.raised.reading import one_line
+from oncekeeper.text.cutting import cut
 from oncekeeper.worker.ends import Batch, End, reports_of
 from oncekeeper.worker.failures import STATE_BYTES, failure_of, leave
 from oncekeeper.worker.forks import end_child, forked
 from oncekeeper.worker.frames import Job
 from oncekeeper.worker.handlers import Calls, encode_result, task_fields
 from oncekeeper.worker.left_behind import LeftBehind
-from oncekeeper.worker.messages import PAIRED, TOO_LATE, WITHHELD, Ended, Mode, Part, Report, ttr_text
+from oncekeeper.worker.messages import (
+    ERROR_CHARS_MAX,
+    PAIRED,
+    TOO_LATE,
+    WITHHELD,
+    Ended,
+    Mode,
+    Part,
+    Report,
+    ttr_text,
+)
 from oncekeeper.worker.room import Room, SharedMemory
 from oncekeeper.worker.step_reports import StepReports
 from oncekeeper.worker.threads import HandlerThreads
@@ -454,7 +465,10 @@ class IoRunner:
     def _validated(self, batch: Batch, position: int) -> End:
         body = batch.work.bodies[position]
         try:
-            if not batch.work.compares:
+            if batch.work.of_results:
+                if refusal := batch.calls.result_refusal(body):
+                    return End(batch, position, 0, 0, Ended.FALSE, None, cut(refusal, ERROR_CHARS_MAX))
+            elif not batch.work.compares:
                 batch.calls.decode(body)
             elif not batch.calls.are_equal(*body.split(PAIRED)):
                 return End(batch, position, 0, 0, Ended.INVALID, None, "the arguments differ")

@@ -179,6 +179,9 @@ class Work(msgspec.Struct, frozen=True):
     grace_ms: int = 0  # how long its tasks may run after the lease has ended
     compares: bool = False
     """With VALIDATE: each body is two, joined by PAIRED, and is valid if both give the handler equal arguments."""
+    of_results: bool = False
+    """With VALIDATE: the bodies are results. One that does not fit the handler's return type ends with FALSE, which
+    a worker that does not know this field never answers."""
     run_keys: tuple[str, ...] = ()  # the ``run_key`` of each task, if one of them has any
     has_waited: bool = (
         False  # with CHECK: whether the handler's ``absent_after`` has passed, so that a "no" counts

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
+from functools import partial
 
 from oncekeeper.chaos.testing.facts import facts_of
 from oncekeeper.chaos.testing.loops import beside_the_loop
@@ -24,7 +25,7 @@ from oncekeeper.node.operations import rule as operations
 from oncekeeper.node.operations.close import decide
 from oncekeeper.node.operations.give_up_runs import give_up_closed
 from oncekeeper.node.operations.reschedule import Rescheduled, Rescheduler
-from oncekeeper.node.operations.supply_result import supply_before_resolving
+from oncekeeper.node.operations.supply_result import rule_with_result
 from oncekeeper.raft.ledger.commands import Answer, Command, Verdict
 
 LATE_MS = 30_000  # a node's default
@@ -110,13 +111,11 @@ def rule(
     world: MemoryWorld, task_id: TaskId, verdict: Verdict, reason: str, result: bytes | None = None
 ) -> None:
     """Resolves a task as a node does. Raises Refused if it is not in doubt."""
-    fence = world.ledger.describe(task_id).fence
-
+    fences = {task_id: world.ledger.describe(task_id).fence}
     node = WorldAsNode(world)
-    now_ms = world.wall_ms
-    if result is not None:
-        refusing(supply_before_resolving(node, task_id, fence, result))
-    outcomes = refusing(operations.rule(node, {task_id: fence}, verdict, "human:test", reason, now_ms=now_ms))
+    resolve = partial(operations.rule, node, fences, verdict, "human:test", reason, now_ms=world.wall_ms)
+    is_executed = verdict is Verdict.EXECUTED
+    outcomes = refusing(rule_with_result(node, fences, result, resolve) if is_executed else resolve())
     if outcomes[task_id] != operations.RULED:
         raise Refused(f"no suspect: it is {facts_of(world, task_id).state}", 409)
     world.tell_grown(set(range(world.log.partitions)))

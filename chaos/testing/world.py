@@ -180,6 +180,10 @@ class WorldAsNode:
     def handlers(self) -> Mapping[str, HandlerInfo]:
         return self._world.infos
 
+    async def result_refusal(self, handler: str, queue: str, result: bytes) -> str:
+        calls = self._world.calls.get(handler)
+        return "" if calls is None else calls.result_refusal(result)
+
     def wake(self, partitions: Collection[int]) -> None:
         self._world.tell_grown({*partitions})
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Annotated, Literal
 
 import msgspec
@@ -13,7 +14,7 @@ from oncekeeper.node.http.requests import PRINTABLE, ActBody, After, Query, Text
 from oncekeeper.node.http.runs import check_value
 from oncekeeper.node.operations.ask_check import DECIDED, ask_check
 from oncekeeper.node.operations.rule import LOST_AGAIN, RULED, first_fences, rule
-from oncekeeper.node.operations.supply_result import missing_results, supply_before_resolving
+from oncekeeper.node.operations.supply_result import missing_results, rule_with_result
 from oncekeeper.node.views.search.suspects import SuspectsAnswer, list_suspects
 from oncekeeper.node.views.search.wanted_tasks import WantedTasks
 from oncekeeper.node.views.task.texts import read_id
@@ -83,11 +84,13 @@ async def post_rule(node: NodeApi, body: RulingBody) -> RulingsAnswer:
         if verdict is not Verdict.EXECUTED or len(fences) != 1:
             raise ApiError(400, "result: goes only with one id, and the verdict executed", "result")
         check_value("result", body.result)
-        ((step, fence),) = fences.items()
-        await supply_before_resolving(node, step, fence, bytes(body.result))
     elif verdict is Verdict.EXECUTED:
         warnings = await missing_results(node, fences)
-    outcomes = await rule(node, fences, verdict, by, body.reason, handlers=node.handlers)
+    resolve = partial(rule, node, fences, verdict, by, body.reason, handlers=node.handlers)
+    if verdict is Verdict.EXECUTED:
+        outcomes = await rule_with_result(node, fences, bytes(body.result) or None, resolve)
+    else:
+        outcomes = await resolve()
     words = [
         RulingRow(id_text(task_id), outcome, warnings.get(task_id, "") if outcome == RULED else "")
         for task_id, outcome in outcomes.items()

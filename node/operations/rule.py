@@ -106,7 +106,7 @@ async def rule(
         await _store_noted(node, fences, timeout_ms, now_ms or wall_ms())
         if handlers and are_wanted(handlers, ON_RULED):
             await node.barrier(timeout_ms)
-            open_ones = [task_id for task_id, fence in fences.items() if _is_open(node, task_id, fence)]
+            open_ones = [task_id for task_id, fence in fences.items() if is_open(node, task_id, fence)]
             try:
                 await piecewise(
                     node, open_ones, partial(tell_of_rulings, handlers, by, now_ms or wall_ms(), fences)
@@ -136,7 +136,7 @@ async def _store_noted(
     # find the mark that we store, and count as executed without having run.
     await node.barrier(timeout_ms)
     open_ones = {
-        task_id: batches for task_id, batches in submitted.items() if _is_open(node, task_id, fences[task_id])
+        task_id: batches for task_id, batches in submitted.items() if is_open(node, task_id, fences[task_id])
     }
 
     def store(log: TaskLog) -> None:
@@ -155,7 +155,7 @@ def _noted(
     return {task_id: batches for task_id, batches in found.items() if batches}
 
 
-def _is_open(node: LedgerAndLog, task_id: TaskId, fence: int) -> bool:
+def is_open(node: LedgerAndLog, task_id: TaskId, fence: int) -> bool:
     now = node.ledger.describe(task_id)
     return (now.state, now.fence) == ("suspect", fence)
 

@@ -2,29 +2,36 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import islice
+from typing import Protocol
 
 import msgspec
 
 from oncekeeper.dedup.ids import TaskId, id_text, ids_of
 from oncekeeper.errors import LogUnusable
 from oncekeeper.log.locating import locate_one
+from oncekeeper.log.port import TaskResult
 from oncekeeper.node.api import ApiError, LedgerAndLog
-from oncekeeper.node.operations.proposals import PROPOSE_MS
+from oncekeeper.node.operations.proposals import PROPOSE_MS, piecewise
+from oncekeeper.node.operations.rule import is_open
 from oncekeeper.node.views.runs.loading import find_history
 from oncekeeper.node.views.task.texts import read_id
 from oncekeeper.runs import entries as e
 from oncekeeper.runs.draft import Draft
 from oncekeeper.runs.history import RunHistory
-from oncekeeper.runs.names import run_of_step, serial_of_step
-from oncekeeper.runs.step_records import supplied_record
+from oncekeeper.runs.names import run_in, run_of_step, serial_of_step
+from oncekeeper.runs.step_records import supplied_record, withdrawals
 from oncekeeper.runs.supplied import awaited_step, described, must_be_named, supply_command
 
 WARNED_MAX = 10
 """For how many tasks of one resolution a node reads the history of their run."""
+
+
+class ResolvingNode(LedgerAndLog, Protocol):
+    async def result_refusal(self, handler: str, queue: str, result: bytes) -> str: ...
 
 
 def supply_result(
@@ -50,19 +57,57 @@ def supply_result(
     return note
 
 
-async def supply_before_resolving(node: LedgerAndLog, task_id: TaskId, fence: int, result: bytes) -> None:
-    """Stores the result of a step in doubt. Call it before the resolution, because the run goes on right after
-    that. The run takes it only if the step's worker has stored none. Raises ApiError, and the log's errors."""
+async def rule_with_result(
+    node: ResolvingNode,
+    fences: Mapping[TaskId, int],
+    result: bytes | None,
+    resolve: Callable[[], Awaitable[dict[TaskId, str]]],
+) -> dict[TaskId, str]:
+    """Calls ``resolve``, which resolves these tasks as executed. Their runs get only the result that comes with
+    this resolution, and only if the step's worker has stored none. With a ``result``, there is one task.
+
+    The result is stored first, because the run goes on right after the resolution. Raises ApiError, and the log's
+    errors."""
+    if result is None:
+        await _withdraw(node, fences, only_open=True)  # an earlier request may have failed halfway
+        return await resolve()
+    ((task_id, fence),) = fences.items()
     await node.barrier(PROPOSE_MS)
-    now = node.ledger.describe(task_id)
-    if (now.state, now.fence) != ("suspect", fence):
-        return  # the ledger will refuse the resolution
+    if not is_open(node, task_id, fence):
+        return await resolve()  # the ledger refuses it
+    await _store(node, task_id, result)
+    outcomes = await resolve()
+    if node.ledger.describe(task_id).state != "executed":  # another resolution was first
+        await _withdraw(node, fences, only_open=False)
+    return outcomes
+
+
+async def _store(node: ResolvingNode, task_id: TaskId, result: bytes) -> None:
     message = (await node.with_log(partial(locate_one, task_id))).message
-    if message is None or not (message.keys and run_of_step(message.keys[0])):
+    key = message.keys[0] if message is not None and message.keys else ""
+    if message is None or not run_of_step(key):
+        why = f"result: is only for a step of a workflow, and task {id_text(task_id)} is none"
+        if message is not None and (run := run_in("", message.submitted_by)):
+            why += f": run {run} has submitted it with a key or submit_now, and does not ask for its result"
+        raise ApiError(400, f"{why}. Resolve it without a result", "result")
+    if refusal := await node.result_refusal(message.handler, message.queue, result):
         raise ApiError(
-            400, f"result: is only for a step of a workflow, and task {id_text(task_id)} is none", "result"
+            400, f"result: does not fit the type that {message.handler} returns: {refusal}", "result"
         )
     await node.with_log(lambda log: log.keep_results([supplied_record(task_id, message.handler, result)]))
+
+
+async def _withdraw(node: LedgerAndLog, fences: Mapping[TaskId, int], only_open: bool) -> None:
+    """Takes back the supplied results of these tasks. ``only_open``: unless their doubt is over."""
+    found: dict[TaskId, TaskResult] = {}
+    keyed = [each for each in fences if isinstance(each, bytes)]
+    await piecewise(node, keyed, lambda log, some: found.update(withdrawals(some, log)))
+    if found and only_open:
+        await node.barrier(PROPOSE_MS)
+    if records := [
+        each for step, each in found.items() if not only_open or is_open(node, step, fences[step])
+    ]:
+        await node.with_log(lambda log: log.keep_results(records))
 
 
 async def missing_results(node: LedgerAndLog, ids: Iterable[TaskId]) -> dict[TaskId, str]:

@@ -16,6 +16,7 @@ from oncekeeper.worker.messages import Ended, Mode, Part, Report, Work
 
 VALIDATE_TRIES = 3
 VALIDATE_S = 10.0
+RESULT_S = 2.0  # a person waits, and the run compares the result with its type in any case
 VALIDATED_BYTES_MAX = 4 * 1024 * 1024  # bodies in one question; a client may submit more at once
 
 
@@ -79,6 +80,18 @@ class Questions:
                 return at + part.at, part.error
             error = part.error
         raise WorkerStartError(f"no worker could validate: {error}")
+
+    async def result_refusal(self, handler: str, queue: str, result: bytes) -> str:
+        """As ``NodeApi.result_refusal``."""
+        work = Work(
+            0, Mode.VALIDATE, handler, Ids(((1, 1),)), 0, 0, 0, (result,), queue=queue, of_results=True
+        )
+        try:
+            async with asyncio.timeout(RESULT_S):
+                part = await self.ask(work)
+        except TimeoutError:
+            return ""
+        return part.error if part.ended is Ended.FALSE else ""
 
     async def ask(self, work: Work) -> Part:
         """Runs a Work that has no effect, under a number of our own, and returns how it ended."""

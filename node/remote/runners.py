@@ -16,6 +16,7 @@ from oncekeeper.node.coordinator.coordinator import Coordinator
 from oncekeeper.node.pools.events import AtWork, WorkerStartError
 from oncekeeper.node.pools.pools import WorkerPools
 from oncekeeper.node.pools.pulled import PULLED
+from oncekeeper.node.pools.questions import Questions
 from oncekeeper.node.ports import Parts
 from oncekeeper.node.remote.catalog import Catalog
 from oncekeeper.node.remote.gateway import Gateway
@@ -180,12 +181,20 @@ class Runners:
 
     async def count_equal(self, handler: str, queue: str, pairs: Sequence[tuple[bytes, bytes]]) -> int:
         """As ``NodeApi.count_equal``, but raises WorkerStartError."""
-        is_own = self._config.app and self._is_own(handler)
-        if self._pools.is_foreign if is_own else not self.remote.able(handler, queue):
+        if (questions := self._knowing_types(handler, queue)) is None:
             return 0
-        questions = (self._pools if is_own else self.remote).questions
         wrong = await questions.validate(handler, [*map(PAIRED.join, pairs)], queue, compares=True)
         return len(pairs) if wrong is None else wrong[0]
+
+    async def result_refusal(self, handler: str, queue: str, result: bytes) -> str:
+        questions = self._knowing_types(handler, queue)
+        return "" if questions is None else await questions.result_refusal(handler, queue, result)
+
+    def _knowing_types(self, handler: str, queue: str) -> Questions | None:
+        """Returns the way to the workers that know the handler's types, if there are any."""
+        if self._config.app and self._is_own(handler):
+            return None if self._pools.is_foreign else self._pools.questions
+        return self.remote.questions if self.remote.able(handler, queue) else None
 
     async def check(self, work: Work) -> Part:
         return await (self._pools if self._is_own(work.handler) else self.remote).questions.ask(work)

@@ -14,11 +14,13 @@ from contextlib import suppress
 import msgspec
 
 from oncekeeper.context import CurrentTask
-from oncekeeper.dedup.ids import Ids, TaskId, id_text, keyed_id
+from oncekeeper.dedup.ids import Ids, TaskId, id_text, ids_of, keyed_id
 from oncekeeper.log.port import RecordName, SubmitNote, TaskLog, TaskResult
 from oncekeeper.raised.reading import one_line
 from oncekeeper.runs.entries import NULL
 from oncekeeper.runs.step_errors import data_of, path_of
+
+_WITHDRAWN = b'{"oncekeeper":"withdrawn"}'  # a log cannot delete a single result
 
 
 class KeptError(msgspec.Struct, frozen=True, tag_field="oncekeeper", tag="raised"):
@@ -51,7 +53,15 @@ def supplied_record(step: TaskId, handler: str, result: bytes) -> TaskResult:
 
 
 def supplied_result(step: TaskId, log: TaskLog) -> bytes | None:
-    return _text(log, _supplied_id(step))
+    text = _text(log, _supplied_id(step))
+    return None if text == _WITHDRAWN else text
+
+
+def withdrawals(steps: Iterable[TaskId], log: TaskLog) -> dict[TaskId, TaskResult]:
+    """Returns a record for each of these steps that has a supplied result. Storing it takes that result back."""
+    step_of: dict[TaskId, TaskId] = {_supplied_id(step): step for step in steps}
+    kept = log.kept_results(ids_of(step_of))
+    return {step_of[each.id]: TaskResult(each.id, each.handler, _WITHDRAWN) for each in kept}
 
 
 def step_record_ids(steps: Iterable[TaskId]) -> Ids:

@@ -205,6 +205,12 @@ async def test_validate_names_the_first_body_that_does_not_fit(it: Bench) -> Non
     assert "unheard_of" in unknown[1]
 
 
+async def test_a_worker_says_whether_a_result_fits_its_handler(it: Bench) -> None:
+    asked = [("bad.double", b"4"), ("bad.double", b'"four"'), ("bad.unheard_of", b"4")]
+    answers = [await it.pools.questions.result_refusal(handler, "", result) for handler, result in asked]
+    assert answers == ["", "Expected int, got str", ""]
+
+
 async def test_more_is_validated_than_fits_a_frame_and_nobody_else_hears_the_answers(tmp_path: Path) -> None:
     async with bench(tmp_path, cpu_workers=0) as it:
         good = body(n=1) + b" " * 200_000

@@ -198,6 +198,9 @@ class FakeNode:
         self.validated.append((queue, list(bodies)))
         return self.wrong_body
 
+    async def result_refusal(self, handler: str, queue: str, result: bytes) -> str:
+        return ""
+
     async def check(self, work: Work) -> Part:
         self.checked.append(work)
         return self.check_says

@@ -65,6 +65,7 @@ LEFT_OUT_OF_WORK = LEFT_OUT | {
     "scheduled_ms",
     "has_waited",
     "may_report",
+    "of_results",
 }
 DETAILS = {
     c.Outcome.GRANTED: "attempt",

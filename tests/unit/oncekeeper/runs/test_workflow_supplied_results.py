@@ -3,8 +3,14 @@
 import re
 
 import pytest
+from msgspec.structs import replace
 
 from oncekeeper import GiveUp, Refused, workflows
+from oncekeeper.chaos.testing.world import WorldAsNode
+from oncekeeper.dedup.ids import parse_id
+from oncekeeper.node.api import Unavailable
+from oncekeeper.raft.ledger.commands import Verdict
+from oncekeeper.runs.step_records import supplied_result
 from tests.support.workflow_shop import BookingShop, letters
 
 
@@ -81,7 +87,7 @@ def test_the_command_for_a_lost_result_does_not_count_for_the_next_one(cluster, 
     assert run.result() == "AB"
 
 
-def resolved_with(cluster, shop, result):
+def step_in_doubt(cluster, shop):
     @shop.app.task
     def pay(text: str) -> str:
         shop.done.append(text)
@@ -91,16 +97,76 @@ def resolved_with(cluster, shop, result):
     cluster.crash(pay, "return")
     cluster.run_until_idle()
     (step,) = cluster.in_doubt()
-    cluster.resolve(step, executed=True, result=result)
-    return run
+    return run, step, pay
 
 
 def test_a_run_goes_on_with_the_result_of_a_resolution(cluster, shop):
-    run = resolved_with(cluster, shop, "from the bank")
+    run, step, _ = step_in_doubt(cluster, shop)
+    cluster.resolve(step, executed=True, result="from the bank")
     assert (run.result(), shop.done, letters(cluster)) == (["from the bank", "B"], ["a", "b"], [])
 
 
-def test_a_result_of_a_resolution_that_does_not_fit_can_be_given_again(cluster, shop):
-    run = resolved_with(cluster, shop, 7)
+def test_a_result_that_does_not_fit_is_refused_and_the_step_stays_in_doubt(cluster, shop):
+    run, step, _ = step_in_doubt(cluster, shop)
+    with pytest.raises(Refused, match=r"does not fit the type that shop\.pay returns: Expected str"):
+        cluster.resolve(step, executed=True, result=7)
+    cluster.resolve(step, executed=True, result="seven")
+    assert (run.result(), shop.done) == (["seven", "B"], ["a", "b"])
+
+
+def test_a_result_that_no_worker_could_check_can_be_given_again(cluster, shop, monkeypatch):
+    async def no_answer(*_):
+        return ""
+
+    monkeypatch.setattr(WorldAsNode, "result_refusal", no_answer)
+    run, step, _ = step_in_doubt(cluster, shop)
+    cluster.resolve(step, executed=True, result=7)
     run.retry(result="seven", step=step_in(letters(cluster)))
     assert (run.result(), shop.done) == (["seven", "B"], ["a", "b"])
+
+
+def test_the_result_of_a_resolution_that_has_failed_does_not_count_for_the_next(cluster, shop, monkeypatch):
+    async def no_quorum(*_):
+        raise Unavailable("no leader is known")
+
+    run, step, _ = step_in_doubt(cluster, shop)
+    with monkeypatch.context() as patch:
+        patch.setattr(WorldAsNode, "propose", no_quorum)
+        with pytest.raises(Unavailable):
+            cluster.resolve(step, executed=True, result="a mistake")
+    cluster.resolve(step, executed=True)
+    run.retry(result="right", step=step_in(letters(cluster)))
+    assert run.result() == ["right", "B"]
+
+
+def test_the_result_of_a_resolution_that_loses_a_race_does_not_count(cluster, shop, monkeypatch):
+    propose = WorldAsNode.propose
+
+    async def after_a_rival(node, commands, timeout_ms):
+        await propose(node, (replace(commands[0], verdict=Verdict.NOT_EXECUTED),), timeout_ms)
+        return await propose(node, commands, timeout_ms)
+
+    run, step, pay = step_in_doubt(cluster, shop)
+    with monkeypatch.context() as patch:
+        patch.setattr(WorldAsNode, "propose", after_a_rival)
+        with pytest.raises(Refused, match="no suspect"):
+            cluster.resolve(step, executed=True, result="of the first attempt")
+    assert supplied_result(parse_id(step), cluster._world.log) is None
+    cluster.crash(pay, "return")
+    cluster.run_until_idle()
+    cluster.resolve(step, executed=True)
+    run.retry(result="of the second", step=step_in(letters(cluster)))
+    assert run.result() == ["of the second", "B"]
+
+
+def test_a_task_that_a_run_has_submitted_with_a_key_needs_no_result(cluster, shop):
+    @shop.app.task
+    def pay() -> str:
+        return "paid"
+
+    shop.workflow(lambda: pay.options(key="own").submit() and workflows.receive("x")).submit()
+    cluster.crash(pay, "return")
+    cluster.run_until_idle()
+    (task,) = cluster.in_doubt()
+    with pytest.raises(Refused, match=r"run \w+ has submitted it with a key .* Resolve it without a result"):
+        cluster.resolve(task, executed=True, result="paid")
