@@ -103,7 +103,7 @@ class FirstSubmits:
         """Claims from before version 8, and those of a recovery, name no fingerprints. So if the number of a task's
         last claim (its *fence*) is at most this one, a missing fingerprint proves nothing."""
         self.unknown_until_ms = row.unknown_until_ms
-        """The same limit as a time (epoch), for executed tasks: the ledger does not keep their fences."""
+        """The same limit as a time (wall clock), for executed tasks: the ledger does not keep their fences."""
         self.bound = dict(row.bound)
         """The fingerprint of each id's first submit, until its task is executed or forgotten."""
         self.numbers: RunMap[bool] = RunMap()

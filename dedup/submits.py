@@ -31,7 +31,7 @@ class SubmitOrder(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     id: TaskId
     at_ms: int
-    """When the task was submitted (epoch)."""
+    """When the task was submitted (wall clock)."""
     partition: int
     offset: int | None
     """With ``partition``: where the task stands in the log. None: it was appended again, so that says nothing."""

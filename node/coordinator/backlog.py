@@ -87,7 +87,7 @@ class Backlog:
     """The node's access to the store. Its ``left`` lists the rows that wait there only for room. None while the
     ledger's version is so old that other nodes might not fetch such rows."""
     _old_ms: int = field(default=0, init=False)
-    """Tasks that have been ready to run since before this time (epoch) go to the store."""
+    """Tasks that have been ready to run since before this time (wall clock) go to the store."""
     _old_look_ms: int | None = field(default=None, init=False)
     """When to look for such tasks again. None before the first call of ``take_old``."""
     _stored_bytes: dict[StreamName, int] = field(factory=dict, init=False)

@@ -296,7 +296,7 @@ class Coordinator:
         return self._state.partitions.moved()
 
     def delayed_drops(self) -> list[LogPosition]:
-        """Returns the rows that the store of delayed tasks may delete, as found since the last call."""
+        """Returns the rows that the store of waiting tasks may delete, as found since the last call."""
         return self._state.delays.drops()
 
     # --- what people see ----------------------------------------------------------------------------------------

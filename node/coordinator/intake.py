@@ -418,15 +418,16 @@ class Intake:
         _make_ready(piece)
 
     def _is_plain(self, piece: TaskSlice) -> bool:
-        """Whether nothing special keeps the tasks from starting here: no due time, pause or limit, and no need for
-        a process of their own."""
+        """Whether nothing special keeps the tasks from starting here, such as a due time, a pause, a limit, or the
+        need for a process of their own."""
         batch = piece.batch
         if batch.due_ms or batch.queue in self._state.paused or self._is_for_others(piece):
             return False
         return self.may_join(piece) and not any(past.runs_apart for _, past in by_past(self._ledger, piece))
 
     def _line_up_admitted(self, piece: TaskSlice, permit: Permit) -> None:
-        """Goes on with a task that has its permit. It may still have to wait for a debounce or its value's rate."""
+        """Goes on with a task that has its permit. It may still have to wait for a debounce, or a limit of its
+        value."""
         piece.enter(SliceState.SORTING)
         wall_ms = self._state.wall_ms
         is_due_by_row = piece.row is not None and piece.row.reason is WaitsFor.TIME

@@ -6,7 +6,7 @@ and by whom they were submitted. The cost for the ledger, the work journal and t
 runs of consecutive ids. Each program counts its ids up, so a joined slice has its tasks in the order of their ids.
 Keyed tasks stay in the order of the log.
 
-Rows of one fetch from the store of delayed tasks are joined in the same way, if they have only waited for their
+Rows of one fetch from the store of waiting tasks are joined in the same way, if they have only waited for their
 queue.
 
 Joining must not change what users see:

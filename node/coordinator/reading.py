@@ -97,10 +97,10 @@ class Reading:
     def _may_join_unsorted(self, piece: TaskSlice) -> bool:
         return self._lanes.rule_of(piece) is None and self._intake.may_join(piece)
 
-    # --- the store of delayed tasks -----------------------------------------------------------------------------
+    # --- the store of waiting tasks -----------------------------------------------------------------------------
 
     def stored(self, event: m.StoreAnswer) -> None:
-        """Handles an answer of the store of delayed tasks."""
+        """Handles an answer of the store of waiting tasks."""
         match event:
             case m.Deferred(ticket):
                 self._loads.hurry()

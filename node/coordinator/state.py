@@ -61,7 +61,7 @@ class CoordinatorState:
         self.now_ms = 0
         """The machine's monotonic clock at the present event."""
         self.wall_ms = 0
-        """The wall clock at that event (epoch)."""
+        """The wall clock at that event."""
         self.session = 0
         """The session that is open; 0: none."""
         self.leased_at = 0

@@ -120,7 +120,7 @@ class Working:
         return [running.piece for running in self._running.values()]
 
     def claimed_ms(self, task_id: TaskId) -> int:
-        """Returns when a task was handed over (epoch); 0 if no worker has it."""
+        """Returns when a task was handed over (wall clock); 0 if no worker has it."""
         return next((each.claimed_ms for each in self._running.values() if each.piece.holds(task_id)), 0)
 
     def piece(self, report: Report) -> TaskSlice:

@@ -1,6 +1,8 @@
 """Checks everything that must be true of a ledger's state. It is slow, and made for tests and simulation.
 
 In production, the functions in raft/ledger/state.py check only the ids that they change.
+
+An id's *value* is its state in the ledger. Its *home* is the index that lists it.
 """
 
 from __future__ import annotations

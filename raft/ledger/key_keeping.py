@@ -1,4 +1,5 @@
-"""Decides for how long executed keys are remembered (the setting ``keys_keep_ms``). Version 7.
+"""Decides for how long the idempotency keys of executed tasks are remembered (the setting ``keys_keep_ms``).
+Version 7.
 
 A forgotten key cannot be brought back. So each node tells its setting, and the longest one counts: one node with a
 wrong setting makes the cluster forget nothing. A node that has told nothing has the default.
@@ -19,8 +20,9 @@ from oncekeeper.raft.ledger.versions import NEW_COMMANDS
 
 DAY_MS = 86_400_000
 KEEP_MS_MIN = 7 * DAY_MS
-"""A task may hold its position in the log for a day, and a pass of the leader through the delayed tasks may take
-as long. Both must end well before the ledger forgets."""
+"""A waiting task may keep its partition's committed offset back for a day, so that the tasks behind it may be read
+again. And the leader may need as long to go through the waiting tasks, and renew the keys that they wait for. Both
+must end well before the ledger forgets."""
 KEEP_MS_MAX = 3650 * DAY_MS
 _SHRINK_MS = 5 * DAY_MS  # the time loses 18 % a day, so renewals may fail for two days without harm
 

@@ -27,7 +27,7 @@ TICKET_MS: Final = 2_000
 
 Scopes = tuple[str, ...]
 SortKey = tuple[int, int]
-"""The time from which a task could run (epoch, by the log's clock), and a number that orders tasks of the same
+"""The time from which a task could run (the log's wall clock), and a number that orders tasks of the same
 millisecond."""
 
 

@@ -1,8 +1,9 @@
 """The possible leads of merged tasks, after a recovery. A part of the ledger's state from version 8 on.
 
-A *lead* is the task that runs in place of those that were merged into it. A recovery may lose which task that was
-(node/recovery/lost_merges.py). The merged task then counts as executed. So its dependents also wait for each task
-that may be its lead."""
+With ``unique`` or ``debounce``, tasks of one *value* of ``per``, such as one customer, are *merged*: one of them,
+the *lead*, runs in place of the others. A *recovery* rebuilds the ledger after its last changes were lost, and may
+not know which task was the lead (node/recovery/lost_merges.py). The merged task then counts as executed. So the
+tasks that wait for it also wait for each task that may be its lead."""
 
 from __future__ import annotations
 

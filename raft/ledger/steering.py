@@ -54,7 +54,7 @@ class Steering:
         entry that did it. The clock cannot tell whether such a cancel came before or after a retry."""
         self.due_times = _map_of(row.due_times)
         """For waiting tasks that were rescheduled, or retried with a due time: the time before which no copy of
-        them may start (epoch)."""
+        them may start (wall clock)."""
         self.last_attempts = _map_of(row.last_attempts)
         """For some tasks that run or are in doubt: who has cancelled their further attempts."""
 

@@ -82,13 +82,13 @@ class Permit(msgspec.Struct, array_like=True, gc=False):
     merge: int = 0
     """The tasks that were merged into this one name it by this number, and not by its id. So with debounce, a newer
     task can take them all over at once. 0: there are none."""
-    first_ms: int = 0  # debounce: when the first task of the burst was submitted (epoch)
+    first_ms: int = 0  # debounce: when the first task of the burst was submitted (wall clock)
     last_ms: int = 0
-    """Debounce: when the last task of the burst was submitted (epoch)."""
+    """Debounce: when the last task of the burst was submitted (wall clock)."""
 
     @property
     def due_ms(self) -> int:
-        """The time before which a debounced task must not start (epoch); 0 for other tasks."""
+        """The time before which a debounced task must not start (wall clock); 0 for other tasks."""
         rule = self.rule
         return min(self.last_ms + rule.debounce_ms, self.first_ms + rule.debounce_max_ms)
 

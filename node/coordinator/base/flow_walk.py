@@ -1,17 +1,20 @@
 """Finds the task that keeps a flow from being over (``after=parent.with_children``; pure).
 
-A *flow* is a task with all that it has submitted, and that those have submitted in turn. A *walk* follows these
-links, in rounds:
+A *flow* is a task with all that it has submitted, and that those have submitted in turn. Its *dependents* wait
+until all of these have ended. A *walk* follows these links, in rounds. A task is *open* until the walk has seen
+that it is executed:
 
     open --it has ended--> its lists are read (oncekeeper/log/children.py) --> its children are open
 
-All children of a task are listed by the time it ends, or are rows of the outbox. So the caller first sees the end
-in the ledger, then waits for the outbox, and then reads the lists. A task without a list has no children.
-"Executed" is final, so a walk forgets such a task and never reads its lists again. A walk that is lost begins anew.
+The log has *lists* of each task's children. By the time a task ends, all of them are listed, or are rows of the
+*outbox* (a table in the user's database, from which they will be submitted). So the caller first sees the end in
+the ledger, then waits for the outbox, and then reads the lists. A task without a list has no children. "Executed"
+is final, so a walk forgets such a task and never reads its lists again. A walk that is lost begins anew.
 
-A merged task also has the children of its *lead*, which ran in its place. The ledger names the lead until the log
-does, so a walk asks the ledger first. The lead is no part of the flow: if it fails, so does the merged task.
-If a recovery has lost the link, each possible lead is a part of the flow.
+A task that was *merged* into another one (``unique``, ``debounce``) also has the children of that *lead*, which ran
+in its place. The ledger names the lead until the log does, so a walk asks the ledger first. The lead is no part of
+the flow: if it fails, so does the merged task. If a recovery has lost the link, each possible lead is a part of the
+flow.
 
 A failed task stays open, because a person may retry it. With ``if_fails="run"`` its lists are read, too: it may
 have submitted tasks at once before it failed.

@@ -27,7 +27,7 @@ class LeftStream:
     """From ``first`` on, all tasks of the stream that were read have been left in the log, except delayed ones."""
 
     since_ms: int
-    """Since when the first of them could run (epoch), or an earlier time; 0: unknown."""
+    """Since when the first of them could run (wall clock), or an earlier time; 0: unknown."""
     tasks: int = 0
     """How many tasks were left."""
     ranges: deque[tuple[int, int]] = field(default_factory=deque)

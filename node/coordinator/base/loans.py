@@ -82,9 +82,9 @@ class LentTasks(msgspec.Struct, frozen=True):
     """With ``partition``: where the first of them stands in the log."""
     batch: TaskBatch
     row: WaitRow | None
-    """Their row in the store of delayed tasks, if they came from there."""
+    """Their row in the store of waiting tasks, if they came from there."""
     ready_ms: int
-    """Since when they could run (epoch); 0: unknown."""
+    """Since when they could run (wall clock); 0: unknown."""
     waited_ms: int
     """As in Offer."""
     key_places: tuple[int, ...] = ()

@@ -347,7 +347,7 @@ class Propose(msgspec.Struct, frozen=True):
 
 
 class Ready(NamedTuple):
-    """Since when tasks could run (epoch). Metrics need it."""
+    """Since when tasks could run (wall clock). Metrics need it."""
 
     queue: str
     since_ms: int
@@ -437,7 +437,7 @@ class FindArguments(msgspec.Struct, frozen=True):
 
     numbers: Ids
     unknown_until_ms: int
-    """Tasks that were claimed before this time (epoch) may have no fingerprint in the ledger."""
+    """Tasks that were claimed before this time (wall clock) may have no fingerprint in the ledger."""
 
 
 class WalkFlows(msgspec.Struct, frozen=True):

@@ -191,7 +191,7 @@ class Partitions:
     def may_have_run(self, piece: TaskSlice) -> bool:
         """Whether a task that the ledger calls new may have run so long ago that the ledger has forgotten it.
 
-        If the task has a row in the store of delayed tasks, the row tells:
+        If the task has a row in the store of waiting tasks, the row tells:
         rows are deleted when their task has run.
         """
         if piece.row is not None:
@@ -201,9 +201,9 @@ class Partitions:
     # --- waiting by time --------------------------------------------------------------------------------------
 
     def wait(self, piece: TaskSlice, until_ms: int, why: Outcome | None, value: bytes = b"") -> None:
-        """Lets the piece wait. ``why``: NEW if it waits only for a due time, a debounce or its value's rate; None
-        if only another node has its handler; else the ledger's outcome. ``value``: the key of a value of ``per``.
-        If ``take_freed`` is called with it, the wait ends early."""
+        """Lets the piece wait. ``why``: NEW if it waits only for a due time, a debounce or a limit of its value;
+        None if only another node has its handler; else the ledger's outcome. ``value``: the key of a value of
+        ``per``. If ``take_freed`` is called with it, the wait ends early."""
         piece.enter(_WAITING.get(why, SliceState.TIMED))
         if self.is_ours(piece):
             self._waiting.add(piece, until_ms, why, value)
@@ -362,7 +362,7 @@ class Partitions:
     ) -> list[PartitionView]:
         """Counts the tasks of each partition. Unsettled ones that are not ready, delayed or suspects are running.
 
-        ``kept``: on their way to the store of delayed tasks. ``in_hand``: tasks that came from there; they are
+        ``kept``: on their way to the store of waiting tasks. ``in_hand``: tasks that came from there; they are
         counted as ready, delayed and so on like all others, but stand below the position. ``further_ready``: how
         many tasks wait in the lines of their values, or in the store for room in memory.
         """

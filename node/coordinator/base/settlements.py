@@ -42,7 +42,7 @@ class Closing:
     """The holder of the claim: this node's session, or the lease of a remote worker."""
     attempt: int
     claimed_ms: int
-    """With ``started_ms`` and ``ended_ms``: the times for the history (epoch); 0: that did not happen."""
+    """With ``started_ms`` and ``ended_ms``: the times for the history (wall clock); 0: that did not happen."""
     started_ms: int = 0
     ended_ms: int = 0
     run_us: float = 0  # the mean of the tasks of one report; 0: unknown

@@ -113,7 +113,7 @@ class TaskSlice(msgspec.Struct, eq=False):
     """``count`` tasks of ``batch`` from its index ``at`` on, which stand at ``offset`` of a partition.
 
     ``epoch`` is the number of this node's ownership of the partition. Tasks of an earlier epoch may still be
-    settled, but move no position. ``row`` is set if the tasks came from the store of delayed tasks
+    settled, but move no position. ``row`` is set if the tasks came from the store of waiting tasks
     (oncekeeper/log/delay_port.py). Then the position has passed them already.
     """
 
@@ -131,7 +131,7 @@ class TaskSlice(msgspec.Struct, eq=False):
     state: SliceState = SliceState.SORTING
     """What this node does with the tasks now. Only ``enter`` changes it."""
     ready_ms: int = 0
-    """Since when they could run (epoch), for people; 0: unknown."""
+    """Since when they could run (wall clock), for people; 0: unknown."""
     weight: int = 0
     """The bytes of the whole batch, because the piece keeps all of it in memory. 0 if its tasks are small: those
     are bounded by their number."""
@@ -217,7 +217,7 @@ class TaskSlice(msgspec.Struct, eq=False):
 
     @property
     def is_delayed(self) -> bool:
-        """Whether the store of delayed tasks decides when the tasks are due.
+        """Whether the store of waiting tasks decides when the tasks are due.
 
         They came from there, or would go there if somebody rescheduled them.
         """

@@ -50,7 +50,8 @@ class StraySearch(msgspec.Struct, frozen=True):
         return StraysSearched(replace(self, cursors=(self.cursors or ())[1:]))
 
     def _planned(self, log: TaskLog) -> StraySearch:
-        # A position passes a task only when it has a row. So the positions are read first, and the store last.
+        # A waiting task may move from its partition to the store meanwhile. The committed offset passes it only
+        # after that. So read these offsets first and the store last, and no task is missed.
         committed = log.committed()
         ends = {
             at: end for at, end in log.ends().items() if log.queue_of(at) in (None, *self.queues.values())

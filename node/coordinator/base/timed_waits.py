@@ -1,4 +1,7 @@
-"""The pieces that wait in memory until a time, or until the ledger frees a permit of their value (pure)."""
+"""The pieces (groups of neighbouring tasks) that wait in memory until a time (pure).
+
+Some wait for a limit of their *value* of ``per``, such as one customer. Their wait ends early when the ledger says
+that this value has room again."""
 
 from __future__ import annotations
 

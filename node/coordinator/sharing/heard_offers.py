@@ -1,4 +1,7 @@
-"""What the other nodes offer, and which of them this node may ask now (pure)."""
+"""What the other nodes offer, and which of them this node may ask now (pure).
+
+A node *offers* the ready tasks of a *kind* (a queue and a handler) for which its workers have no room. To ask for
+some is to send a *wish*. Nodes are named by the number of their *session* in the ledger."""
 
 from __future__ import annotations
 
@@ -72,7 +75,8 @@ class HeardOffers:
             owner.failures = 0
 
     def failed(self, session: int, now_ms: int) -> None:
-        """A slot is kept free while a wish waits. So a node that cannot be reached is asked less and less often."""
+        """A worker's room is kept free while a wish waits. So a node that cannot be reached is asked less and less
+        often."""
         if (owner := self._owners.get(session)) is not None:
             owner.rests_until_ms = now_ms + min(REST_MS << min(owner.failures, 16), REST_MS_MAX)
             owner.failures += 1
@@ -100,7 +104,8 @@ class HeardOffers:
         return found
 
     def _open(self, own_session: int, now_ms: int) -> Iterator[tuple[int, Offer]]:
-        # A node that has lost its lease for a moment does not know its own heartbeats.
+        # While this node has no lease, it does not know its own session, and takes its own offers for another
+        # node's. Drop these, and those of sessions that have ended.
         if self._owners.pop(own_session, None) or not self._owners.keys() <= self._ledger.sessions.keys():
             self._tidy()
         for session, owner in self._owners.items():

@@ -1,8 +1,10 @@
 """Decides which ready tasks this node offers to the others, and when they must hear of it (pure).
 
-Offers travel in the node's heartbeats. A new one causes a heartbeat at once. One that has ended waits for the next
-regular heartbeat, unless somebody has asked for it in vain. So a cluster in which no task waits sends nothing more
-than its heartbeats, and neither does one in which all nodes have a backlog.
+An *offer* names a *kind* of tasks (a queue and a handler) that is *crowded*: this node's workers have no room for
+them. Another node may then ask for a *loan* of some. Offers travel in the node's heartbeats. A new one causes a
+heartbeat at once. One that has ended waits for the next regular heartbeat, unless somebody has asked for it in
+vain. So a cluster in which no task waits sends nothing more than its heartbeats, and neither does one in which all
+nodes have a backlog.
 """
 
 from __future__ import annotations

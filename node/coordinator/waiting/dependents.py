@@ -1,6 +1,6 @@
 """Lets tasks wait until the tasks before them (``after`` in the message) were executed (pure).
 
-    claimable --wait--> in memory ----------2 s--> the log's store of delayed tasks
+    claimable --wait--> in memory ----------2 s--> the log's store of waiting tasks
                            |                          |
                            `-- the awaited task ended --> looked at again: it runs, or waits for the next
 

@@ -1,7 +1,8 @@
 """Keeps the dependents of flows while their flows are walked, and remembers what the walks have found (pure).
 
-A *flow* is a task with all that it has submitted, and that those have submitted in turn. A *walk* follows these
-links through the log, to find a task that has not ended.
+A *flow* is a task with all that it has submitted, and that those have submitted in turn. Its *dependents* wait
+until all of these have ended. A *walk* follows these links through the log, to find a task that has not ended. It
+goes on in *rounds*, each as far as the tasks have ended by then.
 
     claimable --state unknown or out of date--> WalkFlows --> FlowsWalked --> sorted again: it runs, or waits
 

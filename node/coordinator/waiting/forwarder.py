@@ -2,11 +2,11 @@
 
 In most logs a partition has tasks of all queues, and only its owner reads it. So a node that serves only some
 queues also reads tasks of others. It appends each of them to a partition whose owner serves the queue, and only
-then lets its own position pass the task. A crash in between leaves the task in the log twice, and only one of the
-two can be claimed.
+then lets its own partition's *position* (the committed offset) pass the task. A crash in between leaves the task in
+the log twice, and only one of the two can be claimed.
 
-If no live node serves a queue, its tasks wait in the log's store, like those of a paused queue. In memory they
-would take the room of other tasks.
+If no live node serves a queue, its tasks wait in the *store* (a table of waiting tasks beside the log), like those
+of a paused queue. In memory they would take the room of other tasks.
 """
 
 from __future__ import annotations

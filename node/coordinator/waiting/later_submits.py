@@ -1,10 +1,10 @@
 """Keeps a later submit of an id from running in place of the first (pure).
 
-Some logs store every submit of a key. Until a task is first claimed, the log tells which of its records is the
-first (second_copies.py). From then on the ledger does, because each claim names a fingerprint
-(dedup/first_submits.py). A later submit that differs only in its options is skipped, as a log with an index would
-leave it out. One with another handler or other arguments becomes a dead letter, where such a log would raise
-KeyConflict.
+A task's id is a *number*, or the hash of its idempotency *key*. Some logs store every submit of a key. Until a task
+is first claimed, the log tells which of its records is the first (second_copies.py). From then on the ledger does,
+because each claim names a *fingerprint*, a checksum of the submit (dedup/first_submits.py). A later submit that
+differs only in its options is skipped, as a log with an index would leave it out. One with another handler or other
+arguments becomes a dead letter, where such a log would raise KeyConflict.
 
 In each log, another producer may have invented the number in ``id``. Then two unrelated tasks have one id, and the
 one that comes second becomes a dead letter. Tasks that Oncekeeper has numbered itself get no fingerprint, so that a
@@ -42,7 +42,7 @@ class Fate(Enum):
     GOES_ON = auto()
     """It is the first submit, or equal to it."""
     SKIPPED = auto()
-    """It is a repeat, and the position passes it."""
+    """It is a repeat, and is dropped."""
     REFUSED = auto()
     """It asks for something else than the first, and becomes a dead letter."""
     TO_COMPARE = auto()
@@ -75,7 +75,8 @@ class LaterSubmits:
     """The pieces of the search that is under way."""
 
     def is_compared(self, piece: TaskSlice) -> bool:
-        """Entries that cannot be decoded have no handler, and each has an id of its own."""
+        """Whether the log may have other submits of these ids. Not of entries that cannot be decoded, which have no
+        handler: each gets an id of its own."""
         may_differ = self.are_stored or not is_keyed(piece)
         return may_differ and self._ledger.version >= FIRSTS_SINCE and bool(piece.batch.handler)
 
@@ -133,7 +134,8 @@ class LaterSubmits:
         age_ms = wall_ms - task.ready_ms
         is_foreign = self._is_foreign(task.batch)
         if firsts.numbers.get(number):
-            # A record as old as the forgotten fingerprint is read again, because the group was rewound.
+            # The number had a fingerprint once. A record that is old enough for that to be forgotten may be the
+            # first submit itself, read again because somebody has set Kafka's consumer group back.
             if standing.state != "executed" or age_ms >= RECENT_MS:
                 return Fate.GOES_ON
             return Fate.INCOMPARABLE if is_foreign else Fate.REFUSED

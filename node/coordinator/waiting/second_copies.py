@@ -1,15 +1,16 @@
 """Skips the second copy of a waiting task, for logs that cannot refuse it when it is submitted (pure).
 
-On Kafka every submit of a key is a record. The ledger runs the id once, but each copy would wait by its own
-options: a copy without a delay would start a task that is due tomorrow. So the owner of the partition looks for an
-earlier copy of each task that has a key or a due time:
+On Kafka every submit of an idempotency *key* is a record, a *copy* of the task. The ledger runs the id once, but
+each copy would wait by its own options: a copy without a delay would start a task that is due tomorrow. So the
+owner of the partition looks for an earlier copy of each task that has a key or a due time:
 
-1. among the tasks that it has read, and that the position may not pass yet;
-2. then in the store of delayed tasks. A task that the position has passed is there, or has ended;
+1. among the tasks that it has read, and that the partition's *position* (its committed offset) may not pass yet;
+2. then in the *store* of waiting tasks, beside the log. A task that the position has passed is there, or has ended;
 3. if keys may stand in any partition, also in the others (node/effects/key_probes.py).
 
-A long backlog stays in the log, and other streams overtake it (node/coordinator/backlog.py). So the owner notes the
-ids at the first read, which goes in the order of the log. It looks for earlier copies when a task gets room.
+A long backlog is *left* in the log, to be read again, and other *streams* (the tasks of one queue, handler and
+priority) overtake it (node/coordinator/backlog.py). So the owner notes the ids at the first read, which goes in the
+order of the log. It looks for earlier copies when a task gets room.
 
 A copy may also be a task that somebody has retried. Then the earlier copy may be gone at any moment. So a copy is
 skipped only if an up-to-date ledger says that nothing has happened to the task yet. From then on
@@ -100,6 +101,7 @@ class SecondCopies:
     _ledger: m.LedgerReads
     _partitions: Partitions
     _numbers: Iterator[int]
+    """Gives out the tickets, by which the store's answers name their questions."""
 
     tasks = 0
     """How many tasks are being looked up."""
@@ -110,7 +112,8 @@ class SecondCopies:
     _looking: Counter[tuple[StreamName, int]] = field(factory=Counter, init=False)
     """The tasks of ``_looks``, by stream and partition."""
     _suspected: dict[TaskSlice, Mapping[TaskId, bytes | None]] = field(factory=dict, init=False)
-    """Possible second copies, with the fingerprints of the first ones."""
+    """Possible second copies that wait until our replica of the ledger is up to date, each with the fingerprints of
+    the first copies. This has nothing to do with tasks in doubt."""
 
     def __contains__(self, ticket: int) -> bool:
         return ticket in self._looks
@@ -220,7 +223,8 @@ class SecondCopies:
                     read.forget(offset, ids_of([task_id]))
 
     def _give_way(self, look: _Look, ids: set[TaskId]) -> None:
-        """Another partition had these tasks first. So further copies in ours must not give way to these ones."""
+        """Another partition had these tasks first, so their copies in ours are not the first ones. This forgets
+        them. Further copies in ours are then compared with the real first one."""
         number = look.pieces[0].partition
         read = self._read[number]
         for task_id in ids:

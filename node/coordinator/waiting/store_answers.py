@@ -1,7 +1,8 @@
 """Performs the coordinator's effects on the store of waiting tasks, and makes the events that answer them.
 
-The coordinator never calls these functions, because they wait for the store. Whoever drives it does: a node in a
-thread, and the tests in memory.
+The *store* is a table beside the log, in which tasks have *rows*. An *effect* is a request that the coordinator
+returns. The coordinator never calls these functions, because they wait for the store. Whoever drives it does: a
+node in a thread, and the tests in memory.
 """
 
 from __future__ import annotations

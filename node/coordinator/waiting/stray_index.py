@@ -1,8 +1,12 @@
 """Lists for each value the tasks that wait for a permit, in all partitions (strays.py; pure).
 
-It is needed while there are *strays*: ordered tasks that may stand in any partition, because they were submitted
-without their rule. A task that waits for a time or for other tasks is kept aside, and takes its place when that
-wait is over.
+A *value* is what ``per`` names, such as one customer, and a task needs the ledger's *permit* for it to run. The
+value's waiting tasks in one partition are a *line*. A *dependent* waits for other tasks, and a *flow* is a task
+with all its descendants.
+
+The index is needed while there are *strays*: ordered tasks that may stand in any partition, because they were
+submitted without their rule. A task that waits for a time or for other tasks is kept aside, and takes its place
+when that wait is over.
 """
 
 from __future__ import annotations
@@ -58,7 +62,8 @@ class _Value(msgspec.Struct, gc=False):
     dependents: list[_Neighbours] = []
     """The tasks whose time has come, and that wait for other tasks."""
     confirmed: dict[int, TaskId] = {}
-    """For each partition, the first task of the line when our replica was last confirmed for it."""
+    """For each partition: the task that was first in the line when our replica of the ledger was last found to be
+    up to date. That task may pass the ``dependents``."""
 
 
 def needs_permit(ledger: LedgerReads, task_id: TaskId) -> bool:
@@ -70,7 +75,8 @@ def needs_permit(ledger: LedgerReads, task_id: TaskId) -> bool:
 
 
 def _waits_of(entry: Entry) -> tuple[int, bool]:
-    """Returns the tasks' due time or 0, and whether they may be waiting for other tasks. A row knows best."""
+    """Returns the tasks' due time or 0, and whether they may be waiting for other tasks. If they have a row in the
+    store of waiting tasks, that counts, and not their message."""
     batch = entry.item.batch
     row = entry.row
     if row is None:

@@ -102,7 +102,7 @@ class Strays:
     they are made again."""
     _orders: dict[str, _Order] = field(factory=dict, init=False)  # by handler
     _started_ms = 0
-    """When this node first knew its handlers (epoch). Nobody may have read the tasks from before."""
+    """When this node first knew its handlers (wall clock). Nobody may have read the tasks from before."""
     _has_searched = False
     """Whether any search has ended since then."""
     _met_ms: dict[str, int] = field(factory=dict, init=False)

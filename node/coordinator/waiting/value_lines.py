@@ -110,7 +110,7 @@ class OwnedLines(msgspec.Struct, eq=False):
     missing_holders: dict[TaskId, int] = {}
     """A task may hold its value's permit while this node does not have it in memory, for example because a former
     owner asked for that permit. The whole value might then wait for ever. So the next loads look for these tasks in
-    the store, by id. Each has a time (epoch): if its row is due only after that, it is left to wait."""
+    the store, by id. Each has a time (wall clock): if its row is due only after that, it is left to wait."""
     to_read_whole: deque[int] = msgspec.field(default_factory=deque)
     """Two values can have the same short hash, and a sweep reads only the first tasks of each hash. If their value
     is stuck, the other one would never be found. So all rows of these hashes are read once, one hash at a time. The

@@ -1,4 +1,4 @@
-"""Reads the lines of values (value_lines.py) from the store of delayed tasks (pure).
+"""Reads the lines of values (value_lines.py) from the store of waiting tasks (pure).
 
 A *line* has the waiting tasks of one value of ``per``, such as one customer. The *store* is a table beside the log,
 sorted by due time. In place of a due time, the rows of a line have a short hash of its value (``when_admitted`` in
