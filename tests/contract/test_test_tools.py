@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import re
 import shutil
 import subprocess
 import sys
-from itertools import islice
+from itertools import islice, product
 
 from tests.nightly.parts import ROOT, all_parts
 from tests.nightly.runner import Runner, run_parts, state_of
+from tests.nightly.sample import TESTS_OF_A_SAMPLE
 from tests.nightly.search import rounds, search
+from tests.support.searches import each_once
 
 
 def test_a_bare_machine_hears_at_once_of_all_that_it_lacks_and_the_readme_names_it(tmp_path):
@@ -61,6 +64,30 @@ def test_each_failure_of_a_search_becomes_a_part_of_nightly_once(tmp_path, monke
     monkeypatch.setattr("tests.nightly.parts.FAILED_BEFORE", kept)
     assert [command for name, command in all_parts([]).items() if name.startswith("failed-before/")] == found
     assert search(rounds(searches, 7), 0, runner, kept) == []
+
+
+def test_a_sample_is_of_one_file_and_tells_how_to_repeat_each_failure(tmp_path):
+    for name in "ab":
+        (tmp_path / f"test_{name}.py").write_text(
+            "import pytest\n@pytest.mark.parametrize('n', range(20))\ndef test_it(n): assert False\n"
+        )
+    options = ["-p", "tests.nightly.sample", "--sample", "7", "--tb=no", "--rootdir", tmp_path, tmp_path]
+    variables = {"PYTHONPATH": str(ROOT), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
+    command = [sys.executable, "-m", "pytest", *options]
+    told = subprocess.run(command, cwd=tmp_path, env=variables, capture_output=True, text=True, check=False)
+
+    again = re.findall(
+        r"^again: python -m pytest -q -m '' '(test_\w.py)::test_it\[(\d+)\]'$", told.stdout, re.M
+    )
+    assert len(set(again)) == TESTS_OF_A_SAMPLE
+    assert len({file for file, _ in again}) == 1
+
+
+def test_the_nightly_cases_have_each_value_and_the_others_are_left_to_the_search():
+    cases = each_once("abc", [1, 2])
+
+    assert [case.values for case in cases] == list(product("abc", [1, 2]))
+    assert [case.values for case in cases if not case.marks] == [("a", 1), ("b", 2), ("c", 1)]
 
 
 def test_what_has_passed_does_not_count_for_changed_code(tmp_path):

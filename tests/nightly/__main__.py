@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import json
 import sys
+import time
 
 from tests.nightly.parts import ROOT, all_parts, files_with_nightly_tests
 from tests.nightly.runner import JOBS, chosen, has_passed, run_parts, state_of
@@ -29,8 +30,14 @@ def main() -> int:
         for name, command in parts.items():
             print(f"{'passed' if has_passed(folder, name) else 'open  '} {name}: {command}")
         return 0
+    began = time.monotonic()
     failed = run_parts(parts, folder, ROOT, given.jobs)
-    print(f"{len(parts) - len(failed)} passed, {len(failed)} failed", *failed, sep="\n")
+    minutes = (time.monotonic() - began) / 60
+    print(
+        f"{len(parts) - len(failed)} passed, {len(failed)} failed, in {minutes:.0f} minutes",
+        *failed,
+        sep="\n",
+    )
     return 1 if failed else 0
 
 

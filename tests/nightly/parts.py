@@ -6,16 +6,19 @@ import subprocess
 import sys
 from pathlib import Path
 
-from tests.nightly.searches import ON_DATABASE, SEEDED, SEEDS_OF_A_ROUND, SIMULATE
+from oncekeeper.chaos.harness.set_ups import SetUp
+from oncekeeper.chaos.scenarios.catalog import CATALOG
+from tests.nightly.searches import ON_DATABASE
 
 ROOT = Path(__file__).resolve().parents[2]
 FAILED_BEFORE = ROOT / "tests" / "nightly" / "failed_before.txt"
 PYTEST = "python -m pytest -q"
+NIGHTLY = "nightly and not search"
 ON_OLDEST_KAFKA = "contract delayed_contract group opening rights rights_contract rights_delayed"
 
 
 def files_with_nightly_tests() -> list[str]:
-    command = [sys.executable, "-m", "pytest", "--collect-only", "-q", "-m", "nightly", "tests"]
+    command = [sys.executable, "-m", "pytest", "--collect-only", "-q", "-m", NIGHTLY, "tests"]
     found = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
     if found.returncode:
         raise SystemExit(found.stdout + found.stderr)
@@ -27,32 +30,36 @@ def failed_before(file: Path) -> list[str]:
     return [line for line in lines if line and not line.startswith("#")]
 
 
+def faults() -> dict[str, str]:
+    """Returns a command for each scenario of the fault suite. Those of the set ``smoke`` are among the tests."""
+    runs = [
+        (each.name, SetUp.RAFT if SetUp.RAFT in each.set_ups else SetUp.POSTGRESQL)
+        for each in CATALOG.values()
+        if not each.smoke
+    ]
+    runs += [
+        ("killed-around-effect", SetUp.POSTGRESQL),
+        ("all-killed", SetUp.PGBOUNCER),
+        ("containers-churn", SetUp.LIMITED),
+    ]
+    return {
+        f"faults/{name}-on-{on.value}": (
+            f"{ON_DATABASE} oncekeeper chaos run {name} --on {on.value} "
+            f'--report "$NIGHTLY/{name}-on-{on.value}-$(date +%s)"'
+        )
+        for name, on in runs
+    }
+
+
 def all_parts(files: list[str]) -> dict[str, str]:
-    """Returns the commands by name: first the tests, then the searches. Their reports go into $NIGHTLY."""
-    parts = {file.removesuffix(".py"): f"{PYTEST} -m nightly {file}" for file in files}
+    """Returns the commands by name. Their reports go into $NIGHTLY."""
     on_kafka = " ".join(f"tests/kafka/test_kafka_{name}.py" for name in ON_OLDEST_KAFKA.split())
-    parts |= {
-        "oldest-kafka": f"ONCE_TEST_KAFKA=oldest {PYTEST} -m '' {on_kafka}",
+    parts = {
+        "oldest-kafka": f"ONCE_TEST_KAFKA=oldest {PYTEST} -m 'not search' {on_kafka}",
         "other-postgres": "make postgres-tests",
         "celery-tests": "make celery-tests",
-        "faults/all": 'make chaos CHAOS_REPORT="$NIGHTLY/chaos-$(date +%Y%m%d-%H%M%S)"',
-        "plants": "oncekeeper simulate --jobs 1 --plants --seeds 200",
-        "reached": (
-            'export COVERAGE_FILE="$NIGHTLY/coverage"; '
-            "coverage run --branch --include='dedup/*,node/*,raft/*,worker/*' "
-            f'-m {SIMULATE} --seeds 500 && coverage report --show-missing --skip-covered > "$NIGHTLY/reached.txt"'
-        ),
+        **faults(),
     }
-    for on, what in {
-        "postgresql": "all",
-        "pgbouncer": "containers-churn",
-        "limited": "containers-churn",
-    }.items():
-        parts[f"faults/{on}"] = (
-            f"{ON_DATABASE} oncekeeper chaos run {what} --on {on} --duration 10m "
-            f'--report "$NIGHTLY/{on}-$(date +%Y%m%d-%H%M%S)"'
-        )
-    # Tests use the lowest seeds.
-    parts |= {name: command.replace("{seed}", str(SEEDS_OF_A_ROUND // 2)) for name, command in SEEDED.items()}
+    parts |= {file.removesuffix(".py"): f"{PYTEST} -m '{NIGHTLY}' {file}" for file in files}
     parts |= {f"failed-before/{at}": command for at, command in enumerate(failed_before(FAILED_BEFORE), 1)}
     return parts

@@ -15,7 +15,8 @@ from pathlib import Path
 from oncekeeper.node.cluster.free_ports import PORTS_VARIABLE, port_range
 
 LINES_OF_A_FAILURE = 30
-JOBS = min(os.cpu_count() or 1, 4)
+JOBS = min(2 * (os.cpu_count() or 1), 8)
+"""Tests of real nodes wait for about half of their time, so two share a core."""
 
 
 def state_of(tree: Path) -> str:
@@ -67,9 +68,11 @@ class Runner:
         began = time.monotonic()
         with log.open("wb") as output:
             streams = {"stdin": subprocess.DEVNULL, "stdout": output, "stderr": output}
-            code = subprocess.call(["sh", "-c", command], cwd=self._tree, env=variables, **streams)
+            with subprocess.Popen(["sh", "-c", command], cwd=self._tree, env=variables, **streams) as shell:
+                _, code, used = os.wait4(shell.pid, 0)
         self._ports.put(ports)
-        lines = [f"{'FAILED' if code else 'passed'} {name} in {time.monotonic() - began:.0f} s"]
+        times = f"{time.monotonic() - began:.0f} s ({used.ru_utime + used.ru_stime:.0f} s of a processor)"
+        lines = [f"{'FAILED' if code else 'passed'} {name} in {times}"]
         if code:
             lines += [*self.output_of(name).splitlines()[-LINES_OF_A_FAILURE:], f"all is in {log}"]
         with self._printing:

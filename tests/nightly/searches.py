@@ -21,8 +21,19 @@ _SIMULATIONS = {
 _APPLICATIONS = "python -m tests.applications --seed {seed} --searches 300"
 ON_DATABASE = 'ONCEKEEPER_POSTGRES="$(tools/get-postgres)" ONCEKEEPER_PGBOUNCER="$(tools/get-pgbouncer)"'
 
-SEEDED = {
+_CHAOS = f'{ON_DATABASE} oncekeeper chaos run --seed {{seed}} --report "$NIGHTLY/chaos-{{seed}}-$(date +%s)"'
+_FOLDERS = {
+    "cluster": "tests/cluster tests/contract",
+    "kafka": "tests/kafka",
+    "memory": "tests/chaos tests/property tests/unit",
+}
+
+SEARCHES = {
     **{f"simulate/{name}": f"{SIMULATE} --seed {{seed}} {options}" for name, options in _SIMULATIONS.items()},
+    **{
+        f"cases/{name}": f"python -m pytest -q -m search -p tests.nightly.sample --sample {{seed}} {folders}"
+        for name, folders in _FOLDERS.items()
+    },
     "examples": (
         "ONCE_TEST_NEW_EXAMPLES=1 python -m pytest -q --hypothesis-seed={seed} "
         "tests/unit tests/property tests/kafka/test_kafka_names.py"
@@ -33,12 +44,10 @@ SEEDED = {
         "python -m tests.applications --seed {seed} --apps 50 --log kafka --by-addresses --world kills"
     ),
     "celery-drawn": "python -m tests.celery_differential --seed {seed} --seeds 10",
-    "faults/database": (
-        f"{ON_DATABASE} oncekeeper chaos run database-faults --seed {{seed}} --on pgbouncer --duration 5m "
-        '--report "$NIGHTLY/database-$(date +%Y%m%d-%H%M%S)"'
-    ),
+    "faults/raft": f"{_CHAOS} smoke",
+    "faults/postgresql": f"{_CHAOS} all --on postgresql",
+    "faults/churn": f"{_CHAOS} containers-churn --on limited --duration 10m",
+    "faults/database": f"{_CHAOS} database-faults --on pgbouncer --duration 5m",
+    # It takes no seed: its inputs depend on the clock, and on what it has learnt in earlier rounds.
+    "fuzz": "make fuzz",
 }
-"""`make nightly` plays one round of each, always with the same seed."""
-
-SEARCHES = {**SEEDED, "fuzz": "make fuzz"}
-"""The fuzzer takes no seed: its inputs depend on the clock, and on what it has learnt in earlier rounds."""
