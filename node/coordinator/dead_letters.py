@@ -14,6 +14,7 @@ from hashlib import blake2b
 import msgspec
 
 from oncekeeper.dedup.ids import Ids, id_text, keyed_id
+from oncekeeper.dedup.value_rules import parse_rule
 from oncekeeper.letters import ON_DEAD, ON_HELD
 from oncekeeper.log.delay_port import enqueued
 from oncekeeper.log.port import Fetched, ParkedTask, Undecodable
@@ -23,6 +24,7 @@ from oncekeeper.node.coordinator.base import messages as m
 from oncekeeper.node.coordinator.base.settlements import Closing
 from oncekeeper.node.coordinator.base.slices import SliceState, TaskSlice
 from oncekeeper.raft.ledger.lost_fences import LOST_FENCES_SINCE
+from oncekeeper.runs.names import STEP_KEY
 from oncekeeper.worker.messages import HandlerInfo
 
 KEY_TAKEN = "this submit was refused, because task {id} has its key and asks for something else"
@@ -139,12 +141,11 @@ def notices(
     if info is None:
         return ()
     ids = [id_text(task_id) for task_id in piece.ids]
-    keys = tuple(
-        f"oncekeeper/{kind}/{task}/{occasion}" for task, occasion in zip(ids, occasions, strict=True)
-    )
-    bodies = (
-        notice_body(task, handler, body, reason, bytes_max) for task, body in zip(ids, arguments, strict=True)
-    )
+    left_out = _left_to_runs(piece, handlers) if kind == "dead" else ()
+    if not (told := [at for at in range(piece.count) if at not in left_out]):
+        return ()
+    keys = tuple(f"oncekeeper/{kind}/{ids[at]}/{occasions[at]}" for at in told)
+    bodies = (notice_body(ids[at], handler, arguments[at], reason, bytes_max) for at in told)
     batch = TaskBatch(
         queue=info.queue,
         handler=info.name,
@@ -156,6 +157,16 @@ def notices(
         per=info.per,
     )
     return (batch,)
+
+
+def _left_to_runs(piece: TaskSlice, handlers: Mapping[str, HandlerInfo]) -> set[int]:
+    """Returns the positions of the steps whose letters their runs will close. A run that does not catch the failure
+    gets a letter of its own. A step that may stand for the tasks of others keeps its letter."""
+    info = handlers.get(piece.batch.handler)
+    rules = map(parse_rule, (piece.batch.per, "" if info is None else info.per))
+    if any(rule is not None and rule.merges for rule in rules):
+        return set()
+    return {at for at, key in enumerate(piece.keys) if key.startswith(STEP_KEY)}
 
 
 def told_handler(handler: str, told: str, handlers: Mapping[str, HandlerInfo]) -> HandlerInfo | None:

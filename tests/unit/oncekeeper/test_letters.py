@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import Any
 
 import pytest
 
-from oncekeeper import App, Letter
+from oncekeeper import App, Letter, StepFailed
 from oncekeeper.chaos.testing import InMemoryCluster
 from oncekeeper.letters import ON_CANCELLED
 from oncekeeper.message.envelope import BODY_BYTES_MAX
@@ -146,3 +147,47 @@ def test_a_closed_dead_letter_is_not_told_as_cancelled(oncekeeper_cluster: InMem
     oncekeeper_cluster.client.submit(f"closing.{ON_CANCELLED}", {"letter": letter}).result()
     assert (told, oncekeeper_cluster.dead_letters(), handle.info().closed) == ([], {}, True)
     assert handle.why()["summary"][1].endswith("by test: rightly dead.")
+
+
+@pytest.mark.parametrize("has_undo", [False, True])
+def test_a_failed_step_is_told_only_as_the_failure_of_its_run(
+    oncekeeper_cluster: InMemoryCluster, has_undo: bool
+) -> None:
+    charge, mail, told = shop()
+
+    def apologise(to: str) -> None: ...
+
+    if has_undo:
+        mail.undo(apologise)
+
+    @charge.app.workflow
+    def order(catches: bool) -> None:
+        mail("ann")
+        with suppress(*[StepFailed] * catches):
+            charge(7)
+
+    order.submit(catches=True).result()
+    oncekeeper_cluster.run_until_idle()
+    assert told == []
+    order.submit(catches=False)
+    oncekeeper_cluster.run_until_idle()
+    assert [(letter.handler, "no bank" in letter.reason) for _, letter in told] == [
+        ("shop.order:halted", True)
+    ]
+
+
+def test_a_step_that_keeps_its_dead_letter_is_told(oncekeeper_cluster: InMemoryCluster) -> None:
+    charge, _, told = shop()
+
+    @charge.app.task(unique="waiting", retries=0)
+    def refresh() -> None:
+        raise OSError("no page")
+
+    @charge.app.workflow
+    def order() -> None:
+        with suppress(StepFailed):
+            refresh()
+
+    order.submit().result()
+    oncekeeper_cluster.run_until_idle()
+    assert [letter.id for _, letter in told] == [*oncekeeper_cluster.dead_letters()] != []
