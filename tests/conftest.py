@@ -96,6 +96,16 @@ def pytest_make_collect_report(collector: pytest.Collector) -> Generator[None, o
         return (yield)
 
 
+def pytest_itemcollected(item: pytest.Function) -> None:
+    """Marks the nightly cases that a file leaves to `make search`: it has ``is_for_search(test, **params)``.
+
+    A mark on a parameter cannot choose among the tests that share a fixture, or those imported from a suite."""
+    decide = getattr(item.module, "is_for_search", None)
+    params = item.callspec.params if hasattr(item, "callspec") else {}
+    if decide and item.get_closest_marker("nightly") and decide(item.function, **params):
+        item.add_marker(pytest.mark.search)
+
+
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     if hasattr(config, "workerinput"):
         items.sort(key=goes_later)
