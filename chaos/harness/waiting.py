@@ -22,11 +22,14 @@ def eventually(
 ) -> T:
     """Calls ``condition`` until it returns something true, and returns that. Raises NotInTime at the deadline.
 
-    Without ``pause_s`` the pauses grow from 20 to 100 ms, because a question to the nodes slows them."""
-    began = time.monotonic()
+    Without ``pause_s`` the pauses grow from 20 to 100 ms. For a slow condition they grow on, to ten times its
+    duration but at most 400 ms, because a question to the nodes takes processor time from them."""
+    began = asked = time.monotonic()
     while not (seen := condition()):
         waited = _waited(began, seconds, what, seen)
-        time.sleep(pause_s or min(0.02 + waited / 20, 0.1))
+        longest_s = max(0.1, min(10 * (time.monotonic() - asked), 0.4))
+        time.sleep(pause_s or min(0.02 + waited / 20, longest_s))
+        asked = time.monotonic()
     return seen
 
 
