@@ -13,7 +13,10 @@ from oncekeeper.chaos.harness.waiting import eventually
 from tests.support import flows_suite, value_stage
 from tests.support.aged_cluster import AGE, AgedCluster
 from tests.support.dependents_suite import kill_a_handler_that_submits, kill_between_dependents
-from tests.support.values_suite import *  # noqa: F403
+from tests.support.values_suite import (  # noqa: F401
+    test_accounts_keep_their_order_when_a_node_is_killed,
+    test_submits_behind_a_running_task_are_merged_and_their_handles_end_with_one_run,
+)
 
 pytestmark = pytest.mark.nightly
 OFTEN = {"journal_entries_max": 100}

@@ -14,9 +14,11 @@ from tests.support.real_postgres import cluster_on
 pytestmark = pytest.mark.nightly
 
 
-@pytest.mark.parametrize("log", ["embedded", "postgresql"])
-def test_a_closed_dead_letter_never_runs_and_a_retried_one_runs_once(tmp_path: Path, log: str) -> None:
-    with cluster_on(log, tmp_path) as cluster:
+@pytest.mark.parametrize(("log", "nodes"), [("embedded", 3), ("postgresql", 1)])
+def test_a_closed_dead_letter_never_runs_and_a_retried_one_runs_once(
+    tmp_path: Path, log: str, nodes: int
+) -> None:
+    with cluster_on(log, tmp_path, nodes=nodes) as cluster:
         cluster.up(*cluster.nodes)
         ids = list(cluster.submit("spoilt", count=60))
         eventually("all are dead letters", lambda: len(list(cluster.client.tasks("dead"))) == len(ids))

@@ -23,13 +23,18 @@ def cluster(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[RealClus
         yield running
 
 
+def owners(cluster: RealCluster) -> set[str]:
+    return {row["owner"] for row in cluster.api().get("/v1/status")["partitions"]}
+
+
 def test_a_node_put_back_from_a_copy_does_not_say_that_its_tasks_never_started(
     cluster: RealCluster, tmp_path: Path
 ) -> None:
-    cluster.stop()
+    cluster.stop("n1")
     home = cluster.cluster.node_dir("n1")
     shutil.copytree(home, tmp_path / "backup")
-    cluster.up()
+    cluster.up("n1")
+    eventually("n1 owns partitions again", lambda: "n1" in owners(cluster))
     # They go to all partitions.
     ids = [task_id for _ in range(12) for task_id in cluster.submit("careful", wait="after")]
     pid = cluster.processes["n1"].pid
@@ -59,7 +64,7 @@ def test_a_backup_of_a_busy_cluster_begins_a_new_life(cluster: RealCluster, tmp_
     meanwhile: list[TaskId] = []
 
     def submit() -> None:
-        while not ended.is_set():
+        while not ended.wait(0.02):
             meanwhile.extend(cluster.submit("once", count=10))
 
     load = threading.Thread(target=submit)

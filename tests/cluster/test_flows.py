@@ -9,9 +9,12 @@ from tests.support.dependents_suite import kill_a_handler_that_submits, kill_bet
 from tests.support.real_postgres import cluster_on
 
 pytestmark = pytest.mark.nightly
+AS_AGED = pytest.mark.search  # tests/cluster/test_aged.py runs the same on the embedded log
 
 
-@pytest.mark.parametrize(("kind", "group_size"), [("embedded", 200), ("postgresql", 60)])
+@pytest.mark.parametrize(
+    ("kind", "group_size"), [pytest.param("embedded", 200, marks=AS_AGED), ("postgresql", 60)]
+)
 def test_dependents_and_submits_of_handlers_survive_kills(tmp_path: Path, kind: str, group_size: int) -> None:
     with cluster_on(kind, tmp_path, nodes=1) as cluster:
         cluster.up()
@@ -19,7 +22,9 @@ def test_dependents_and_submits_of_handlers_survive_kills(tmp_path: Path, kind: 
         kill_a_handler_that_submits(cluster)
 
 
-@pytest.mark.parametrize(("kind", "kills"), [("embedded", 3), ("postgresql", 2), ("remote", 2)])
+@pytest.mark.parametrize(
+    ("kind", "kills"), [pytest.param("embedded", 3, marks=AS_AGED), ("postgresql", 2), ("remote", 2)]
+)
 def test_no_dependent_of_a_flow_starts_early_after_a_failure_or_a_kill(tmp_path: Path, kind: str, kills: int):
     with cluster_on(kind, tmp_path, nodes=1, app=flows_suite.APP) as cluster:
         flows_suite.start(cluster)

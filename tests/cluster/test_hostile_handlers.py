@@ -17,6 +17,12 @@ from tests.support.places import PLACES
 from tests.support.real_cluster import RealCluster
 
 CROWD = 40  # more than there are threads, so that some wait in the worker
+HANDLERS = ("threaded", "computed", "awaited")
+
+
+def is_for_search(test: object, cluster: bool, handler: str = "", deed: str = "") -> bool:
+    """On a remote worker, `make nightly` lets one kind of handler do each deed."""
+    return deed in DEEDS and handler != HANDLERS[list(DEEDS).index(deed) % len(HANDLERS)]
 
 
 @pytest.fixture(scope="module", params=PLACES)
@@ -49,7 +55,7 @@ def ended(cluster: RealCluster, task_id: TaskId) -> str:
 @pytest.mark.parametrize(
     ("handler", "deed"),
     [
-        *((handler, deed) for deed in DEEDS for handler in ("threaded", "computed", "awaited")),
+        *((handler, deed) for deed in DEEDS for handler in HANDLERS),
         *(("awaited", deed) for deed in ASYNC_DEEDS),
     ],
 )

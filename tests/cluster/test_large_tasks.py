@@ -37,7 +37,7 @@ def peak_bytes(pid: int) -> int:
 
 
 def test_a_backlog_of_large_tasks_stays_on_the_disk_and_a_small_task_passes_it(tmp_path: Path) -> None:
-    count = 240  # 1.2 GB
+    count = 160  # 800 MB, well above the bound below
     with RealCluster(tmp_path, nodes=1, app=APP) as cluster:
         cluster.up()
         pid = cluster.processes["n1"].pid

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import time
 from collections import Counter
+from collections.abc import Iterator
 from pathlib import Path
 from uuid import uuid4
 
@@ -17,9 +18,11 @@ from tests.support.recorder import lines
 
 pytestmark = pytest.mark.nightly
 
+APP = "tests.support.losses_app:app"
+
 
 def cluster_of(folder: Path, nodes: int) -> RealCluster:
-    return RealCluster(folder, nodes=nodes, app="tests.support.losses_app:app")
+    return RealCluster(folder, nodes=nodes, app=APP)
 
 
 def send(cluster: RealCluster, handler: str, name: str, **more: str) -> TaskId:
@@ -79,37 +82,6 @@ def test_a_last_failure_stays_the_last_if_the_node_dies_before_it_settles(
         assert noted(cluster, "starts") == {handler: 1}
 
 
-def pull(cluster: RealCluster, handler: str) -> tuple[str, dict[str, object]] | None:
-    """Asks each live node once."""
-    for node in cluster.processes:
-        asked = {"handlers": [f"losses.{handler}"], "request": str(uuid4()), "wait_ms": 300}
-        for task in cluster.api(node).post("/v1/pull", asked)["tasks"]:
-            return node, {"task": task["task"], "fence": task["fence"]}
-    return None
-
-
-@pytest.mark.parametrize(
-    ("handler", "end"), [("pulled", "kill"), ("pulled_briefly", "kill"), ("pulled", "stop")]
-)
-def test_a_program_keeps_its_task_for_its_time_without_its_node(
-    tmp_path: Path, handler: str, end: str
-) -> None:
-    settings = {"drain_ms_max": 500}
-    with RealCluster(tmp_path, app="tests.support.losses_app:app", settings=settings) as cluster:
-        cluster.up()
-        task_id = send(cluster, handler, "a")
-        node, task = eventually("a program gets it", lambda: pull(cluster, handler))
-        if handler == "pulled_briefly":
-            assert cluster.api(node).post("/v1/pull/extend", {**task, "ttr_ms": 600_000})["extended"]
-        getattr(cluster, end)(node)
-        eventually("the others notice", lambda: cluster.status() and cluster.state(task_id) != "running")
-        until = time.monotonic() + 5  # longer than the wait for testimony, and than the time to run of 2 s
-        while time.monotonic() < until:
-            assert pull(cluster, handler) is None
-        late = cluster.api().post("/v1/pull/answers", {"answers": [{**task, "ended": "done"}]})["late"]
-        assert ([each["outcome"] for each in late], cluster.state(task_id)) == (["ruled"], "executed")
-
-
 def test_old_nodes_leave_tasks_with_new_arguments_to_new_nodes(tmp_path: Path) -> None:
     with cluster_of(tmp_path, 3) as cluster:
         cluster.start("n1", env={"LOSSES_NEW": "1"})
@@ -124,3 +96,42 @@ def test_old_nodes_leave_tasks_with_new_arguments_to_new_nodes(tmp_path: Path) -
             cluster.up(node, env={"LOSSES_NEW": "1"})
         assert cluster.wait_idle()["tasks"]["dead"] == 1
         assert (noted(cluster, "done"), cluster.state(nowhere)) == (Counter(names), "dead")
+
+
+def pull(cluster: RealCluster, handler: str) -> tuple[str, dict[str, object]] | None:
+    """Asks each live node once."""
+    for node in cluster.processes:
+        asked = {"handlers": [f"losses.{handler}"], "request": str(uuid4()), "wait_ms": 300}
+        for task in cluster.api(node).post("/v1/pull", asked)["tasks"]:
+            return node, {"task": task["task"], "fence": task["fence"]}
+    return None
+
+
+@pytest.fixture(scope="module")
+def three_nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RealCluster]:
+    settings = {"drain_ms_max": 500}
+    with RealCluster(tmp_path_factory.mktemp("losses"), app=APP, settings=settings) as cluster:
+        yield cluster
+
+
+@pytest.mark.parametrize(
+    ("handler", "end"), [("pulled", "kill"), ("pulled_briefly", "kill"), ("pulled", "stop")]
+)
+def test_a_program_keeps_its_task_for_its_time_without_its_node(
+    three_nodes: RealCluster, handler: str, end: str
+) -> None:
+    cluster = three_nodes
+    for ended in set(cluster.nodes) - set(cluster.running()):
+        cluster.start(ended)
+    cluster.wait_up()
+    task_id = send(cluster, handler, "a")
+    node, task = eventually("a program gets it", lambda: pull(cluster, handler))
+    if handler == "pulled_briefly":
+        assert cluster.api(node).post("/v1/pull/extend", {**task, "ttr_ms": 600_000})["extended"]
+    getattr(cluster, end)(node)
+    eventually("the others notice", lambda: cluster.status() and cluster.state(task_id) != "running")
+    until = time.monotonic() + 5  # longer than the wait for testimony, and than the time to run of 2 s
+    while time.monotonic() < until:
+        assert pull(cluster, handler) is None
+    late = cluster.api().post("/v1/pull/answers", {"answers": [{**task, "ended": "done"}]})["late"]
+    assert ([each["outcome"] for each in late], cluster.state(task_id)) == (["ruled"], "executed")

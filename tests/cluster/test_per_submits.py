@@ -60,11 +60,7 @@ def submit_again(first: Handle[Any], submit: Callable[[], Handle[Any]]) -> None:
 
 @pytest.mark.parametrize(
     ("nodes", "is_remote"),
-    [
-        (1, False),
-        pytest.param(3, False, marks=pytest.mark.nightly),
-        pytest.param(1, True, marks=pytest.mark.nightly),
-    ],
+    [pytest.param(1, False, marks=pytest.mark.search), (3, False), (1, True)],
 )
 def test_accounts_keep_their_order_and_a_unique_task_has_one_id(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, nodes: int, is_remote: bool

@@ -62,10 +62,37 @@ def effects(folder: Path) -> Counter[int]:
     return Counter(map(int, (folder / "effects").read_text().split()))
 
 
-@pytest.fixture
-def machines(tmp_path: Path) -> Iterator[list[Path]]:
+def test_the_service_lets_a_long_task_finish_stays_down_and_makes_no_new_cluster(tmp_path: Path) -> None:
+    def here(line: str) -> str:
+        line = line.removeprefix("sudo -u shop ").replace("/srv/shop/.venv/bin/", "")
+        return line.replace("/var/lib/oncekeeper", "oncekeeper-data").replace("shop.tasks", "stamps")
+
     (tmp_path / "stamps.py").write_text(APP)
-    folders = [tmp_path / f"10.0.0.{number}" for number in (1, 2, 3)]
+    unit = dict(re.findall(r"^(\w+)=(.*)", (ROOT / "deploy/systemd/oncekeeper.service").read_text(), re.M))
+    start = command(*here(unit["ExecStart"]).split()[1:])
+    refused = subprocess.run(start, cwd=tmp_path, env=child_environment(), capture_output=True, check=False)
+    assert (str(refused.returncode), unit["Restart"]) == (unit["RestartPreventExitStatus"], "on-failure")
+
+    for line in procedure("operate/services.md", "systemd"):
+        if line.startswith("sudo -u shop "):
+            shell(tmp_path, here(line))
+    with subprocess.Popen(start, cwd=tmp_path, env=child_environment(), stderr=subprocess.PIPE) as service:
+        try:
+            assert any(b"; data in " in line for line in service.stderr or ())
+            submit(tmp_path, 0, 35)  # longer than a supervisor waits for a node that shows no life
+            eventually("the task runs", (tmp_path / "began-0").exists)
+            assert oncekeeper(tmp_path, "cluster", "down")["killed"] == []
+            assert service.wait(60) == 0
+        finally:
+            service.terminate()
+    assert effects(tmp_path) == Counter([0])
+
+
+@pytest.fixture(scope="module")
+def joined(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Path]]:
+    home = tmp_path_factory.mktemp("machines")
+    (home / "stamps.py").write_text(APP)
+    folders = [home / f"10.0.0.{number}" for number in (1, 2, 3)]
     for folder in folders:
         folder.mkdir()
     with running_postgres() as port, ThreadPoolExecutor() as pool:
@@ -99,11 +126,17 @@ def machines(tmp_path: Path) -> Iterator[list[Path]]:
                 list(pool.map(lambda each: shell(each, "oncekeeper cluster down --timeout 60"), made))
 
 
+@pytest.fixture
+def machines(joined: list[Path]) -> list[Path]:
+    (joined[0].parent / "effects").write_text("")
+    return joined
+
+
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("heading", ["Renew the certificates", "Replace the CA"])
-def test_certificates_are_changed_while_tasks_run(machines: list[Path], tmp_path: Path, heading: str) -> None:
+def test_certificates_are_changed_while_tasks_run(machines: list[Path], heading: str) -> None:
     def files(name: str) -> set[bytes]:
-        return {path.read_bytes() for path in tmp_path.glob(f"*/oncekeeper-data/certs/{name}")}
+        return {path.read_bytes() for path in machines[0].parent.glob(f"*/oncekeeper-data/certs/{name}")}
 
     (authority,) = files("ca.pem")
     keys = files("n?.key")
@@ -115,10 +148,10 @@ def test_certificates_are_changed_while_tasks_run(machines: list[Path], tmp_path
     assert (files("n?.key") & keys, authority in now) == (set(), heading != "Replace the CA")
     for machine in machines:
         oncekeeper(machine, "wait", "--idle", "--timeout", "60")
-    assert effects(tmp_path) == Counter(range(len(commands)))
+    assert effects(machines[0].parent) == Counter(range(len(commands)))
 
 
-def test_two_machines_that_restart_at_once_take_turns(machines: list[Path], tmp_path: Path) -> None:
+def test_two_machines_that_restart_at_once_take_turns(machines: list[Path]) -> None:
     submit(machines[0], 0)
     with ThreadPoolExecutor() as pool:
         list(pool.map(shell, machines[1:], ["oncekeeper cluster restart"] * 2))
@@ -126,30 +159,4 @@ def test_two_machines_that_restart_at_once_take_turns(machines: list[Path], tmp_
     events = sorted((line["at_ms"], line["event"]) for line in map(json.loads, "".join(logs).splitlines()))
     assert [event for _, event in events[-4:]] == ["exited", "started", "exited", "started"]
     oncekeeper(machines[0], "wait", "--idle", "--timeout", "60")
-    assert effects(tmp_path) == Counter([0])
-
-
-def test_the_service_lets_a_long_task_finish_stays_down_and_makes_no_new_cluster(tmp_path: Path) -> None:
-    def here(line: str) -> str:
-        line = line.removeprefix("sudo -u shop ").replace("/srv/shop/.venv/bin/", "")
-        return line.replace("/var/lib/oncekeeper", "oncekeeper-data").replace("shop.tasks", "stamps")
-
-    (tmp_path / "stamps.py").write_text(APP)
-    unit = dict(re.findall(r"^(\w+)=(.*)", (ROOT / "deploy/systemd/oncekeeper.service").read_text(), re.M))
-    start = command(*here(unit["ExecStart"]).split()[1:])
-    refused = subprocess.run(start, cwd=tmp_path, env=child_environment(), capture_output=True, check=False)
-    assert (str(refused.returncode), unit["Restart"]) == (unit["RestartPreventExitStatus"], "on-failure")
-
-    for line in procedure("operate/services.md", "systemd"):
-        if line.startswith("sudo -u shop "):
-            shell(tmp_path, here(line))
-    with subprocess.Popen(start, cwd=tmp_path, env=child_environment(), stderr=subprocess.PIPE) as service:
-        try:
-            assert any(b"; data in " in line for line in service.stderr or ())
-            submit(tmp_path, 0, 35)  # longer than a supervisor waits for a node that shows no life
-            eventually("the task runs", (tmp_path / "began-0").exists)
-            assert oncekeeper(tmp_path, "cluster", "down")["killed"] == []
-            assert service.wait(60) == 0
-        finally:
-            service.terminate()
-    assert effects(tmp_path) == Counter([0])
+    assert effects(machines[0].parent) == Counter([0])

@@ -35,6 +35,7 @@ def post(number: int) -> None:
         print(number, {version!r}, file=file)
 """
 UP = "oncekeeper cluster up --app letters:app --detach"
+UP_ALONE = f"{UP} --nodes 1"
 
 
 class Machine:
@@ -106,7 +107,7 @@ def test_the_members_change_as_the_page_shows(machine: Machine, heading: str, ou
 
 
 def test_a_backup_is_made_and_restored(machine: Machine) -> None:
-    machine.run(UP)
+    machine.run(UP_ALONE)
     create, verify = procedure("operate/backup.md", "Backup")
     machine.version()
     machine.run("oncekeeper wait --idle --timeout 60")
@@ -119,12 +120,12 @@ def test_a_backup_is_made_and_restored(machine: Machine) -> None:
 
 
 def test_nodes_that_are_told_of_a_restore_give_out_much_higher_ids(machine: Machine) -> None:
-    machine.run(UP)
+    machine.run(UP_ALONE)
     machine.version()
     machine.run("oncekeeper wait --idle --timeout 60")
     machine.run("oncekeeper cluster down")
     machine.run(*procedure("operate/backup.md", "Copies that no node notices"))
-    machine.run(UP)
+    machine.run(UP_ALONE)
     machine.each_task_ran_once()
     tasks = json.loads(machine.run("oncekeeper task list --state executed --json"))["tasks"]
     before, after = sorted(int(task["id"]) for task in tasks)
@@ -145,7 +146,7 @@ def test_tasks_are_encrypted_and_the_key_is_changed(machine: Machine) -> None:
 
 
 def test_code_is_deployed_and_taken_back(machine: Machine) -> None:
-    machine.run(UP)
+    machine.run(UP_ALONE)
     (make_key,) = procedure("operate/new-code.md", "Set up a signing key")
     (public,) = re.findall(r"certs accept (\S+)", machine.run(make_key))
     machine.work(

@@ -199,21 +199,21 @@ def test_a_backup_is_recovered_at_another_address(hosts: Hosts, port: int, tmp_p
     all_ran_once(hosts, 5, returning=(1, 2, 3), more=names("behind"))
 
 
-@pytest.mark.parametrize(
-    ("heading", "number", "members"),
-    [("Several machines", 2, {"n1", "n2", "n3"}), ("Add, replace or remove a node", 4, {"n1", "n3", "n4"})],
-)
-def test_a_new_machine_takes_the_place_of_a_lost_one(
-    hosts: Hosts, heading: str, number: int, members: set[str]
-) -> None:
-    pay(hosts, 1, *names("before"))
-    hosts.run(2, "oncekeeper", "cluster", "down")
-    shutil.rmtree(hosts.folder(2) / "oncekeeper-data")
-    follow(hosts, 1, *procedure("operate/cluster.md", heading, example=1))
-    pay(hosts, number, *names("before"), *names("after"))
-    hosts.run(number, "oncekeeper", "wait", "--idle", "--timeout", "60")
-    assert set(open_cluster(hosts.folder(1) / "oncekeeper-data").peers) == members
-    assert effects(hosts) == Counter([*names("before"), *names("after")])
+def test_a_new_machine_takes_the_place_of_a_lost_one_at_its_address_or_at_another(hosts: Hosts) -> None:
+    paid = names("before")
+    pay(hosts, 1, *paid)
+    for heading, number, members in (
+        ("Several machines", 2, {"n1", "n2", "n3"}),
+        ("Add, replace or remove a node", 4, {"n1", "n3", "n4"}),
+    ):
+        hosts.run(2, "oncekeeper", "cluster", "down")
+        shutil.rmtree(hosts.folder(2) / "oncekeeper-data")
+        follow(hosts, 1, *procedure("operate/cluster.md", heading, example=1))
+        paid += names(f"after-{number}")
+        pay(hosts, number, *paid)
+        hosts.run(number, "oncekeeper", "wait", "--idle", "--timeout", "60")
+        assert set(open_cluster(hosts.folder(1) / "oncekeeper-data").peers) == members
+        assert effects(hosts) == Counter(paid)
 
 
 @pytest.mark.parametrize("lost", [("n1", "n2"), ("n1", "n2", "n3")])

@@ -16,7 +16,10 @@ LEASE_S = 15
 WORKERS = ("a", "b", "c")
 
 
-@pytest.mark.parametrize("ends_tls", [False, True], ids=["passes_tls", "ends_tls"])
+# The balancer of tests/cluster/test_remote_storm.py ends TLS.
+@pytest.mark.parametrize(
+    "ends_tls", [False, pytest.param(True, marks=pytest.mark.search)], ids=["passes_tls", "ends_tls"]
+)
 def test_running_tasks_outlive_a_frozen_node_dead_ones_and_a_rolling_restart(tmp_path, ends_tls):
     with (
         remote_cluster(tmp_path) as cluster,

@@ -74,10 +74,15 @@ def pay(account: str, number: int, text: str = "") -> int:
 """
 
 
-def installed(release, folder, application):
+@pytest.fixture(scope="module")
+def wheels(tmp_path_factory):
+    return {release: build_wheel(release, tmp_path_factory.mktemp("wheel")) for release in (LAST, TODAY)}
+
+
+def installed(wheels, release, folder, application):
     (folder / release).mkdir()
     machine = Installation(folder / release)
-    machine.install(build_wheel(release, folder / release))
+    machine.install(wheels[release])
     (machine.project / "shop.py").write_text(application)
     return machine
 
@@ -112,9 +117,9 @@ def working(machine, nodes):
 
 
 @pytest.mark.parametrize(("of_nodes", "of_worker"), [(LAST, TODAY), (TODAY, LAST)])
-def test_nodes_and_workers_may_be_upgraded_in_any_order(tmp_path, of_nodes, of_worker):
-    nodes = installed(of_nodes, tmp_path, SHOP)
-    far = installed(of_worker, tmp_path, SHOP)
+def test_nodes_and_workers_may_be_upgraded_in_any_order(wheels, tmp_path, of_nodes, of_worker):
+    nodes = installed(wheels, of_nodes, tmp_path, SHOP)
+    far = installed(wheels, of_worker, tmp_path, SHOP)
     with coordinating(nodes, far), working(far, nodes):
         submit = "from shop import pay; print(pay.submit('ann', 1, 'x' * 500_000).result(60))"
         assert far.run(far.python, "-c", submit) == "1\n"
@@ -140,9 +145,9 @@ def ship(order: int) -> None:
 
 
 @pytest.mark.timeout(280)
-def test_runs_end_although_workers_of_the_last_release_come_and_stay(tmp_path):
-    new = installed(TODAY, tmp_path, RUNS)
-    old = installed(LAST, tmp_path, RUNS)
+def test_runs_end_although_workers_of_the_last_release_come_and_stay(wheels, tmp_path):
+    new = installed(wheels, TODAY, tmp_path, RUNS)
+    old = installed(wheels, LAST, tmp_path, RUNS)
 
     def packed():
         return sorted(lines(tmp_path / "packed.txt"))

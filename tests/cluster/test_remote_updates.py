@@ -17,8 +17,8 @@ NEW = {"REMOTE_VERSION": "new"}
 
 
 @pytest.fixture
-def cluster(tmp_path):
-    with remote_cluster(tmp_path, worker_lease_ms=60_000) as made:
+def cluster(tmp_path, request):
+    with remote_cluster(tmp_path, nodes=getattr(request, "param", 3), worker_lease_ms=60_000) as made:
         yield made
         assert made.nodes.status()["tasks"]["dead"] == 0
 
@@ -88,6 +88,7 @@ def test_new_arguments_wait_for_the_only_new_worker_while_it_has_no_connection(c
     assert ran_in(cluster, range(1, 25)) == {"new": 24}
 
 
+@pytest.mark.parametrize("cluster", [1], indirect=True)
 def test_without_workers_schedules_fire_and_tasks_wait_also_after_a_restart_of_all_nodes(cluster):
     def waiting():
         return cluster.nodes.client.request("GET", "/v1/backlog")["waiting"]

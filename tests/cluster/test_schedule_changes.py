@@ -142,7 +142,7 @@ def test_a_schedule_goes_on_after_the_clock_is_corrected(
     monkeypatch.setenv("CODE", "tick")
     monkeypatch.setenv("CATCH_UP", "latest")
     clock = set_clock(tmp_path, monkeypatch, time.time())
-    oncekeeper(tmp_path, "cluster", "up", "--detach", "--app", "shop:app")
+    oncekeeper(tmp_path, "cluster", "up", "--detach", "--nodes", "1", "--app", "shop:app")
     try:
         until_it_fires(tmp_path, "tick")
         clock.tell(wall_ns=86_400 * 10**9)

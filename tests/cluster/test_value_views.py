@@ -97,6 +97,11 @@ def shop(running: Shop) -> Shop:
     return running
 
 
+def is_for_search(test: object, running: bool) -> bool:
+    """This one waits for half a minute, and only the node decides what it shows."""
+    return running and test is test_a_task_that_is_first_for_very_long_is_named_only_if_others_wait_behind_it
+
+
 def together(task: Any, doc: int, *texts: str) -> list[Any]:
     """Submits tasks that the node reads at once, so that they are merged before one of them starts."""
     return list(task.submit_many([{"doc": doc, "text": text} for text in texts]))

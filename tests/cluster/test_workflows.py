@@ -153,6 +153,16 @@ def place(request, tmp_path_factory):
         yield folder, flows
 
 
+def is_for_search(test, place, **_):
+    """The node or the console answers these, wherever the steps run."""
+    return place and test in (
+        test_commands_do_not_guess_which_run_or_workflow_is_meant,
+        test_a_wrong_message_is_refused_with_its_field,
+        test_the_console_finds_a_run_and_shows_its_timeline,
+        test_the_console_shows_undos_and_retries_one_that_has_failed,
+    )
+
+
 def ask(folder, role, path, body=None):
     """Returns the status and the answer that a token of this role gets."""
     cluster = find_cluster(str(folder / "oncekeeper-data"))

@@ -40,7 +40,9 @@ SECRET = "s3cr3t"
 
 
 def _lines(path: Path) -> list[Any]:
-    return [json.loads(line) for line in path.read_bytes().split(b"\n")[:-1]] if path.exists() else []
+    """Decodes all whole lines in one call, because tests ask very often."""
+    lines = path.read_bytes().split(b"\n")[:-1] if path.exists() else []
+    return json.loads(b"[%b]" % b",".join(lines))
 
 
 class Program:

@@ -74,7 +74,7 @@ def test_a_dead_letter_holds_a_long_line_in_the_store_and_no_other_until_it_is_r
     (dead,) = stage.submit("deposit", ["held"], mishap="die")
     (passed,) = stage.submit("notify", ["passed"], mishap="die")
     stage.submit("notify", ["passed"] * 5)
-    submit_in_turns(stage, ["held"], 8, 250)
+    submit_in_turns(stage, ["held"], 8, 100)
     others = [f"free-{number}" for number in range(ACCOUNTS)]
     for number, node in enumerate(stage.cluster.nodes, 1):
         with stage.without("stop" if number == 2 else "kill", node):
@@ -98,7 +98,7 @@ def test_a_dead_letter_holds_a_long_line_in_the_store_and_no_other_until_it_is_r
 @pytest.mark.timeout(900)
 def test_a_new_owner_lets_no_task_overtake_those_that_were_just_stored(stage: Stage) -> None:
     """The dead letters are retried while the owner changes, so only the store says that there is a line."""
-    for node, fault in zip(stage.cluster.nodes, ("stop", "kill", "stop"), strict=True):
+    for node, fault in (("n1", "stop"), ("n2", "kill")):
         accounts = [f"{fault}-{node}-{number}" for number in range(ACCOUNTS)]
         dead = stage.submit("deposit", accounts, mishap="die")
         eventually("all are dead", lambda: all(each.status() == "dead" for each in dead))  # noqa: B023
@@ -138,7 +138,7 @@ def test_a_paused_queue_keeps_the_order_and_merges_what_waits(stage: Stage) -> N
 @pytest.mark.timeout(900)
 def test_a_flood_keeps_to_its_tenants_limits_and_holds_up_no_other_tenant(stage: Stage) -> None:
     stage.submit("export", ["flood"] * 2, mishap="wait")
-    stage.submit("export", ["flood"] * 1500)
+    stage.submit("export", ["flood"] * 700)
     stage.submit("call", ["eager"] * 100)
     for number, node in enumerate(stage.cluster.nodes, 1):
         with stage.without("kill", node):

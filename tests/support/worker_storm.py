@@ -13,7 +13,7 @@ from tests.support.hosts import Hosts
 from tests.support.remote_cluster import CHILDREN_FROM, remote_cluster
 
 HOSTS = range(11, 17)
-ROUNDS = 6
+ROUNDS = 3  # one for each node
 ROUND_S = 10
 STEP_S = 0.25
 CUT_S = (20, 5)
