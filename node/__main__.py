@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Any
 
 from oncekeeper.connection.discovery import DEV_LOCK
+from oncekeeper.host.background import keep_running
 from oncekeeper.host.libraries import TooOld, require_for_nodes
 from oncekeeper.host.systems import IS_LINUX, NEEDS_LINUX
 from oncekeeper.node.cluster.config import ConfigError, NodeConfig, load_config, parse_flags
@@ -152,7 +153,7 @@ async def _tended(node: Coroutine[Any, Any, int], data_dir: Path, cluster_dir: P
             await asyncio.to_thread(tend)
 
     look_for_dev()
-    tending = asyncio.create_task(keep_tending())
+    tending = keep_running("tending the node's files", keep_tending)
     try:
         return await node
     finally:

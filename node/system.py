@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any
 
 from oncekeeper.connection.discovery import OwnNode, http_token, variables_of_node
 from oncekeeper.dedup.ids import Ids
+from oncekeeper.host.background import keep_running
 from oncekeeper.host.systems import BOOT_CLOCK
 from oncekeeper.log.plugins import plugin_of, ring_of, source_of
 from oncekeeper.node.api import NodeApi
@@ -343,7 +344,9 @@ async def run_node(config: NodeConfig) -> int:
     node = Node(real_parts(config, secret, tls, umask))
     api = LocalNodeApi(node, history_database(config))
     http = http_server(api, config, secret, tls)
-    writing = asyncio.create_task(WriterStarter(config.cluster_dir, config.cluster_id).run())
+    writing = keep_running(
+        "starting the shared writer", WriterStarter(config.cluster_dir, config.cluster_id).run
+    )
     code = await run_until_stopped(node, api, http)
     writing.cancel()
     await asyncio.wait((writing,))
@@ -358,8 +361,11 @@ async def run_until_stopped(
     loop.set_exception_handler(node.callback_failed)
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, node.stop)
-    watching = loop.create_task(api.watch.run(node.clock.lease_ms, node.clock.wall_ms))
-    owners = loop.create_task(api.owners.run(node.config.stall_ms, node.clock.lease_ms))
+    clock = node.clock
+    watching = keep_running("the watch of stuck tasks", lambda: api.watch.run(clock.lease_ms, clock.wall_ms))
+    owners = keep_running(
+        "the watch of partitions", lambda: api.owners.run(node.config.stall_ms, clock.lease_ms)
+    )
     on_node(node)
     code = 1
     with contextlib.suppress(asyncio.CancelledError):

@@ -23,6 +23,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from oncekeeper.host.background import keep_running
 from oncekeeper.message.times import wall_ms
 from oncekeeper.node.cluster.config import ConfigError, load_config, load_with_origins
 from oncekeeper.node.cluster.directory import CONSOLE_LOCK, ClusterDirectory, open_cluster, refuse_taken_ports
@@ -115,7 +116,7 @@ class Supervisor:
             for node in self.cluster.here:
                 if not is_held(self.cluster.node_lock(node)):
                     refuse_taken_ports(self.cluster, node)
-            reaping = asyncio.create_task(self._reap_orphans()) if self._reaps else None
+            reaping = keep_running("reaping orphans", self._reap_orphans) if self._reaps else None
             try:
                 async with asyncio.TaskGroup() as group:
                     group.create_task(self._noted(self._keep_all(group)))

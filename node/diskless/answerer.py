@@ -13,6 +13,7 @@ import msgspec
 
 from oncekeeper.diskless.questions import ASKED, RENEW_S, ApiRequest, statements
 from oncekeeper.errors import LogUnusable, OncekeeperError
+from oncekeeper.host.background import keep_running
 from oncekeeper.log.postgresql.listener import LogListener
 from oncekeeper.node.api import NodeApi
 from oncekeeper.node.http.server import HttpServer
@@ -43,7 +44,10 @@ class Answerer:
         self._sql = statements(self._schema, self._name)
         self._listener.watch(ASKED, self._sql.has_work, self._told, self._told)
         self._may_have_work.set()
-        self._loops = [asyncio.create_task(self._take()), asyncio.create_task(self._renew())]
+        self._loops = [
+            keep_running("taking questions", self._take),
+            keep_running("renewing questions", self._renew),
+        ]
 
     async def stop(self) -> None:
         """Sends the askers that still wait to other containers."""

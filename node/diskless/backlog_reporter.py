@@ -16,6 +16,7 @@ import msgspec
 
 from oncekeeper.diskless.backlog_tables import store_report
 from oncekeeper.errors import LogUnusable
+from oncekeeper.host.background import keep_running
 from oncekeeper.node.api import NodeApi
 from oncekeeper.node.diskless.node import DisklessNode
 from oncekeeper.node.ports import HttpPart
@@ -71,7 +72,7 @@ class BacklogReporter:
 
     async def start(self) -> None:
         await self._inner.start()
-        self._running = asyncio.create_task(self._run())
+        self._running = keep_running("reporting the backlog", self._run)
 
     async def stop(self) -> None:
         if self._running is not None:

@@ -11,6 +11,7 @@ from pathlib import Path
 
 from oncekeeper.diskless.schema import open_cluster
 from oncekeeper.errors import LogUnusable
+from oncekeeper.host.background import keep_running
 from oncekeeper.log.postgresql.address import parse_url
 from oncekeeper.node.diskless.admission import admit_application
 from oncekeeper.node.diskless.config import check_partitions, given_settings, in_cluster, own_config
@@ -46,7 +47,7 @@ class ContainerRunner:
             assert isinstance(node, DisklessNode)
             self.node = node
             node.admit_application = partial(admit_application, node.config.log)
-            self._duties.append(asyncio.create_task(self._watch.run(node)))
+            self._duties.append(keep_running("the watch of the database", partial(self._watch.run, node)))
             self.metrics.follow(node, api)
             on_built()
 

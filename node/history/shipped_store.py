@@ -16,10 +16,9 @@ from pathlib import Path
 import psycopg
 
 from oncekeeper.encryption.keyring import KeyRing
-from oncekeeper.errors import LogUnusable
 from oncekeeper.message.times import wall_ms
 from oncekeeper.node.history import postgres_copy
-from oncekeeper.node.history.model import Attempt, HistoryAway, RecordedEvent, TaskOutput
+from oncekeeper.node.history.model import Attempt, RecordedEvent, TaskOutput
 from oncekeeper.node.history.postgres import away
 from oncekeeper.node.history.shared import SharedHistory
 from oncekeeper.node.history.shared_copy import SharedCopy, Shipment, trim
@@ -147,7 +146,7 @@ class ShippingThread:
         try:
             with self._history.writing() as db:
                 self._copy.write(db, rows)
-        except (psycopg.Error, HistoryAway, LogUnusable) as error:
+        except Exception as error:  # noqa: BLE001 - it is a note of the node, and the rows are tried again
             trouble = str(away(error) if isinstance(error, psycopg.Error) else error)
             if not self.trouble:
                 _log.warning("%s; the history waits in this container", trouble)
@@ -168,5 +167,5 @@ class ShippingThread:
             with self._history.writing() as db:
                 trim(db, wall_ms(), self._days)
                 self._records.copy_bytes = postgres_copy.stored_bytes(db)
-        except (psycopg.Error, HistoryAway) as error:  # a backup may be reading the tables
+        except Exception as error:  # noqa: BLE001 - it is tried again; a backup may be reading the tables
             _log.warning("old history is deleted later: %s", " ".join(str(error).split()))

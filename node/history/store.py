@@ -246,7 +246,7 @@ class HistoryStore:
         trouble: str | None = None
         try:
             self._file.write(attempts, events, outputs)
-        except sqlite3.Error as error:
+        except Exception as error:  # noqa: BLE001 - it is a note of the node, and the rows are tried again
             trouble = f"{self._path} cannot be written: {error}"
             if is_damage(error):
                 self._replace_file()  # the rows are tried again
@@ -315,7 +315,7 @@ class HistoryStore:
                 _log.error(
                     "%s is too large: %d rows are deleted that PostgreSQL has not got", self._path, lost
                 )
-        except sqlite3.Error as error:
+        except Exception as error:  # noqa: BLE001 - this thread must go on writing
             # Try again after a minute. If the disk is full because of this, ``_write`` reports it.
             _log.warning("%s cannot be pruned: %s", self._path, error)
             if is_damage(error):

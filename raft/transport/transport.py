@@ -52,6 +52,9 @@ from oncekeeper.raft.transport.listener import TOO_SLOW, Listener, StrangerLimit
 
 __all__ = ["Address", "LinkTimings", "PeerLink", "Receiver", "Transport"]
 
+FAULT_PAUSE_S = 10.0
+"""How long dialling rests after an unexpected error, so that the log is not flooded."""
+
 log = logging.getLogger(__name__)
 
 
@@ -174,6 +177,10 @@ class Transport:
                 _, protocol = await loop.create_connection(lambda: PeerConnection(self, peer), host, port)
         except (OSError, TimeoutError):
             return None  # no node answers there: the caller tries again later
+        except Exception:
+            log.exception("dialling %s has failed", peer.name)
+            await asyncio.sleep(FAULT_PAUSE_S)
+            return None
         return protocol
 
     # --- authenticated links ----------------------------------------------------------------------------------

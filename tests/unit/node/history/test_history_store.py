@@ -270,3 +270,20 @@ def test_a_file_of_a_release_without_causes_opens_and_that_release_can_open_it_a
     again = HistoryStore(path)
     assert [one.cause for one in again.search(TaskFilter(), 10).attempts] == [None, CLOSED, None]
     again.close()
+
+
+def test_an_unexpected_error_does_not_end_the_writing_unseen(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def write(*_: object) -> None:
+        raise OverflowError("a bug")
+
+    monkeypatch.setattr(HistoryFile, "write", write)
+    records = HistoryStore(tmp_path / "history.db", clock_ms=lambda: 10_000)
+    records.add_attempts([attempt(run(1))])
+    records.flush(0)
+    eventually("the write has failed", lambda: records.trouble, 2)
+    assert records.trouble == f"{tmp_path / 'history.db'} cannot be written: a bug"
+    monkeypatch.undo()
+    records.close()
+    assert records.unwritten == 0

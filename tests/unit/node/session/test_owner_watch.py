@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
+import itertools
 from types import SimpleNamespace
 
 import msgspec
 
+from oncekeeper.chaos.harness.waiting import eventually_async
+from oncekeeper.host import background
 from oncekeeper.node.api import LocalStatus, PartitionStatus
 from oncekeeper.node.session.owner_watch import OwnerWatch
 
@@ -75,3 +79,21 @@ async def test_partitions_that_only_move_between_nodes_cause_no_rejoin():
         node.of_n2 = [1 + turn % 2]
         await node.watch.look(turn * 30_000)
     assert node.rejoins == []
+
+
+async def test_the_watch_goes_on_after_an_unexpected_error(monkeypatch, caplog):
+    def others():
+        if next(looks) == 0:
+            raise KeyError("a bug")
+        return {2: "mail"}
+
+    looks = itertools.count()
+    monkeypatch.setattr(background, "PAUSE_S_MIN", 0.001)
+    watch = OwnerWatch(FirstNode([1]), others, print)
+    watching = background.keep_running("the watch", lambda: watch.run(4, lambda: 0))
+    await eventually_async("it has looked again", lambda: watch.unowned, 2)
+    watching.cancel()
+    await asyncio.wait([watching])
+    assert [(each.getMessage(), each.exc_info[0]) for each in caplog.records] == [
+        ("the watch has failed, and begins again in 0.001 s", KeyError)
+    ]
