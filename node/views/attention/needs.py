@@ -371,12 +371,14 @@ def _by_error(status: Status, causes: Sequence[KnownCause]) -> Iterator[Need]:
             handlers = _names(cause.dead_handlers or cause.handlers)
             yield Need("cause", title, handlers, known, cause.dead_since, cause.cause)
             others -= cause.dead
-    # Unreachable nodes may know the causes of some of the remaining dead tasks.
-    is_partial = any(cause.dead_more for cause in causes) or bool(causes and status.unreachable)
-    if others > 0 and not is_partial:
+    if others > 0 and not any(cause.dead_more for cause in causes):
         more = "more " if others < status.tasks["dead"] else ""
         title = counted(others, f"{more}dead letter")
-        yield Need("dead", title, "The list of dead letters shows their errors.", others)
+        detail = "The list of dead letters shows their errors."
+        if more and status.unreachable:
+            away = _names(status.unreachable)
+            detail = f"Their causes may be among those above: {away} cannot be asked. {detail}"
+        yield Need("dead", title, detail, others)
 
 
 def _names(names: Sequence[str]) -> str:

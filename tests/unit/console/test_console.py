@@ -289,7 +289,9 @@ def test_dead_letters_without_a_known_cause_are_counted_too() -> None:
     ]
     assert found[0].detail == "a, b, c, d …"
     away = needs(status(tasks={"dead": 9}, unreachable=("n2",)), [], [closed], [])
-    assert [need.kind for need in away] == ["cause", "node"], "n2 may know why the others gave up"
+    _, others, _ = away
+    assert (others.title, others.count) == ("6 more dead letters", 6)
+    assert others.detail.startswith("Their causes may be among those above: n2 cannot be asked.")
     (only,) = needs(status(tasks={"dead": 2}), [], [], [])
     assert only.title == "2 dead letters"
     many = KnownCause("v1:cc", "ValueError: closed", ("a",), 2000, dead_more=True)
