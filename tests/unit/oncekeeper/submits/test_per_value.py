@@ -268,3 +268,22 @@ def test_a_task_that_has_begun_does_not_wait_again_for_an_earlier_one_that_is_re
     first.retry()
     oncekeeper_cluster.run_until_idle()
     assert (ran[2:], first.status(), second.status()) == (["settle", "charge"], "executed", "executed")
+
+
+@pytest.mark.parametrize("delay_s", [1, 60])
+@pytest.mark.parametrize(("apart_s", "runs"), [(0, 1), (0.5, 2)])
+def test_delayed_unique_tasks_are_merged_only_if_they_are_due_together(
+    oncekeeper_cluster: InMemoryCluster, delay_s: int, apart_s: float, runs: int
+) -> None:
+    """A task that was merged into an earlier one would run before its time."""
+    calls: list[int] = []
+
+    @App("shop").task(unique="waiting")
+    def refresh(page_id: int) -> None:
+        calls.append(page_id)
+
+    for _ in range(2):
+        oncekeeper_cluster.submit(refresh.options(delay=delay_s), 1)
+        oncekeeper_cluster.advance(apart_s)
+    oncekeeper_cluster.advance(2 * delay_s)
+    assert calls == [1] * runs
