@@ -109,9 +109,12 @@ def up(
     # Check this before anything is changed, because a running cluster must not get another application.
     lock = directory / "supervisor.lock"
     if is_held(lock):
+        cluster = open_cluster(directory)
+        down = [node for node in cluster.staying if not is_held(cluster.node_lock(node))]
+        starts = "".join(f"{node} is down: oncekeeper cluster start {node}. " for node in down)
         raise Locked(
-            f"the cluster in {directory} is up already (its supervisor is process {lock_holder(lock)}). To "
-            "load new code: oncekeeper cluster restart"
+            f"the cluster in {directory} is up already (its supervisor is process {lock_holder(lock)}). "
+            f"{starts}To load new code: oncekeeper cluster restart"
         )
     copies = {"kafka_replication": kafka_replication, "kafka_acks": kafka_acks}
     given = log_settings(log, partitions, kafka_properties, **copies)

@@ -253,8 +253,11 @@ def needs(
         elif status.diskless:
             yield Need("node", f"{name} does not answer", f"{SILENT_CONTAINER}.")
         else:
+            check = "Check that its machine and its supervisor are running."
             yield Need(
-                "node", f"{name} does not answer", "Check that its machine and its supervisor are running."
+                "node",
+                f"{name} does not answer",
+                f"{check} To start it there: oncekeeper cluster start {name}",
             )
     for node in status.nodes:
         for note in node.notes:

@@ -12,12 +12,13 @@ from typing import Any
 import pytest
 
 from oncekeeper import App, Client, ClusterUnreachable, Handle, NoCluster
+from oncekeeper.cli import clusters
 from oncekeeper.cli.api import connect
 from oncekeeper.cli.changed_code import changed_code, keep_loaded
 from oncekeeper.cli.output import BadUsage
 from oncekeeper.cli.preparing import app_named, check_application
-from oncekeeper.node.cluster.directory import create
-from oncekeeper.node.cluster.locks import hold_lock
+from oncekeeper.node.cluster.directory import create, open_cluster
+from oncekeeper.node.cluster.locks import Locked, hold_lock
 from oncekeeper.text.hints import RESTART, not_registered
 from tests.support.cli_shop import oncekeeper, write_app
 
@@ -49,6 +50,17 @@ def test_a_cluster_whose_supervisor_runs_is_not_called_stopped(stopped: Path) ->
         pytest.raises(ClusterUnreachable, match="its supervisor is starting them"),
     ):
         client.request("GET", "/v1/status")
+
+
+def test_cluster_up_names_the_command_that_starts_a_stopped_node(stopped: Path) -> None:
+    cluster = open_cluster(stopped)
+    with (
+        hold_lock(cluster.supervisor_lock, "a supervisor"),
+        hold_lock(cluster.node_lock("n2"), "a node"),
+        hold_lock(cluster.node_lock("n3"), "a node"),
+        pytest.raises(Locked, match=r"\)\. n1 is down: oncekeeper cluster start n1\. To load new code"),
+    ):
+        clusters.up(dir=stopped)
 
 
 def test_a_program_in_a_subfolder_is_only_told_of_the_cluster_above(stopped: Path) -> None:

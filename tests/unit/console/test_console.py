@@ -153,6 +153,11 @@ def test_each_node_that_is_away_is_a_need_of_its_own() -> None:
     assert [need.title for need in found] == ["n2 does not answer", "n3 does not answer"]
 
 
+def test_a_node_that_is_away_comes_with_the_command_that_starts_it() -> None:
+    (need,) = needs(status(unreachable=("n2",)), [], [], [])
+    assert need.detail.endswith("oncekeeper cluster start n2")
+
+
 def test_a_node_that_catches_up_does_not_advise_a_recovery_while_the_others_have_a_leader():
     nodes = (NodeSummary("n1"), NodeSummary("n2", leader="n2"), NodeSummary("n3", leader="n2"))
     (need,) = needs(status(fresh=False, nodes=nodes), [], [], [])
