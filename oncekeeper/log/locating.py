@@ -19,7 +19,7 @@ from oncekeeper.log.delay_port import LogPosition, WaitRow
 from oncekeeper.log.pages import decoded
 from oncekeeper.log.port import LOADED_AT_ONCE, Located, ParkedTask, TaskLog
 from oncekeeper.message.envelope import ENQUEUED, TaskBatch
-from oncekeeper.message.wire import decode_task
+from oncekeeper.message.wire import decode_refused, decode_task
 
 
 class Whereabouts(NamedTuple):
@@ -144,3 +144,8 @@ def parked_messages(tasks: Iterable[ParkedTask]) -> Iterator[TaskBatch]:
         except InvalidTask:
             continue
         yield batch
+
+
+def shown_message(task: ParkedTask) -> TaskBatch | None:
+    """Returns the message of a parked task for people: also that of a refused submit, which must never run."""
+    return next(parked_messages([task]), None) or decode_refused(task.message)

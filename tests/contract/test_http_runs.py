@@ -217,6 +217,16 @@ def test_why_names_the_refused_submits_of_a_key(node, command):
     assert ("refused" in last, id_text(letter) in last) == (True, True)
 
 
+def test_the_letter_of_a_refused_submit_is_listed_with_its_handler_and_arguments(node, call, loop):
+    letter = keyed_id("+refused", "1")
+    refused = Header("shop.flow").with_tasks(Ids((), (keyed_id("default", "a"),)), (b'{"n":2}',), ("a",))
+    node.log.park([ParkedTask("dead", letter, encode_refused(refused), "it was refused", 5)])
+    node.settle(node.join(), Ids((), (letter,)), Result.DEAD)
+    (row,) = loop.run(call.get("/v1/tasks?state=dead&handler=shop.flow&arguments=1")).body["tasks"]
+    shown = [row[name] for name in ("id", "queue", "handler", "key", "arguments")]
+    assert shown == [id_text(letter), "default", "shop.flow", "a", '{"n":2}']
+
+
 def test_a_run_whose_workflow_is_gone_is_shown_as_stopped(node, call, loop):
     store(node, "1", workflow="shop.gone")
     answer = loop.run(call.get("/v1/runs/1")).body

@@ -19,7 +19,7 @@ or empty and still have a ``next``. There are no more tasks only if ``next`` is 
 from __future__ import annotations
 
 from oncekeeper.dedup.ids import id_text
-from oncekeeper.log.locating import parked_messages
+from oncekeeper.log.locating import shown_message
 from oncekeeper.log.port import PAGE_BYTES
 from oncekeeper.message.times import wall_ms
 from oncekeeper.node.api import ApiError, NodeApi
@@ -102,7 +102,8 @@ async def _of_parked(node: NodeApi, wanted: WantedTasks) -> Found:
     rows: list[TaskRow] = []
     for place, task in page:
         standing = node.ledger.describe(task.id)
-        queue, handler = next(((each.queue, each.handler) for each in parked_messages([task])), ("", ""))
+        message = shown_message(task)
+        queue, handler = ("", "") if message is None else (message.queue, message.handler)
         if (
             ledger_state(node.ledger, task.id, state_of_parked(task)) is ShownState.DEAD
             and wanted.fits(queue, handler)

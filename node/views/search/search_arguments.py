@@ -11,7 +11,7 @@ from functools import partial
 
 from oncekeeper.dedup.ids import parse_id
 from oncekeeper.errors import LogUnusable
-from oncekeeper.log.locating import message_of
+from oncekeeper.log.locating import message_of, parked_among, shown_message
 from oncekeeper.log.port import TaskLog
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.api import LedgerAndLog
@@ -58,5 +58,9 @@ async def add_arguments(node: LedgerAndLog, rows: Sequence[TaskRow]) -> None:
 
 def _add(rows: Sequence[TaskRow], log: TaskLog) -> None:
     for row in rows:
-        if task := message_of(parse_id(row.id), log, scan=False):
+        task_id = parse_id(row.id)
+        task = message_of(task_id, log, scan=False)
+        if task is None and row.state == "dead":
+            task = next(map(shown_message, parked_among(log, [task_id])), None)
+        if task:
             show_arguments(row, task)
