@@ -162,8 +162,9 @@ def test_the_guard_finds_a_step_whose_report_is_lost(app, calls, oncekeeper_clus
     assert (run.status(), run.result(), calls) == ("succeeded", [0, 2, 4, 6, 8], [*range(5)])
 
 
-def test_the_result_of_a_guarded_step_is_kept_while_its_queue_is_paused(app, calls, oncekeeper_cluster):
-    world = oncekeeper_cluster._world
+def renew_and_drop(cluster):
+    """Does what the leader does with old results."""
+    world = cluster._world
 
     async def propose(commands):
         world.propose(commands)
@@ -171,6 +172,40 @@ def test_the_result_of_a_guarded_step_is_kept_while_its_queue_is_paused(app, cal
     ask = WorldAsNode(world).with_log
     log = SimpleNamespace(run=ask, query=ask)
     renewer = MemoryRenewer(world.ledger, log, propose, lambda: True, lambda: world.wall_ms, 0)
+    assert asyncio.run(renewer.renew_all())
+    world.log.drop_results(world.wall_ms - RESULTS_KEPT_MS)
+
+
+class OutOfStock(workflows.StepError):
+    pass
+
+
+def test_the_error_of_a_step_is_kept_while_the_queue_of_its_run_is_paused(app, oncekeeper_cluster):
+    @app.task(queue="stock")
+    def reserve() -> None:
+        raise OutOfStock("tea", 3)
+
+    @app.workflow
+    def order() -> list:
+        try:
+            return [reserve.options(delay="1m").submit().result()]
+        except OutOfStock as error:
+            return [*error.args]
+
+    run = order.submit()
+    oncekeeper_cluster.run()
+    oncekeeper_cluster.pause()
+    oncekeeper_cluster.advance("2m")
+    for _ in range(2):
+        oncekeeper_cluster._world._epoch_ms += RESULTS_KEPT_MS * 2 // 3  # results age by the wall clock alone
+        renew_and_drop(oncekeeper_cluster)
+    assert (run.status(), len(oncekeeper_cluster.dead_letters())) == ("running", 1)
+    oncekeeper_cluster.resume()
+    assert run.result() == ["tea", 3]
+
+
+def test_the_result_of_a_guarded_step_is_kept_while_its_queue_is_paused(app, calls, oncekeeper_cluster):
+    world = oncekeeper_cluster._world
     flow, _ = counting(app, calls)
     disturb_reports(oncekeeper_cluster, at_step(1, "lost"))
     run = flow.submit([1, 2, 3])
@@ -178,8 +213,7 @@ def test_the_result_of_a_guarded_step_is_kept_while_its_queue_is_paused(app, cal
     oncekeeper_cluster.pause()
     for _ in range(2):
         oncekeeper_cluster.advance("20d")
-        assert asyncio.run(renewer.renew_all())
-        world.log.drop_results(world.wall_ms - RESULTS_KEPT_MS)
+        renew_and_drop(oncekeeper_cluster)
     assert len(world.log.kept_results(ids_of([parse_id(run.info()["timeline"][-1]["task"])]))) == 1
     oncekeeper_cluster.resume()
     assert (run.result(), calls) == ([2, 4, 6], [1, 2, 3])
