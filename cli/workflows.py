@@ -1,4 +1,4 @@
-"""`workflow list|show|send|cancel|retry|replay`."""
+"""`workflow list|show|send|cancel|retry|trust|replay`."""
 
 from __future__ import annotations
 
@@ -281,6 +281,19 @@ def retry(
     starts_nothing = bool(notes) and answer.get("effect") in ("blocked", "waits")
     tell(answer, json, "\n".join(notes if starts_nothing else [*notes, said]))
     return FAILED if answer.get("effect") == "blocked" else DONE
+
+
+@workflow_app.command("trust")
+def trust(cluster: ClusterOption = None, json: JsonOption = False) -> None:
+    """After a restore, stop putting the steps of older runs in doubt.
+
+    A step that had run after the backup then runs again, even if it has a check. Steps that are in doubt already
+    stay so."""
+    answer = connect(cluster).act("/v1/runs/trust", 0.0)
+    done = (
+        "the restored runs start their further steps as usual. For those that wait: oncekeeper in-doubt list"
+    )
+    tell(answer, json, done if answer["were_in_doubt"] else "no run is in doubt because of a restore")
 
 
 @workflow_app.command("replay")

@@ -47,7 +47,6 @@ from oncekeeper.message.rows import encode_batch
 from oncekeeper.raised.reading import one_line
 from oncekeeper.retries import Retry
 from oncekeeper.runs.item_sender import StepItems
-from oncekeeper.runs.restores import may_have_run
 from oncekeeper.submits.held import named
 from oncekeeper.submits.owned import OwnedTasks
 from oncekeeper.submits.owned_writes import OUTAGE_S
@@ -128,11 +127,6 @@ class AttemptRunner:
         self._run = run
         self._check = check
         held = Holding.HELD if handler.on_doubt == "rerun" else Holding.NOTED
-        # A mark prevents a second effect by itself.
-        has_mark = getattr(handler.strategy, "stops_repeats", False) is True
-        self._doubts_restored_steps = handler.on_doubt == "check" and not has_mark
-        """Whether a workflow's step is put in doubt if its run is older than a restore of the cluster. Its check
-        then finds out whether it has run before."""
         self._holding = held if handler.owns_tasks else Holding.NONE
         """Whether and how the tasks that the handler submits are kept back until it has returned."""
 
@@ -161,8 +155,6 @@ class AttemptRunner:
                 attempt.phase = ended
                 self._look_for_mark(task, partial(check, task, arguments))
                 attempt.phase = running
-            elif task.run_key and self._doubts_restored_steps:
-                _doubt_if_restored(task)
             try:
                 value = _run_step(run, task, arguments) if task.run_key else run(task, arguments)
             except BaseException as error:
@@ -201,8 +193,6 @@ class AttemptRunner:
         keeps = self._handler.keeps_result_of(task)
         if task.attempt > 1:
             await _in_keeper(task, self._look_for_mark, task, self._check_on_loop(task, arguments))
-        elif task.run_key and self._doubts_restored_steps:
-            await _in_keeper(task, _doubt_if_restored, task)
         attempt.phase = Phase.RUNNING
         try:
             value = await (
@@ -480,12 +470,6 @@ def _after_error(task: CurrentTask, error: BaseException) -> AbstractContextMana
         return nullcontext()
     owned: OwnedTasks | None = attempt_of(task).owned
     return _Storing(task, _no_leftover, only_stores=owned is not None and owned.took_effect)
-
-
-def _doubt_if_restored(task: CurrentTask) -> None:
-    client = hosts[-1].results.client
-    if may_have_run(task.run_key, client._ids.take(1), client.wall_ms()):
-        raise InDoubt("its run is older than a restore of the cluster, so it may have run before")
 
 
 def _attach(task: CurrentTask, holding: Holding) -> RunningAttempt:

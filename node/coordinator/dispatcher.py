@@ -11,6 +11,7 @@ from oncekeeper.dedup.overruled import OVERRULED_SINCE
 from oncekeeper.dedup.pasts import PASTS_SINCE, Past
 from oncekeeper.node.coordinator.base import messages as m
 from oncekeeper.node.coordinator.base.pasts import by_past, divided, past_of
+from oncekeeper.node.coordinator.base.restored_steps import RESTORED, restored_steps
 from oncekeeper.node.coordinator.base.settlements import (
     Closing,
     closings_of,
@@ -90,7 +91,18 @@ class Dispatcher:
         else:
             closing.start_by_ms = claiming.start_by_ms
             closing.grace_ms = claiming.grace_ms
-            self._dispatch(closing, info, asked_ms)
+            self._dispatch_or_doubt(closing, info, asked_ms)
+
+    def _dispatch_or_doubt(self, claim: Closing, info: HandlerInfo, asked_ms: int) -> None:
+        at = 0
+        for count, is_restored in restored_steps(self._ledger, claim.piece, claim.fence, claim.attempt, info):
+            part = claim.part(at, count)
+            at += count
+            if is_restored:
+                part.error = RESTORED
+                self._closings.append(part.doubted(Lost.UNKNOWN))
+            else:
+                self._dispatch(part, info, asked_ms)
 
     def _may_start(self, session: int, fence: int) -> bool:
         return session == self._state.session and fence > self._state.leased_at and not self._state.draining

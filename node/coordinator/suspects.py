@@ -11,6 +11,7 @@ have run. Evidence decides. It is gathered in this order:
    to run it is over.
 2. *The handler's policy*: ``rerun`` and ``skip`` rule at once; ``check`` runs the user's check in a worker.
    A task that somebody cancelled while it ran does not count as executed by ``skip``: it is cancelled.
+   Nor does a step of a restored run: ``skip`` would leave out all further steps of that run. A person decides.
    A log entry that cannot be decoded has no handler and never ran, so it is ruled "not executed" at once.
    A check that cannot tell is asked again, until the task has been in doubt for ``check_wait_ms``: the service
    that it asks may be down, or restarting.
@@ -40,6 +41,7 @@ from oncekeeper.dedup.suspects import Suspect
 from oncekeeper.node.coordinator.base import messages as m
 from oncekeeper.node.coordinator.base.messages import LedgerReads
 from oncekeeper.node.coordinator.base.pasts import by_past, divided
+from oncekeeper.node.coordinator.base.restored_steps import ASK_A_PERSON, restored_steps
 from oncekeeper.node.coordinator.base.settings import CoordinatorSettings
 from oncekeeper.node.coordinator.base.settlements import make_work, retry_delay_ms
 from oncekeeper.node.coordinator.base.slices import Mailbox, SliceState, TaskSlice, gather_ids, is_keyed
@@ -225,6 +227,8 @@ class Suspects:
                 # The ledger cancels such a task instead of letting it run again.
                 reason = "it was stopped before it ended, and may have had a part of its effect"
                 self._rule(doubt, Verdict.NOT_EXECUTED, "policy:skip", reason)
+            case "skip" | "hold" if info is not None and self._has_restored_step(doubt, info):
+                self._park(doubt, ASK_A_PERSON)
             case "skip":
                 self._rule(doubt, Verdict.EXECUTED, "policy:skip", "the handler must not run twice")
             case "check" if info is not None:
@@ -240,6 +244,10 @@ class Suspects:
                     self._wait(doubt, now_ms + wait_ms)
                 else:
                     self._park(doubt, f"handler={handler!r} is not registered any more")
+
+    def _has_restored_step(self, doubt: _Doubt, info: HandlerInfo) -> bool:
+        parts = restored_steps(self._ledger, doubt.piece, doubt.fence, doubt.attempt, info)
+        return any(is_restored for _, is_restored in parts)
 
     def _away_ms(self, doubt: _Doubt, suspect: Suspect, info: HandlerInfo) -> int:
         """Returns how long a program that has pulled the task may still run it."""

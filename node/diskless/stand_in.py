@@ -67,7 +67,7 @@ VIEWS: Final = (
     "states", "runs", "run", "errors", "suspects", "suspect_causes", "late_effects", "queues", "handlers",
     "schedules", "schedule", "schedule_runs", "schedule_times",
 )  # fmt: skip
-CHANGES: Final = ("pause", "resume", "rule", "dismiss", "pause_schedule", "resume_schedule")
+CHANGES: Final = ("pause", "resume", "rule", "dismiss", "trust_runs", "pause_schedule", "resume_schedule")
 """The names of the routes that need no worker, and no node that has tasks in its memory."""
 IDLE_S: Final = 10.0
 """After this long without a request, the ledger and the connections are given up."""

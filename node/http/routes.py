@@ -94,6 +94,7 @@ ROUTES: tuple[Route, ...] = (
     Route("POST", "/v1/tasks/retry", "retry_many", task_changes.post_retry_many, "operate", CHANGE),
     Route("POST", "/v1/tasks/states", "states", tasks.post_states, "view worker"),
     Route("GET", "/v1/runs", "runs", runs.get_runs, "view"),
+    Route("POST", "/v1/runs/trust", "trust_runs", runs.post_trust, "operate", (503, 504)),
     Route("GET", "/v1/runs/{id}", "run", runs.get_run, "view", (404,)),
     Route("GET", "/v1/runs/{id}/result", "run_result", runs.get_result, "view submit worker", (404,)),
     Route("GET", "/v1/runs/{id}/stream", "run_stream", runs.get_stream, "view submit worker", (404, 410)),

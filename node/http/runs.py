@@ -21,6 +21,7 @@ from oncekeeper.node.http.submit import Origin, submit_body
 from oncekeeper.node.http.tasks import WAIT_MS_MAX
 from oncekeeper.node.operations.steer_runs import RetryEffect, RunSteering
 from oncekeeper.node.operations.store_items import store_items, task_of
+from oncekeeper.node.operations.trust_runs import trust_runs
 from oncekeeper.node.operations.worker_rights import check_all_queues, check_own
 from oncekeeper.node.views.runs import following, listing, streams, timeline
 from oncekeeper.node.views.runs.loading import find_summary, history_of, summary_of
@@ -223,6 +224,19 @@ async def post_retry(node: NodeApi, id: TaskId, body: RunRetryBody) -> RunRetryA
     check_value("result", body.result or NULL)
     steering = RunSteering(node, wall_ms(), body.name())
     return RunRetryAnswer(id_text(id), *await steering.retry(id_text(id), body.result or None, body.step))
+
+
+class TrustAnswer(msgspec.Struct):
+    were_in_doubt: bool
+
+
+async def post_trust(node: NodeApi, body: ActBody) -> TrustAnswer:
+    """Let the runs from before a restore start their further steps as usual
+
+    A step that had run after the backup then runs again. Steps that are in doubt already stay so. Asking again is
+    safe.
+    """
+    return TrustAnswer(await trust_runs(node, body.name()))
 
 
 class MessageBody(msgspec.Struct, forbid_unknown_fields=True):

@@ -34,8 +34,8 @@ from oncekeeper.runs import events
 from oncekeeper.runs.draft import Draft
 from oncekeeper.runs.history import RunHistory
 from oncekeeper.runs.loose_ends import failed_clean_ups
+from oncekeeper.runs.names import birth_of
 from oncekeeper.runs.overtaking import obstacle_in_parents
-from oncekeeper.runs.restores import birth_of
 from oncekeeper.runs.run_step import RunStep
 from oncekeeper.worker.messages import HandlerInfo
 

@@ -25,7 +25,8 @@ any node takes work or gives out an id:
    If such a task has a second copy that waits, it is in doubt: it may have run at the first place.
    Tasks in doubt have ended, too, if the history in PostgreSQL has an attempt that finished after their submit.
 6. Schedules fire for the times that they have missed. These tasks are in doubt, because they may have been fired
-   in the lost time, too.
+   in the lost time, too. If the log may be a copy, so are the steps that older runs of workflows start from now
+   on (raft/ledger/run_doubts.py).
 7. Tasks in doubt that the log does not have wait for a person. So do those that it has only as the notes of a
    task in doubt (noted_children.py).
 8. Other tasks that the log does not have are cancelled if they have a permit for their value. They would hold back
@@ -97,6 +98,7 @@ from oncekeeper.raft.ledger.commands import (
     Claim,
     Close,
     Command,
+    DoubtRuns,
     Hold,
     Join,
     Joined,
@@ -113,12 +115,15 @@ from oncekeeper.raft.ledger.commands import (
 )
 from oncekeeper.raft.ledger.ledger import Ledger
 from oncekeeper.raft.ledger.limits import ANY_REVISION
+from oncekeeper.raft.ledger.run_doubts import RUN_DOUBTS_SINCE
 from oncekeeper.raft.ledger.value_table import SUBMITS_SINCE, VALUES_SINCE
 from oncekeeper.raft.messages import VERSION
-from oncekeeper.runs.restores import IDS_A_SECOND
 
 _log = logging.getLogger("oncekeeper.node")
 
+IDS_A_SECOND: Final = 1 << 20
+"""More ids than any cluster gives out in a second on average. So (seconds since the epoch) times this number is
+above all ids that were given out before that time."""
 LEAPS = 2048
 SESSION_MS = 60_000
 PAGE_TASKS = 100_000
@@ -300,7 +305,8 @@ class Recovery:
             if not is_parked
         )
         ended = await self._end(self._among((ids for ids, _ in passed), is_found=False))
-        await self.fire(lost.due_ms, self._store_firings)
+        await self._doubt_runs(lost, (submitted_ms for _, submitted_ms in self._submitted_ms.items()))
+        await self.fire(lost.due_ms, partial(self._store_firings, lost))
         ended += await self._end_finished()
         missing = await self._hold_missing()
         await self._cancel_missing_with_permits(tuple(committed), lost)
@@ -319,10 +325,19 @@ class Recovery:
                 names,
             )
 
-    async def _store_firings(self, batches: Sequence[TaskBatch]) -> None:
+    async def _doubt_runs(self, lost: _LostTime, submits_ms: Iterable[int]) -> None:
+        """``submits_ms``: the submit times of tasks in doubt. Each may begin a run again. The time of a firing or
+        of an outbox's row may be after the lost time."""
+        is_copy = lost.reach is None  # else no history lacks a page
+        if is_copy and self.ledger.version >= RUN_DOUBTS_SINCE:
+            until_ms = lost.until_ms if lost.former is None else lost.former.ids_ms
+            await self.proposer.propose((DoubtRuns(max(until_ms, max(submits_ms, default=0) + 1)),))
+
+    async def _store_firings(self, lost: _LostTime, batches: Sequence[TaskBatch]) -> None:
         """The tasks that wait in the log already have been judged by their places there."""
         ids = [batch.ids for batch in batches]
         await self._doubt(self._among(ids, is_found=False))
+        await self._doubt_runs(lost, (batch.submitted_ms for batch in batches))
         await self.log.run(lambda log: log.append(batches))
         self._find(ids)
 

@@ -54,6 +54,6 @@ class FormerData:
 
     @property
     def ids_ms(self) -> int:
-        """The time from which new ids are made. It tells old workflow runs from new ones, by whole seconds
-        (oncekeeper/runs/restores.py). Two copies of one database must not get the same time."""
+        """The time from which new ids are made. It also tells old runs of workflows from new ones
+        (raft/ledger/run_doubts.py). Two copies of one database must not get the same time."""
         return max(self.written_ms + 1_000, self.noticed_ms - CONNECT_MS)

@@ -57,6 +57,30 @@ def run_of_step(key: str) -> str:
     return key.removeprefix(STEP_KEY).partition("/")[0] if key.startswith(STEP_KEY) else ""
 
 
+def birth_of(key: str, submitted_ms: int, chance: str) -> str:
+    """Returns the *birth* of the run with this key. It begins with the second in which the run was submitted.
+
+    A run that another has started takes that one's second, because it may have existed before a restore, too. It
+    also gets the same birth again then, so that its steps keep their ids."""
+    if parent_in(key) is None and not key.startswith(SUBMIT_KEY):
+        return f"{submitted_ms // 1000:x}-{chance}"
+    return f"{_second_in(birth_of_step(key)):x}-{digest(key, b'').hex()[:12]}"
+
+
+def is_of_older_run(key: str, time_ms: int) -> bool:
+    """Whether this is the key of a step or submit whose run may have been submitted before this time."""
+    return key.startswith((STEP_KEY, SUBMIT_KEY)) and 1000 * _second_in(birth_of_step(key)) < time_ms
+
+
+def _second_in(birth: str) -> int:
+    """0 for a birth of release 0.3.0, which is only random."""
+    second, dash, _ = birth.partition("-")
+    try:
+        return int(second, 16) if dash else 0
+    except ValueError:
+        return 0
+
+
 def birth_of_step(key: str) -> str:
     return key.partition("/")[2].partition("/")[0]
 

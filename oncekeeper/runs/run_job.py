@@ -30,8 +30,7 @@ from oncekeeper.runs.history import (
     page_id,
 )
 from oncekeeper.runs.history_reader import HistoryReader
-from oncekeeper.runs.names import MESSAGE
-from oncekeeper.runs.restores import birth_of
+from oncekeeper.runs.names import MESSAGE, birth_of
 from oncekeeper.runs.run_turn import (
     CallEnded,
     InlineCall,

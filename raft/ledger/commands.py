@@ -289,6 +289,17 @@ class NoteLostMerges(msgspec.Struct, frozen=True, array_like=True, tag="LM"):
     merges: tuple[LostMerge, ...]
 
 
+class DoubtRuns(msgspec.Struct, frozen=True, array_like=True, tag="DR"):
+    """A recovery tells that runs of workflows may have gone further than their histories say
+    (raft/ledger/run_doubts.py). Version 8."""
+
+    before_ms: int  # the runs that were submitted before this time (epoch)
+
+
+class TrustRuns(msgspec.Struct, frozen=True, array_like=True, tag="TR"):
+    """A person ends what ``DoubtRuns`` has begun. Steps that are in doubt already stay so. Version 8."""
+
+
 class ChangeRule(msgspec.Struct, frozen=True, array_like=True, tag="CU"):
     """The permits of these tasks get this rule, if they do not run and theirs is like it. Version 7."""
 
@@ -595,7 +606,7 @@ Command = (
     | Cancel | Revive | Hold | PutQueue | PutClass | PutLimit | PutSchedule | DeleteSchedule | PauseSchedule | Fire
     | Launched | PutAccess | Lapse | Extend | Renew | Close | Enlist | Keep | Admit | ForgetLeads
     | KeepKeys | Abandon | ChangeRule | Expire | NoteLostMerges | NoteStrays | Dismiss
-    | Declare | MoveSchedule
+    | Declare | MoveSchedule | DoubtRuns | TrustRuns
 )  # fmt: skip
 """When you add a command here, add its version in raft/ledger/versions.py."""
 

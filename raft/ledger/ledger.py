@@ -44,6 +44,7 @@ from oncekeeper.raft.ledger.leases import enlist, keep
 from oncekeeper.raft.ledger.reads import TaskState
 from oncekeeper.raft.ledger.records import Session
 from oncekeeper.raft.ledger.renewal import renew
+from oncekeeper.raft.ledger.run_doubts import doubt_runs, trust_runs
 from oncekeeper.raft.ledger.schedule_reads import ScheduleReads
 from oncekeeper.raft.ledger.settings import LedgerSettings
 from oncekeeper.raft.ledger.snapshot import freeze, state_from
@@ -99,6 +100,8 @@ _RULES: Final[Mapping[type, Callable[[LedgerState, Any], Answer]]] = {
     c.Testify: ledger_suspects.testify,
     c.Rule: ledger_suspects.rule,
     c.Dismiss: dismiss,
+    c.DoubtRuns: doubt_runs,
+    c.TrustRuns: trust_runs,
     c.Cancel: ledger_registry.cancel,
     c.Revive: ledger_registry.revive,
     c.Close: ledger_registry.close,

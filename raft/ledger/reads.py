@@ -24,6 +24,7 @@ from oncekeeper.raft.ledger.records import (
     KeyKeeping,
     Overlap,
     QueueSetting,
+    RunDoubt,
     Schedule,
     Session,
     WorkerCode,
@@ -118,6 +119,10 @@ class LedgerReads:
     def firsts(self) -> FirstSubmits:
         """The fingerprint of each id's first submit. Only ``apply`` may change them."""
         return self._state.firsts
+
+    @property
+    def run_doubt(self) -> RunDoubt:
+        return self._state.run_doubt
 
     @property
     def database_ms(self) -> int:

@@ -26,6 +26,23 @@ class KeyKeeping(msgspec.Struct, frozen=True, array_like=True):
     executed before this ledger time may be missing."""
 
 
+class RunDoubt(msgspec.Struct, frozen=True, array_like=True):
+    """The runs of workflows that the last restore has put in doubt (raft/ledger/run_doubts.py). Version 8."""
+
+    before_ms: int = 0
+    """Those that were submitted before this time (epoch); 0: there was no restore."""
+    trusted_index: int = 0
+    """The entry by which a person has ended the doubt; 0: nobody has."""
+
+    @property
+    def is_open(self) -> bool:
+        return self.before_ms > 0 and not self.trusted_index
+
+    def covers(self, fence: int) -> bool:
+        """Whether the claim with this fence was granted before the doubt had ended."""
+        return self.is_open or fence < self.trusted_index
+
+
 class Session(msgspec.Struct, frozen=True, array_like=True):
     """A live session. It lapses when ledger time reaches ``expires_ms``."""
 

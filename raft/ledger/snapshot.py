@@ -51,6 +51,7 @@ from oncekeeper.raft.ledger.records import (
     NodeSeen,
     Overlap,
     QueueSetting,
+    RunDoubt,
     Schedule,
     ScheduleClock,
     Session,
@@ -128,6 +129,7 @@ class _Body(msgspec.Struct, frozen=True, array_like=True):
     worked_ms: int = 0
     firsts: FirstSubmitsRow = FirstSubmitsRow()
     lost_fences: tuple[tuple[Ids, int], ...] = ()
+    run_doubt: RunDoubt = RunDoubt()
 
 
 _FIELDS = {
@@ -138,7 +140,7 @@ _FIELDS = {
     5: (22, 24),
     6: (29, 24),
     7: (33, 24),
-    8: (47, 24),
+    8: (48, 24),
 }
 """How many fields of _Body, and how many of LedgerSettings, are written, by version of the ledger."""
 
@@ -271,6 +273,7 @@ def freeze(state: LedgerState) -> FrozenState:
         declared_index=state.declared_index,
         database_ms=state.database_ms,
         worked_ms=state.worked_ms,
+        run_doubt=state.run_doubt,
     )
     row = dict(zip(_Body.__struct_fields__[:body_fields], astuple(body), strict=False))
     row["settings"] = astuple(state.settings)[:setting_fields]
@@ -327,6 +330,7 @@ def state_from(data: ByteReader, bloom_seed: int, speaks: int) -> LedgerState:
     state.timekeeper = body.timekeeper
     state.database_ms = body.database_ms
     state.worked_ms = body.worked_ms
+    state.run_doubt = body.run_doubt
     state.next_id = body.next_id
     state.last_session = body.last_session
     state.nodes = dict(body.nodes)

@@ -63,6 +63,7 @@ from oncekeeper.raft.ledger.records import (
     NodeSeen,
     Overlap,
     QueueSetting,
+    RunDoubt,
     Schedule,
     ScheduleClock,
     Session,
@@ -181,6 +182,8 @@ class LedgerState:
         """The state of each task that is neither new nor executed."""
         self.steering = Steering()
         """What keeps a late command from undoing a person's cancel or reschedule."""
+        self.run_doubt = RunDoubt()
+        """Which runs of workflows may have gone further before a restore than their histories say."""
         self.firsts = FirstSubmits()
         """The fingerprint of each id's first submit, so that a later submit with other arguments cannot run."""
         self.executed = ExecutedSet(bloom_seed, settings.keyed_retention_ms)

@@ -48,6 +48,7 @@ from oncekeeper.raft.ledger.commands import (
     Declare,
     Dismiss,
     Done,
+    DoubtRuns,
     Enlist,
     Expire,
     Extend,
@@ -68,6 +69,7 @@ from oncekeeper.raft.ledger.commands import (
     Settle,
     StartIds,
     Testify,
+    TrustRuns,
 )
 from oncekeeper.raft.ledger.input_checks import check_number, reject
 from oncekeeper.raft.ledger.state import LedgerState
@@ -99,6 +101,7 @@ programs that know only version 2 would count other majorities (raft/messages.py
    No task expires with an older one that stands for it, and an older debounced task never runs last
    (``SUBMITS_SINCE``).
    A recovery can name the tasks into which others may have been merged (raft/ledger/lost_leads.py).
+   A recovery can put the runs of workflows in doubt (raft/ledger/run_doubts.py).
    Nodes tell each other of ordered tasks that were submitted without their rule.
    A late retry or a late copy undoes no cancel and no reschedule (raft/ledger/steering.py).
    The application's versions have ranks (raft/ledger/code_versions.py).
@@ -130,6 +133,8 @@ NEW_COMMANDS: Final[Mapping[type, int]] = {
     Dismiss: 8,
     Declare: 8,
     MoveSchedule: 8,
+    DoubtRuns: 8,
+    TrustRuns: 8,
 }
 """The commands that version 1 does not have, each with the version that introduced it."""
 

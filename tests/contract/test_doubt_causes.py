@@ -15,7 +15,16 @@ from oncekeeper.message.wire import encode_task
 from oncekeeper.node.history.model import Attempt, Ending
 from oncekeeper.node.views.attention import needs
 from oncekeeper.node.views.attention.doubt_causes import LocalDoubts
-from oncekeeper.raft.ledger.commands import Leave, RaiseVersion, Result, Rule, Settle, Settlement, Verdict
+from oncekeeper.raft.ledger.commands import (
+    DoubtRuns,
+    Leave,
+    RaiseVersion,
+    Result,
+    Rule,
+    Settle,
+    Settlement,
+    Verdict,
+)
 from oncekeeper.raft.ledger.versions import NEWEST
 from oncekeeper.worker.causes import Cause
 from tests.support.http_node import NOW_MS, TOKEN, FakeNode, handler, one
@@ -217,3 +226,13 @@ async def test_a_late_effect_is_shown_until_it_is_dismissed(node, command):
     assert dismissed == (1, "2: nothing says that it took effect twice\n1 task dismissed\n")
     assert "twice" not in (await command("attention"))[1]
     assert ": refunded." in (await command("why", "1"))[1]
+
+
+async def test_a_person_ends_the_doubt_about_restored_runs(node, command):
+    nothing = (0, "no run is in doubt because of a restore\n")
+    assert await command("workflow", "trust") == nothing
+    for version in range(2, NEWEST + 1):
+        node.apply(RaiseVersion(version, ()))
+    node.apply(DoubtRuns(NOW_MS))
+    assert "start their further steps as usual" in (await command("workflow", "trust"))[1]
+    assert await command("workflow", "trust") == nothing

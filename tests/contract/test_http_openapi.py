@@ -155,6 +155,7 @@ async def test_what_is_answered_fits_what_is_documented(node: FakeNode, call: Ca
             "/v1/streams/items",
             {"steps": [{"key": "workflow-step:2/b/1/1", "queue": "q", "fence": 1}]},
         ),
+        "trust_runs": ("/v1/runs/trust", {}),
         "steer_steps": ("/v1/runs/2/steps", {}),
         "send": ("/v1/workflows/shop.flow/messages", {"run": "2", "name": "go"}),
     }

@@ -131,6 +131,8 @@ commands: st.SearchStrategy[Command] = st.one_of(
     st.builds(words.Expire, ids, numbers),
     st.builds(words.NoteLostMerges, st.tuples(st.builds(LostMerge, keys, ids, ids))),
     st.builds(words.NoteStrays, texts, numbers),
+    st.builds(words.DoubtRuns, numbers),
+    st.builds(words.TrustRuns),
     st.builds(ChangeRule, few_ids, rules),
     st.builds(KeepKeys, st.text(), st.integers(-1, 1 << 39), st.tuples(st.text())),
     st.builds(Close, ids, st.text(max_size=5), st.text(max_size=5), st.booleans()),

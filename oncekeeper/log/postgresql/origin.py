@@ -30,8 +30,8 @@ CAUSES: Final = {
     "word": "a person or a container has said that it went back",
 }
 IDS_A_MS: Final = 64
-"""More ids than containers give out on average. It is far below the rate of a recovery's leap, so that workflows
-do not take this leap for a restore (oncekeeper/runs/restores.py)."""
+"""More ids than containers give out on average. It is far below the rate of a recovery's leap, so that a recovery
+always leaps further."""
 
 _NOW_MS = "(extract(epoch FROM clock_timestamp()) * 1000)::bigint"
 _DATABASE = "(SELECT oid FROM pg_database WHERE datname = current_database())"

@@ -54,6 +54,7 @@ from oncekeeper.raft.ledger.commands import (
     StartIds,
     Timetable,
 )
+from oncekeeper.raft.ledger.versions import NEWEST
 from oncekeeper.raft.proposals import PAYLOAD_BYTES_MAX
 from tests.support.ledger_driver import Driver
 
@@ -292,6 +293,21 @@ def test_tasks_beyond_their_front_are_not_in_doubt_if_the_reach_is_whole(
     tmp_path: Path, record: Generation, states: str
 ) -> None:
     assert states_after_recovery(tmp_path, record) == states
+
+
+@pytest.mark.parametrize(("life", "before_ms"), [("first", 0), ("before a restart", RESTORED_MS + 5000)])
+def test_runs_of_workflows_are_in_doubt_only_if_the_log_may_be_a_copy(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, life: str, before_ms: int
+) -> None:
+    monkeypatch.setattr(recovering, "LEASE_MS", 0)
+    restored = Restored(tmp_path, 2)
+    for version in range(3, NEWEST + 1):
+        restored.driver.do(RaiseVersion(version, tuple(restored.driver.ledger.sessions)))
+    restored.log = LogWithLives(1)
+    restored.log.put_generation(with_front(0, life))
+    restored.recovery = replace(restored.recovery, is_log_shared=True)
+    restored.recover()
+    assert restored.driver.ledger.run_doubt.before_ms == before_ms
 
 
 def test_a_person_who_names_the_time_overrules_the_reach(tmp_path: Path) -> None:

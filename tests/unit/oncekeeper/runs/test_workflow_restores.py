@@ -1,38 +1,226 @@
-"""After a restore, the check of an older run's step is asked before the step starts."""
+"""A restored run starts steps again that it had started after the backup. None of them takes effect twice."""
 
-from oncekeeper.dedup.ids import Ids
-from oncekeeper.runs.names import ParentLink, step_key
-from oncekeeper.runs.restores import DOUBT_S, IDS_A_SECOND, birth_of, may_have_run
+import asyncio
+from datetime import UTC, datetime
+from types import SimpleNamespace
+
+import pytest
+
+from oncekeeper.chaos.testing.memory_cluster import InMemoryCluster
+from oncekeeper.chaos.testing.world import WorldAsNode, at_once
+from oncekeeper.node.cluster.restored import RestoreNote
+from oncekeeper.node.operations.trust_runs import trust_runs
+from oncekeeper.node.recovery.recovery import Recovery
+from oncekeeper.raft.ledger.commands import DoubtRuns
 from oncekeeper.workflows import receive
 from tests.support.workflow_shop import Shop
 
 
-def test_a_step_that_ran_in_the_lost_time_does_not_run_again(oncekeeper_cluster, monkeypatch):
-    shop = Shop()
-    run = shop.workflow(lambda: [receive("go"), shop.do("charge"), shop.do("ship")]).submit()
-    oncekeeper_cluster.advance("1h")
-    shop.done.append("charge")
-    leapt = Ids(((oncekeeper_cluster.wall_ms // 1000 * IDS_A_SECOND, 1),))
-    monkeypatch.setattr(
-        "oncekeeper.worker.attempt_runner.may_have_run",
-        lambda key, _, now_ms: may_have_run(key, leapt, now_ms),
-    )
+@pytest.fixture
+def cluster():
+    with InMemoryCluster(nodes=1, partitions=2, start=datetime(2026, 1, 1, 0, 30, tzinfo=UTC)) as cluster:
+        yield cluster
+
+
+@pytest.fixture
+def back_up(cluster, tmp_path):
+    """Returns a function that takes a backup, and returns the function that restores it a minute later."""
+    world = cluster._world
+
+    async def run(work):
+        return work(world.log)
+
+    async def propose(commands):
+        return SimpleNamespace(answers=world.propose(commands))
+
+    def restore(ledger, log):
+        cluster.kill("n1")
+        cluster._members["n1"].marks.clear()
+        world.now_ms += 60_000
+        world.ledger.restore(ledger)
+        world.log._database.deserialize(log)
+        RestoreNote(tmp_path).write(world.wall_ms)
+        recovery = Recovery(
+            RestoreNote(tmp_path),
+            SimpleNamespace(node_id="recovery", http="", peers={}, coordinate_only=False),
+            world.ledger,
+            SimpleNamespace(run=run),
+            SimpleNamespace(propose=propose),
+            1,
+            cluster._schedules._driver.fire_for_recovery,
+        )
+        asyncio.run(recovery.run(world.wall_ms))
+        cluster.start("n1")
+        cluster.advance(2)
+
+    def take():
+        copies = world.ledger.snapshot(), world.log._database.serialize()
+        return lambda: restore(*copies)
+
+    return take
+
+
+def with_step(shop, on_doubt):
+    @shop.app.task(on_doubt=on_doubt)
+    def unchecked(text: str) -> None:
+        shop.done.append(text)
+
+    return unchecked
+
+
+def held(cluster):
+    cluster.advance(30)
+    (step,) = cluster.in_doubt()
+    return step
+
+
+def trust(cluster):
+    return at_once(trust_runs(WorldAsNode(cluster._world), "ann"))
+
+
+def restored_after_its_steps(cluster, back_up, shop, steps):
+    run = shop.workflow(lambda: [receive("go"), steps()]).submit()
+    cluster.advance(5)
+    restore = back_up()
     run.send("go")
-    assert (run.result(), shop.done) == ([None, "CHARGE", "SHIP"], ["charge", "ship"])
+    run.result()
+    restore()
+    run.send("go")
+    return run
 
 
-def _key(birth, is_child=False):
-    return step_key(ParentLink("7", birth, 1, "shop.flow", "default"), 1, is_child)
+@pytest.mark.parametrize("on_doubt", ["hold", "skip"])
+def test_steps_without_a_check_wait_for_a_person(cluster, back_up, on_doubt):
+    shop = Shop()
+    step = with_step(shop, on_doubt)
+    run = restored_after_its_steps(cluster, back_up, shop, lambda: [step("charge"), step("ship")])
+    shop.done.remove("ship")  # as if the cluster had been lost before it
+    first = held(cluster)
+    assert shop.done == ["charge"]
+    assert "oncekeeper workflow trust" in cluster.in_doubt()[first]
+    cluster.resolve(first, executed=True)
+    cluster.resolve(held(cluster), executed=False)
+    run.result()
+    assert shop.done == ["charge", "ship"]
 
 
-def test_only_runs_from_before_a_recent_restore_are_in_doubt_and_so_are_their_children():
-    restored_s = 1_800_000_000
-    leapt = Ids(((restored_s * IDS_A_SECOND + 5, 1),))
-    now_ms = (restored_s + 60) * 1000
-    older, newer = (birth_of("", 1000 * second, "a") for second in (restored_s - 1, restored_s + 1))
-    child = birth_of(_key(older, is_child=True), now_ms, "b")
-    assert child == birth_of(_key(older, is_child=True), 0, "c")
-    births = (older, child, "0123456789ab", newer)
-    assert [may_have_run(_key(each), leapt, now_ms) for each in births] == [True, True, True, False]
-    assert not may_have_run(_key(older), Ids(((5, 1),)), now_ms)
-    assert not may_have_run(_key(older), leapt, now_ms + 1000 * DOUBT_S)
+def test_a_step_with_a_check_needs_no_person(cluster, back_up):
+    shop = Shop()
+    run = restored_after_its_steps(cluster, back_up, shop, lambda: [shop.do("charge"), shop.do("ship")])
+    shop.done.remove("ship")
+    assert (run.result(), shop.done) == ([None, ["CHARGE", "SHIP"]], ["charge", "ship"])
+
+
+@pytest.mark.parametrize("how", ["task of its own", "child", "run of its own"])
+def test_what_a_restored_run_starts_is_in_doubt_too(cluster, back_up, how):
+    shop = Shop()
+    step = with_step(shop, "hold")
+
+    @shop.app.workflow
+    def other(text: str) -> None:
+        step(text)
+
+    def start():
+        if how == "child":
+            other.submit("charge").result()
+        else:
+            (step if how == "task of its own" else other).options(submit_now=True).submit("charge")
+
+    run = shop.workflow(lambda: [receive("go"), start()]).submit()
+    cluster.advance(5)
+    restore = back_up()
+    run.send("go")
+    cluster.advance(5)
+    restore()
+    run.send("go")
+    held(cluster)
+    assert shop.done == ["charge"]
+
+
+def test_a_run_that_a_schedule_catches_up_on_is_in_doubt(cluster, back_up):
+    shop = Shop()
+    step = with_step(shop, "hold")
+
+    @shop.app.workflow(schedule="0 * * * *")
+    def hourly() -> None:
+        step("bill")
+
+    cluster.use(shop.app)
+    restore = back_up()
+    cluster.advance("31m")
+    cluster._world.now_ms += -cluster.wall_ms % 1_000  # so the run's second is not before the restore
+    restore()
+    held(cluster)
+    assert shop.done == ["bill"]
+
+
+def test_a_run_that_is_submitted_after_the_restore_is_not_in_doubt(cluster, back_up):
+    shop = Shop()
+    step = with_step(shop, "hold")
+    flow = shop.workflow(lambda: step("charge"))
+    back_up()()
+    flow.submit().result()
+    assert shop.done == ["charge"]
+
+
+def test_of_steps_that_are_claimed_together_only_those_of_older_runs_are_in_doubt(cluster, back_up):
+    shop = Shop()
+
+    @shop.app.task(queue="slow")
+    def charge(text: str) -> None:
+        shop.done.append(text)
+
+    @shop.app.workflow
+    def flow(text: str) -> None:
+        receive("go")
+        charge(text)
+
+    older = flow.submit("older")
+    cluster.advance(5)
+    back_up()()
+    cluster.pause("slow")
+    for run in (flow.submit("first"), older, flow.submit("last")):
+        run.send("go")
+        cluster.run()
+    cluster.resume("slow")
+    held(cluster)
+    assert sorted(shop.done) == ["first", "last"]
+
+
+def test_once_a_person_trusts_the_runs_their_further_steps_start_until_the_next_restore(cluster, back_up):
+    shop = Shop()
+    step = with_step(shop, "skip")
+    run = shop.workflow(lambda: [receive("go"), step("a"), step("b"), receive("go"), step("c")]).submit()
+    cluster.advance(5)
+    back_up()()
+    run.send("go")
+    first = held(cluster)
+    assert [trust(cluster), trust(cluster)] == [True, False]
+    assert (held(cluster), shop.done) == (first, [])
+    cluster.resolve(first, executed=False)
+    cluster.advance(5)
+    assert shop.done == ["a", "b"]
+    back_up()()
+    run.send("go")
+    held(cluster)
+    assert shop.done == ["a", "b"]
+
+
+def test_a_step_that_is_claimed_just_before_the_trust_is_not_skipped(cluster, monkeypatch):
+    shop = Shop()
+    step = with_step(shop, "skip")
+    world = cluster._world
+    world.propose((DoubtRuns(world.wall_ms + 1),))
+    propose = world.propose
+
+    def trust_after_a_doubt(commands):
+        answers = propose(commands)
+        if world.ledger.counts().suspect:
+            monkeypatch.setattr(world, "propose", propose)
+            trust(cluster)
+        return answers
+
+    monkeypatch.setattr(world, "propose", trust_after_a_doubt)
+    shop.workflow(lambda: step("charge")).submit()
+    held(cluster)
+    assert not trust(cluster)

@@ -1,0 +1,34 @@
+"""Finds the steps of workflows that may have run before a restore, although the ledger does not know them (pure).
+
+raft/ledger/run_doubts.py says why there are such steps.
+"""
+
+from __future__ import annotations
+
+from itertools import groupby
+from typing import Final
+
+from oncekeeper.node.coordinator.base.messages import LedgerReads
+from oncekeeper.node.coordinator.base.slices import TaskSlice
+from oncekeeper.runs.names import is_of_older_run
+from oncekeeper.worker.messages import HandlerInfo
+
+RESTORED: Final = "its run is older than a restore of the cluster, so it may have run before"
+"""The error of such a step's first attempt."""
+ASK_A_PERSON: Final = (
+    "its run was restored. Further steps will wait, too, until somebody runs `oncekeeper workflow trust`"
+)
+
+
+def restored_steps(
+    ledger: LedgerReads, piece: TaskSlice, fence: int, attempt: int, info: HandlerInfo
+) -> list[tuple[int, bool]]:
+    """Returns (count, whether these tasks are such steps) for the parts of a claimed piece.
+
+    The answer about a claim stays the same when a person trusts the runs afterwards."""
+    doubt = ledger.run_doubt
+    # Evidence has decided before any later attempt. A mark prevents a second effect by itself.
+    if not doubt.covers(fence) or attempt > 1 or info.on_doubt == "rerun" or info.stops_repeats:
+        return [(piece.count, False)]
+    found = groupby(is_of_older_run(key, doubt.before_ms) for key in piece.keys)
+    return [(len(list(same)), is_older) for is_older, same in found] or [(piece.count, False)]

@@ -1,0 +1,35 @@
+"""Which runs of workflows are in doubt after a recovery. A part of the ledger's state from version 8 on.
+
+A run goes on from its history in the task log. If that is a copy, the run starts steps that it may have started
+before. These steps were not in the copy, so the recovery cannot put them in doubt. It notes a time instead, and the
+nodes put each step of an older run in doubt when they claim it (node/coordinator/base/restored_steps.py).
+
+Nothing tells how far a run had come. Not even a step without an effect does: it may have failed, and the run may
+have gone on. So only a person ends the doubt.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from msgspec.structs import replace
+
+from oncekeeper.raft.ledger.commands import Done, DoubtRuns, TrustRuns
+from oncekeeper.raft.ledger.input_checks import check_number
+from oncekeeper.raft.ledger.records import RunDoubt
+from oncekeeper.raft.ledger.state import LedgerState
+
+RUN_DOUBTS_SINCE: Final = 8
+
+
+def doubt_runs(state: LedgerState, command: DoubtRuns) -> Done:
+    check_number("before_ms", command.before_ms, 1, 2**63 - 1)
+    former_ms = state.run_doubt.before_ms if state.run_doubt.is_open else 0
+    state.run_doubt = RunDoubt(max(former_ms, command.before_ms))
+    return Done()
+
+
+def trust_runs(state: LedgerState, command: TrustRuns) -> Done:
+    if state.run_doubt.is_open:
+        state.run_doubt = replace(state.run_doubt, trusted_index=state.index)
+    return Done()
