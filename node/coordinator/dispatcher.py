@@ -1,6 +1,12 @@
 """Hands the tasks that the ledger has granted to the workers, and decides how each claim is settled (pure).
 
-Settlements wait in ``Closings`` for the next proposal (claimer.py). Dead letters are parked before that.
+A *claim* is the ledger's grant to run a task, and its *fence* is the claim's number. To *settle* it is to tell the
+ledger how the attempt has ended; RELEASED means that it never started. Settlements wait as *closings* for the next
+proposal (claimer.py). A task that has failed for good is *parked* before that: its message is stored for a person.
+
+A *piece* is some neighbouring tasks of one batch, and a *Work* the tasks that a worker gets in one message.
+``piece.seat`` names the remote worker that gets them; it is None for this node's own workers. A *suspect* is a task
+in doubt.
 """
 
 from __future__ import annotations
@@ -58,12 +64,16 @@ class Dispatcher:
     def granted(
         self, piece: TaskSlice, span: Span, past: Past, session: int, claiming: Claiming, asked_ms: int
     ) -> None:
-        """``asked_ms``: when this node asked for the claim, by the wall clock."""
+        """Starts tasks whose claim was granted, or settles them at once if they must not start.
+
+        ``span``: the ledger's answer, whose ``detail`` is the number of the attempt. ``past``: what the ledger
+        remembers of earlier attempts. ``asked_ms``: when this node asked for the claim, by the wall clock."""
         info = self._lanes.info(piece)
         holder = session if piece.seat is None else piece.seat.lease
         closing = Closing(piece, span.fence, holder, span.detail, self._state.wall_ms)
         if not self._may_start(session, span.fence):
-            # Tell the ledger that it never started. Then the next node can claim it at once, without evidence.
+            # Tell the ledger that it never started. Then the next node can claim it at once, and it is not in
+            # doubt.
             self._closings.append(closing.ended(Result.RELEASED))
         elif (
             info is None
@@ -105,6 +115,8 @@ class Dispatcher:
                 self._dispatch(part, info, asked_ms)
 
     def _may_start(self, session: int, fence: int) -> bool:
+        """A claim from before this node's present lease may have been put in doubt meanwhile. Fences are indexes of
+        the ledger's entries, so the fence shows that."""
         return session == self._state.session and fence > self._state.leased_at and not self._state.draining
 
     def _dispatch(self, claim: Closing, info: HandlerInfo, asked_ms: int = 0) -> None:
@@ -221,6 +233,7 @@ class Dispatcher:
             self._state.fleet.rest(closing.piece.seat, self._state.now_ms, is_held_up)
         elif is_held_up:
             self._lanes.of(closing.piece).held_up(self._state.now_ms)
+        # This only lets the worker's journal forget the Work. The claim is still open.
         self._state.effects.append(m.Release(closing.number, closing.number_at, closing.piece.count))
         is_too_late = 0 < closing.start_by_ms <= self._state.now_ms
         # A claim of a remote worker is never ours: its tasks are sent only once under one fence.
@@ -231,7 +244,7 @@ class Dispatcher:
             # The claim is still valid, so another worker gets the tasks under the same fence.
             self._dispatch(closing, info)
         else:
-            closing.number = 0  # released above
+            closing.number = 0  # the journal was told above
             self._closings.append(closing.ended(Result.RELEASED))
 
     # --- parking ------------------------------------------------------------------------------------------------
@@ -262,6 +275,8 @@ class Dispatcher:
             self._intake.settled(stored)
 
     def park_held(self) -> None:
+        """Parks the suspects that need a person. The position may pass those that the ledger shows as *held* for a
+        person, but only if our replica is up to date: the person may have decided since."""
         for piece, reason, fence in self._suspects.to_park.take():
             self.park("suspect", piece, reason, fence)
         for piece in self._suspects.held.take():

@@ -1,22 +1,24 @@
 """Decides what becomes of the tasks in doubt (``Suspect``) in this node's partitions (pure).
 
 A task is in doubt if the node or worker that had claimed it was lost before it settled the claim: the task may
-have run. Evidence decides. It is gathered in this order:
+have run. A *ruling* tells the ledger whether it counts as executed. A *fence* is the number of a claim, and a
+*piece* is some neighbouring tasks of one batch. Evidence is gathered in this order:
 
-1. *The crash report* (``Testify``): the lost node starts again, reads its work journals and tells the ledger "never
-   started" or "finished", which closes the suspect, or "started". We wait ``testimony_wait_ms`` for that, or less
-   if the node has testified. The task is surely not running any more: it was killed before the grace of its
-   claim was over, or the node's next incarnation holds the locks of the workers' journals.
-   Only a program that has pulled the task runs on without its node. So such a task waits until the program's time
-   to run it is over.
+1. *The crash report* (*testimony*): the lost node starts again, reads its workers' journals and tells the ledger
+   "never started" or "finished", which closes the suspect, or "started". We wait ``testimony_wait_ms`` for that,
+   or less if the node has testified. The task is not running any more: a node that is cut off kills its tasks
+   before they are put in doubt, and a restarted one holds the locks of the old workers' journals. (A frozen
+   machine is the exception: raft/ledger/late_reports.py.) But an outside program that has *pulled* the task runs
+   on without its node. So such a task waits until the program's time to run it is over.
 2. *The handler's policy*: ``rerun`` and ``skip`` rule at once; ``check`` runs the user's check in a worker.
    A task that somebody cancelled while it ran does not count as executed by ``skip``: it is cancelled.
    Nor does a step of a restored run: ``skip`` would leave out all further steps of that run. A person decides.
    A log entry that cannot be decoded has no handler and never ran, so it is ruled "not executed" at once.
    A check that cannot tell is asked again, until the task has been in doubt for ``check_wait_ms``: the service
    that it asks may be down, or restarting.
-3. *A person*: if the policy is ``hold``, or if no check could tell in that time. The task is parked (durably) and
-   ruled "held"; then the position of its partition may pass it.
+3. *A person*: if the policy is ``hold``, or if no check could tell in that time. The task's message is *parked*
+   (stored outside of its partition), and the task is ruled *held*. Then nobody need read it from the log again, so
+   the partition's *position* may pass it.
 
 Each ruling names the fence of the claim that was lost, so it can never decide about a later claim.
 
@@ -76,7 +78,8 @@ class _Doubt:
     is_apart: bool = False  # its check must not share a process
 
     def is_early(self, absent_ms: int) -> bool:
-        """Whether a request of the lost attempt may still be on its way when the check begins."""
+        """Whether a request of the lost attempt may still be on its way when the check begins, so that its "no
+        effect" proves nothing yet. ``absent_ms``: for how long the handler expects that."""
         return self.look_ms < self.since_ms + absent_ms
 
 
@@ -97,7 +100,7 @@ class _Ruling:
 
 LOOK_MS = 50
 AWAY_LOOK_MS = 500  # for a late answer of the program that has pulled the task
-# The delay doubles.
+# The delay before a check that could not tell is asked again. It doubles each time.
 CHECK_AGAIN_MS = 500
 CHECK_AGAIN_MS_MAX = 30_000
 LOOKS_MAX = 500  # of one poll; a bug may put thousands of tasks in doubt, and heartbeats must go on
@@ -109,7 +112,9 @@ class Suspects:
     _ledger: LedgerReads
     _settings: CoordinatorSettings
     _numbers: Iterator[int]
+    """Gives out the number of each Work, the message in which a worker gets tasks to check."""
     _other_apps: OtherApps
+    """Knows whether another node has a handler that this one lacks."""
 
     handlers: Mapping[str, HandlerInfo] = field(factory=dict, init=False)
     """What the application registers, by name."""
@@ -126,8 +131,9 @@ class Suspects:
     _rulings: deque[_Ruling] = field(factory=deque, init=False)
     """The decisions that were not proposed yet."""
     _submitted_ms: dict[int, int] = field(factory=dict, init=False)
-    """For each fence in doubt, the earliest submit of its tasks. The claim came after that. A task's own time will
-    not do: the log may have a second copy of it, which was submitted after the claim."""
+    """A check needs a time before which the lost attempt cannot have begun. For each fence in doubt, this is the
+    earliest submit of its tasks. A task's own time will not do: we may have read a second copy of it, which was
+    submitted after the claim."""
     returned: Mailbox[TaskSlice] = field(factory=Mailbox, init=False)
     """The pieces that are not suspects any more."""
     to_park: Mailbox[tuple[TaskSlice, str, int]] = field(factory=Mailbox, init=False)
@@ -236,7 +242,8 @@ class Suspects:
             case "hold":
                 self._park(doubt, "the handler asks for a person where a task may have run")
             case _:
-                # A container always expects newer code, so its wait needs an end.
+                # This node lacks the handler, so wait while another node may have it. A container (a node without
+                # journals) always expects one with newer code, so its wait needs an end.
                 may_wait = (
                     self._settings.keeps_journals or now_ms < doubt.since_ms + self._settings.check_wait_ms
                 )
@@ -341,7 +348,7 @@ class Suspects:
         doubt.tries += 1
 
     def parked(self, piece: TaskSlice) -> bool:
-        """The log's store has parked the piece: proposes to hold it. Returns False if it is no suspect of ours."""
+        """The piece is parked now, so this proposes to hold it. Returns False if it is no suspect of ours."""
         if (doubt := self._parking.pop(piece, None)) is None:
             return False
         del self._undecided[doubt]

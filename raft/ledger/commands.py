@@ -14,6 +14,12 @@ These fields mean the same wherever they occur:
     by, reason   who has asked for it, and why, in words for people
     now_ms       in an answer: the ledger's time, which only ``Advance`` moves
 
+A *claim* is the right to run a task, and its *holder* is the session or lease that has it. To *settle* is to close
+a claim with a result. A *suspect* is a task in doubt, because its holder was lost. *Testimony* is that holder's
+report from its own records, and a *resolution* (``Rule``) is anybody else's decision. With ``per``, a task needs a
+*permit* for its *value*, such as one customer. A *parked* message is stored apart, for a person's retry. A *range
+id* is a number; other ids are hashes of idempotency keys.
+
 "Version N" says from which version of the ledger's rules on a command or field counts.
 """
 
@@ -226,7 +232,7 @@ class Claim(msgspec.Struct, frozen=True, array_like=True, tag="C"):
     session: int
     ids: Ids
     attempt: int = 0  # 0: the next attempt, whatever its number
-    scopes: tuple[str, ...] = ()  # the scopes whose limits apply to these ids (raft/ledger/limits.py)
+    scopes: tuple[str, ...] = ()  # the limits that apply, such as "queue:mail" (raft/ledger/limits.py)
     revision: int = 0  # the last change of the limits that the node knew. Version 2
     start_within_ms: int = 0  # how long after it proposed this the node may start the tasks. Version 2
     lane: int = 0  # for which of the node's pools of workers (raft/ledger/limit_queue.py). Version 6
@@ -258,7 +264,7 @@ class Admit(msgspec.Struct, frozen=True, array_like=True, tag="AD"):
     partition: int
     offsets: tuple[int, ...]
     """With ``partition``: where each task stands in the log."""
-    times_ms: tuple[int, ...] = ()  # only with debounce: when each task was submitted (epoch)
+    times_ms: tuple[int, ...] = ()  # only with debounce: when each task was submitted (wall clock)
     parents: tuple[TaskId, ...] = ()
     """For each task the one whose handler has submitted it, or 0. Empty if none has a parent. Version 7."""
     queue: str = ""  # only with unique="waiting". Version 7
@@ -271,7 +277,7 @@ class Expire(msgspec.Struct, frozen=True, array_like=True, tag="EX"):
     """Cancels tasks that have expired, except those that stand for a task which has not. Version 8."""
 
     ids: Ids
-    before_ms: int  # a task has expired if its ``expires`` counts from before this time (epoch)
+    before_ms: int  # a task has expired if its ``expires`` counts from before this time (wall clock)
 
 
 class NoteStrays(msgspec.Struct, frozen=True, array_like=True, tag="NS"):
@@ -293,7 +299,7 @@ class DoubtRuns(msgspec.Struct, frozen=True, array_like=True, tag="DR"):
     """A recovery tells that runs of workflows may have gone further than their histories say
     (raft/ledger/run_doubts.py). Version 8."""
 
-    before_ms: int  # the runs that were submitted before this time (epoch)
+    before_ms: int  # the runs that were submitted before this time (wall clock)
 
 
 class TrustRuns(msgspec.Struct, frozen=True, array_like=True, tag="TR"):
@@ -413,7 +419,8 @@ class Revive(msgspec.Struct, frozen=True, array_like=True, tag="V"):
     fingerprints: tuple[bytes, ...] = ()
     """Of the parked messages, one for each id. The tasks that are revived are bound to them. Version 8."""
     due_times_ms: tuple[int, ...] = ()
-    """With ``fingerprints``: no copy of each task may start before this time (epoch); 0: at once. Version 8."""
+    """With ``fingerprints``: no copy of each task may start before this time (wall clock); 0: at once. Version
+    8."""
 
 
 class Close(msgspec.Struct, frozen=True, array_like=True, tag="CL"):
@@ -439,8 +446,8 @@ class Hold(msgspec.Struct, frozen=True, array_like=True, tag="O"):
     ids: Ids
     hold_ms: int
     due_ms: int = 0
-    """The task's new time (epoch). With ``hold_ms`` 0 it is stored, and no copy of the task may start before it.
-    Otherwise it may be stored soon (raft/ledger/steering.py). Version 8."""
+    """The task's new time (wall clock). With ``hold_ms`` 0 it is stored, and no copy of the task may start before
+    it. Otherwise it may be stored soon (raft/ledger/steering.py). Version 8."""
 
 
 class Renew(msgspec.Struct, frozen=True, array_like=True, tag="RN"):
@@ -497,7 +504,7 @@ class PutAccess(msgspec.Struct, frozen=True, array_like=True, tag="E"):
     name: str
     role: str = ""
     digest: bytes = b""  # of its key, which no node stores
-    expires_ms: int = 0  # epoch; 0: never
+    expires_ms: int = 0  # wall clock; 0: never
     by: str = ""
 
 
@@ -525,7 +532,7 @@ class PutSchedule(msgspec.Struct, frozen=True, array_like=True, tag="P"):
     timetable: Timetable
     owner: str  # "code": the application's code declares it; "hand": people made it
     by: str
-    now_ms: int  # epoch time, by the clock of the node that proposes it
+    now_ms: int  # by the wall clock of the node that proposes it
     overlap: str = "allow"
     """"skip": a firing is left out while the task of the last one has not ended. Version 6."""
     seen_index: int = 0
@@ -575,7 +582,8 @@ class PauseSchedule(msgspec.Struct, frozen=True, array_like=True, tag="U"):
 
 
 class Fire(msgspec.Struct, frozen=True, array_like=True, tag="F"):
-    """Decides that a schedule fires for the time ``at_ms`` (epoch). Done the first time, Stale if it is repeated.
+    """Decides that a schedule fires for the time ``at_ms`` (wall clock). Done the first time, Stale if it is
+    repeated.
 
     The ledger keeps the firing with its task until ``Launched`` reports that the task is in the task log. So if the
     leader dies in between, the next leader appends the task as it was decided, even if the schedule has changed.
@@ -595,7 +603,7 @@ class Launched(msgspec.Struct, frozen=True, array_like=True, tag="N"):
 
     name: str
     at_ms: int
-    """With ``name``: the time for which the schedule has fired (epoch)."""
+    """With ``name``: the time for which the schedule has fired (wall clock)."""
     era: int = 0
     """How often the schedule had gone back in time when the task got its id, of which this number is a part. The
     report is ignored if the schedule has gone back again since. Version 8."""
@@ -612,7 +620,7 @@ Command = (
 
 
 class Proposal(msgspec.Struct, frozen=True, array_like=True):
-    """The content of one log entry.
+    """The content of one entry of the ledger's replicated log.
 
     (proposer, sequence) is its token. If the same token is proposed again, the ledger returns the first answers."""
 

@@ -1,5 +1,9 @@
 """The ledger: a pure, total, deterministic function of its commands.
 
+The ledger records which tasks are *claimed* (a node may run them), and how tasks have ended. Each node has a
+*replica* of it. Commands come in *proposals*, each of which is one *entry* of the replicated log (not of the task
+log). A claim's *fence* is a number that tells it from the task's earlier claims.
+
 ``effects = ledger.apply(index, payload)``. Replicas that apply the same entries have the same state and give the
 same answers; ``digest`` compares them. The ledger has no clock, no I/O and no randomness: its time moves only by
 the command ``Advance``, and the fence of a claim is the index of its log entry, which only grows (Gray & Cheriton,

@@ -1,4 +1,15 @@
-"""Reads of the ledger's state. They change nothing."""
+"""Reads of the ledger's state. They change nothing.
+
+    claim        the right to run a task. Its *fence* is its number
+    holder       the *session* of a node, or the *lease* of a remote worker, that has a claim
+    incarnation  one run of a node or remote worker
+    suspect      a task in doubt. It is *held* if a person must decide
+    ledger time  the ledger's own clock
+    span         one answer for some neighbouring ids
+    canonical    the order of ids on which all replicas agree: numbers ascending, then keys ascending
+
+A variable ``value`` is a task's state in the ledger. Only ``values`` is about the values of ``per``.
+"""
 
 from __future__ import annotations
 
@@ -67,7 +78,7 @@ class TaskState(msgspec.Struct, frozen=True):
     by: str = ""
     """Who cancelled the task."""
     testified: tuple[int, ...] = ()
-    """The incarnations of ``node`` that testified "started"."""
+    """The incarnations of ``node`` that have reported that the task was started, or may have been."""
     held_by: str = ""
     """With ``held_reason``: who ruled that a person must decide about the suspect, and why."""
     held_reason: str = ""

@@ -1,5 +1,8 @@
 """What the ledger remembers of sessions, workers, queues, people and schedules.
 
+A *session* is a node's registration in the ledger, and a *lease* is a remote worker's. *Ledger time* is the
+ledger's own clock. A *firing* is one time at which a schedule submits its task.
+
 Snapshots store these records as arrays, so the order of their fields must never change.
 """
 
@@ -30,7 +33,7 @@ class RunDoubt(msgspec.Struct, frozen=True, array_like=True):
     """The runs of workflows that the last restore has put in doubt (raft/ledger/run_doubts.py). Version 8."""
 
     before_ms: int = 0
-    """Those that were submitted before this time (epoch); 0: there was no restore."""
+    """Those that were submitted before this time (wall clock); 0: there was no restore."""
     trusted_index: int = 0
     """The entry by which a person has ended the doubt; 0: nobody has."""
 
@@ -124,7 +127,7 @@ class Access(msgspec.Struct, frozen=True, array_like=True):
     role: str
     digest: bytes
     """The digest of its key, which no node stores."""
-    expires_ms: int  # epoch; 0: never
+    expires_ms: int  # wall clock; 0: never
     by: str
     """With ``since_ms``: who has set it, and when (ledger time)."""
     since_ms: int
@@ -141,7 +144,7 @@ class HandlerClass(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Schedule(msgspec.Struct, frozen=True, array_like=True):
-    """A schedule. Its times are epoch times, from the clock of the node that proposed the change.
+    """A schedule. Its times are by the wall clock of the node that proposed the change.
 
     Ledger time cannot serve for this, because it has no calendar."""
 
@@ -179,12 +182,12 @@ class Leap(msgspec.Struct, frozen=True, array_like=True):
     these to recognise a clock that comes back (raft/ledger/leaps.py). Version 8."""
 
     left_ms: int
-    """The time up to which the schedule had come before the jump (epoch)."""
+    """The time up to which the schedule had come before the jump (wall clock)."""
     at_ms: int
     """When the jump happened (ledger time)."""
     missed_until_ms: int = 0
-    """If the schedule has only missed its times: the time with which it went on (epoch). 0 if the leader has moved
-    it."""
+    """If the schedule has only missed its times: the time with which it went on (wall clock). 0 if the leader has
+    moved it."""
     was_ahead: bool = False
     """Whether the leader has moved it back into the times that the jump before had missed. Then the clock was ahead
     in between."""
@@ -207,7 +210,7 @@ class Overlap(msgspec.Struct, frozen=True, array_like=True):
     """Either "allow", or "skip": a firing is left out while the task of the last one has not ended."""
     task: bytes = b""
     """The id of the schedule's last task; empty if there was none."""
-    task_ms: int = 0  # the time of that firing (epoch)
+    task_ms: int = 0  # the time of that firing (wall clock)
     has_ended: bool = True
     """Whether ``task`` had ended at the last check. The ledger forgets ended tasks after a time, and could then not
     tell this one from a task that was never claimed."""
@@ -215,7 +218,7 @@ class Overlap(msgspec.Struct, frozen=True, array_like=True):
     """How many firings were left out because ``task`` had not ended."""
     held_since_ms: int = 0  # ledger time of the first of these
     skipped: int = 0  # how many firings were left out in all
-    skipped_ms: int = 0  # the time of the last of these (epoch)
+    skipped_ms: int = 0  # the time of the last of these (wall clock)
     behind: bytes = b""
     """The id of the task that had not ended when that firing was left out."""
 
@@ -226,7 +229,7 @@ class Firing(msgspec.Struct, frozen=True, array_like=True):
     It holds the task as the schedule defined it at that moment."""
 
     name: str
-    """With ``at_ms``: the schedule, and the time for which it fired (epoch)."""
+    """With ``at_ms``: the schedule, and the time for which it fired (wall clock)."""
     at_ms: int
     revision: int
     """The schedule's revision at that moment."""

@@ -86,7 +86,7 @@ class _Body(msgspec.Struct, frozen=True, array_like=True):
     proposers: tuple[ProposerRow, ...]
     """The remembered answers to proposals (``LedgerState.tokens``)."""
     values: tuple[TaskValue, ...]
-    """The distinct values in the map of states, in the order of their first ids."""
+    """The distinct states in the map from ids to states, in the order of their first ids."""
     runs: tuple[tuple[int, int, int], ...]
     """The map's runs, ascending: (start, count, position in ``values``)."""
     keyed: tuple[tuple[tuple[bytes, ...], int], ...]

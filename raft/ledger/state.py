@@ -3,6 +3,10 @@
 Here an id's *value* is its entry in ``states``, such as an OpenClaim. Only ``LedgerState.values`` is about the
 values of ``per``.
 
+A *claim* is the right to run a task, and its *fence* is its number. Its *holder* is the *session* of a node, or the
+*lease* of a remote worker. A *suspect* is a task in doubt. An *entry* is one proposal, a batch of commands, in the
+replicated log; only in ``entries`` is it an item of ``states``.
+
 Every id that is neither new nor executed has one value in ``states``; executed ids are in ``executed``; every
 other id is new. An id changes only by ``move``, ``amend``, ``execute`` and ``forget``. They also update the indexes
 and counters beside that map, and raise ``LedgerCorrupt`` if these contradict it. Then the node must stop, because
@@ -146,7 +150,7 @@ class LedgerState:
         self.timekeeper = ""
         """The node that proposed the last ``Advance``."""
         self.database_ms = 0
-        """Only for containers: the database's clock at the last ``Advance`` (epoch). The ledger's clock stands
+        """Only for containers: the database's clock at the last ``Advance``. The ledger's clock stands
         still while no container runs, and catches up by this one afterwards. 0 for nodes with disks."""
         self.worked_ms = 0
         """Only for containers: the proposer's wall clock at that ``Advance``, or at a later claim or settlement.

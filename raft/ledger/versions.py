@@ -1,9 +1,9 @@
 """Versions of the ledger's rules: how programs of two releases can share one ledger.
 
-All replicas must give the same answer to every command, but a cluster is upgraded node by node. So the rules depend
-on the version that is part of the ledger's state, never on the release of the program. A new ledger has version 1.
-The leader proposes the next version when every node has reported that its program knows it
-(node/leader/version_raiser.py).
+A program *speaks* the versions that it knows. All replicas must give the same answer to every command, but a
+cluster is upgraded node by node. So the rules depend on the version that is part of the ledger's state, never on
+the release of the program. A new ledger has version 1. The leader proposes the next version when every node has
+reported that its program knows it (node/leader/version_raiser.py).
 
 What version 1 answers, and the bytes and digests of its state, never change, because new programs replay old
 journals. The same holds for every version that was released.
