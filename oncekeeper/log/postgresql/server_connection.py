@@ -38,6 +38,7 @@ from psycopg.abc import PQGen
 from psycopg.conninfo import conninfo_attempts
 from psycopg.pq import TransactionStatus
 from psycopg.rows import TupleRow
+from psycopg.sql import Composable
 
 from oncekeeper.log.postgresql.server_record import (
     REFUSALS,
@@ -102,8 +103,10 @@ class StatementGivenUp(errors.QueryCanceled):
 
 
 class _TaggingCursor(psycopg.Cursor[TupleRow]):
-    def _tagged(self, statement: str | bytes) -> bytes:
+    def _tagged(self, statement: str | bytes | Composable) -> bytes:
         assert isinstance(self.connection, ServerConnection)
+        if isinstance(statement, Composable):
+            statement = statement.as_bytes(self.connection)
         return self.connection.tag + (statement.encode() if isinstance(statement, str) else statement)
 
     def execute(self, query: Any, *values: Any, **options: Any) -> Self:
