@@ -329,7 +329,9 @@ def go_on(folder: Path, monkeypatch: pytest.MonkeyPatch) -> list[str]:
             wanted = {field: then[field] for field in COMPARED if then.get(field) is not None}
             until_same(folder, then["id"], wanted, name)
         for name, then in old_rules.lasting(rules).items() if rules else ():
-            until_same(folder, then["id"], then, name)
+            # On Kafka, former releases found no message of a closed dead letter.
+            unknown = {field for field in ("queue", "body") if then[field] is None}
+            until_same(folder, then["id"], {field: then[field] for field in then.keys() - unknown}, name)
 
         release_tasks(folder, tasks)
         waited = 3 if (folder / "postgresql.sql").exists() else 2  # submitted while the cluster was down
