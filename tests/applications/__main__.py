@@ -66,7 +66,11 @@ def worlds_of(given: argparse.Namespace) -> list[World]:
         sys.exit("remote workers cannot connect to containers without disks")
     if given.by_addresses and given.log == "diskless":
         sys.exit("containers without disks have no fixed addresses")
-    chosen = {"log": given.log, "plant": given.plant, "is_by_addresses": given.by_addresses}
+    chosen = {
+        "log": given.log,
+        "plants": (given.plant,) if given.plant else (),
+        "is_by_addresses": given.by_addresses,
+    }
     return [replace(WORLDS[name], **chosen) for name in given.world or possible]
 
 

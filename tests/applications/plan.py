@@ -46,7 +46,7 @@ class World:
     is_strict: bool = False  # the default of its App; each handler may differ
     log: str = "postgresql"  # or embedded, kafka; diskless: the nodes are containers
     is_by_addresses: bool = False  # the App names only the nodes' HTTPS addresses, also in workers
-    plant: str = ""  # a bug of plants.py
+    plants: tuple[str, ...] = ()  # bugs of plants.py
 
 
 WORLDS = {

@@ -91,8 +91,8 @@ def module_text(
     )
     if world.log == "kafka" and world.kills:
         head += REPEATING
-    if world.plant:
-        head += f"from tests.applications.plants import plant\nplant({world.plant!r})\n"
+    for name in world.plants:
+        head += f"from tests.applications.plants import plant\nplant({name!r})\n"
     return "\n\n".join([head, extras.SOURCE, *map(text_of, apps)])
 
 

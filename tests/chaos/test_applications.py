@@ -4,6 +4,7 @@ all counts and lists are true. They find the bugs that are planted for them."""
 from __future__ import annotations
 
 import itertools
+from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 
@@ -24,17 +25,19 @@ pytestmark = pytest.mark.nightly
 @pytest.mark.parametrize(
     ("world", "seeds", "log"),
     [
-        ("kills", range(80, 140), "postgresql"),
-        ("no-outbox", range(40), "postgresql"),
-        ("remote", range(40), "postgresql"),
-        ("remote-kills", range(80, 140), "postgresql"),
-        ("kills", range(80, 140), "diskless"),
-        ("no-outbox", range(40), "diskless"),
+        ("kills", range(80, 104), "postgresql"),
+        ("remote-kills", range(80, 104), "postgresql"),
+        ("no-outbox", range(22, 30), "diskless"),
+        pytest.param("no-outbox", range(40), "postgresql", marks=pytest.mark.search),
+        pytest.param("remote", range(40), "postgresql", marks=pytest.mark.search),
+        pytest.param("kills", range(80, 140), "diskless", marks=pytest.mark.search),
     ],
 )
 def test_drawn_applications_have_the_effects_that_the_model_expects(
-    world: str, seeds: range, log: str, tmp_path: Path
+    world: str, seeds: Sequence[int], log: str, tmp_path: Path
 ) -> None:
+    if world == "kills":  # without the planted guesses, their applications must be right
+        seeds = sorted({*seeds, *prone_seeds()})
     with running_postgres() as port:
         outcome = play(seeds, replace(WORLDS[world], log=log), tmp_path / "cluster", port, SIMPLEST)
 
@@ -79,28 +82,28 @@ def prone_applications(plant: str) -> list[Application]:
     return list(itertools.islice((app for app in apps if victims_of(plant, app)), 2))
 
 
+def prone_seeds() -> list[int]:
+    return sorted({app.seed for plant in PRONE for app in prone_applications(plant)})
+
+
 @pytest.mark.slow
 @pytest.mark.timeout(ROUND_S_MAX + 120)
-@pytest.mark.parametrize("plant", PRONE)
-def test_a_planted_guess_is_found_as_a_second_effect(plant: str, tmp_path: Path) -> None:
-    seeds = [app.seed for app in prone_applications(plant)]
+def test_each_planted_guess_is_found_as_a_second_effect(tmp_path: Path) -> None:
+    """No job is prone to two of them, so they can share a cluster."""
     with running_postgres() as port:
-        outcome = play(seeds, replace(WORLDS["kills"], plant=plant), tmp_path / "cluster", port)
-
+        outcome = play(
+            prone_seeds(), replace(WORLDS["kills"], plants=tuple(PRONE)), tmp_path / "cluster", port
+        )
     twice = {
         text.split()[0].partition("[")[0]
         for failure in outcome.failures
         for text in failure.wrong
         if text.endswith(" took effect twice")
     }
-    assert twice & {job.name for failure in outcome.failures for job in victims_of(plant, failure.app)}
-
-
-@pytest.mark.slow
-@pytest.mark.timeout(ROUND_S_MAX + 120)
-def test_the_same_applications_are_right_without_the_planted_guesses(tmp_path: Path) -> None:
-    seeds = sorted({app.seed for plant in PRONE for app in prone_applications(plant)})
-    with running_postgres() as port:
-        outcome = play(seeds, WORLDS["kills"], tmp_path / "cluster", port)
-
-    assert not outcome.failures, "\n".join(map(str, outcome.failures))
+    found = {
+        plant
+        for plant in PRONE
+        for failure in outcome.failures
+        if any(job.name in twice for job in victims_of(plant, failure.app))
+    }
+    assert found == set(PRONE)

@@ -20,6 +20,7 @@ from oncekeeper.chaos.managed.rounds import FAULTS, drawn
 from oncekeeper.chaos.scenarios.database_faults import with_faults
 from oncekeeper.chaos.scenarios.run import ScenarioPlan, play
 from tests.support.programs import tool
+from tests.support.searches import each_once
 
 RESTORE = LostTime(kept_ns=100 * S, back_ns=200 * S, loses_submits=True, reached_ns=200 * S)
 SWITCHOVER = LostTime(kept_ns=100 * S, back_ns=200 * S, loses_submits=False, reached_ns=200 * S)
@@ -65,11 +66,16 @@ def test_each_fault_is_drawn_before_one_comes_again():
 
 @pytest.mark.nightly
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize("set_up", [SetUp.POSTGRESQL, SetUp.PGBOUNCER])
-@pytest.mark.parametrize("fault", ["blocked_commits", "all_links_silent", "base_backup_without_containers"])
-def test_containers_outlast_a_fault_of_their_database(fault, set_up, tmp_path, monkeypatch):
+@pytest.mark.parametrize(
+    ("faults", "set_up"),
+    each_once(
+        ["blocked_commits base_backup_without_containers", "all_links_silent"],
+        [SetUp.POSTGRESQL, SetUp.PGBOUNCER],
+    ),
+)
+def test_containers_outlast_faults_of_their_database(faults, set_up, tmp_path, monkeypatch):
     monkeypatch.setenv("ONCEKEEPER_POSTGRES", tool("get-postgres"))
     monkeypatch.setenv("ONCEKEEPER_PGBOUNCER", tool("get-pgbouncer"))
-    run = play(with_faults(fault), ScenarioPlan(set_up=set_up), logs=tmp_path)
+    run = play(with_faults(*faults.split()), ScenarioPlan(set_up=set_up), logs=tmp_path)
     assert run.wrong == []
     assert run.history.effects

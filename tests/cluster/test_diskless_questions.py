@@ -24,8 +24,10 @@ from oncekeeper.cli.program import run
 from oncekeeper.console.node_client import ContainerClient
 from oncekeeper.diskless.client import DatabaseClient
 from tests.support.postgres import PostgresServer, pooled, running_server
+from tests.support.searches import first
 
 PASSWORD = "hu@sh/1?%"
+pooled_first = pytest.mark.parametrize("boxes", first(1, ["pooled", "direct"]), indirect=True)
 
 
 @pytest.fixture(scope="module")
@@ -102,7 +104,7 @@ def effects(boxes: ContainerProcesses) -> list[str]:
 def test_tasks_waits_and_history_outlast_all_containers(
     boxes: ContainerProcesses, client: Client, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    first = submit(client, "relay", "first")
+    relayed = submit(client, "relay", "first")
     failed = submit(client, "fail", "luck")
     later, unwanted = (submit(client, "echo", text, delay=3600) for text in ("later", "unwanted"))
     with pytest.raises(ClusterUnreachable, match="no container runs") as refusal:
@@ -124,7 +126,7 @@ def test_tasks_waits_and_history_outlast_all_containers(
     with ThreadPoolExecutor(1) as threads:
         waiting = threads.submit(later.result, 60)
         start(boxes, "a")
-        child = client.handle(first.result(60))
+        child = client.handle(relayed.result(60))
         gone = boxes.node_of("a")
         assert child.result(60) == "first"
         with pytest.raises(TaskFailed, match="no luck"):
@@ -174,6 +176,7 @@ def test_a_wrong_password_fails_the_submit_and_is_not_shown(server: PostgresServ
 
 
 @pytest.mark.nightly
+@pooled_first
 def test_another_container_takes_over_the_question_of_a_paused_one(
     boxes: ContainerProcesses, client: Client, server: PostgresServer, user: str
 ) -> None:
@@ -206,6 +209,7 @@ def test_another_container_takes_over_the_question_of_a_paused_one(
 
 
 @pytest.mark.nightly
+@pytest.mark.parametrize("boxes", first(1, ["direct", "pooled"]), indirect=True)
 def test_a_wait_outlasts_a_crash_of_the_database(
     boxes: ContainerProcesses, client: Client, server: PostgresServer, user: str
 ) -> None:
@@ -241,6 +245,7 @@ one("x" * 50_000)
 
 
 @pytest.mark.nightly
+@pooled_first
 def test_threads_forks_and_coroutines_share_few_connections(
     boxes: ContainerProcesses, client: Client, server: PostgresServer, user: str
 ) -> None:
@@ -257,6 +262,7 @@ def test_threads_forks_and_coroutines_share_few_connections(
 
 
 @pytest.mark.nightly
+@pooled_first
 def test_the_console_keeps_the_rights_of_a_person(boxes: ContainerProcesses, client: Client) -> None:
     start(boxes, "a")
     key = client.request("PUT", "/v1/access/viewer", json={"role": "view"})["key"]
@@ -274,6 +280,7 @@ def test_the_console_keeps_the_rights_of_a_person(boxes: ContainerProcesses, cli
 
 
 @pytest.mark.nightly
+@pooled_first
 def test_with_keys_the_database_sees_nothing_of_a_task(
     boxes: ContainerProcesses, server: PostgresServer, user: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -296,6 +303,7 @@ def test_with_keys_the_database_sees_nothing_of_a_task(
 
 
 @pytest.mark.nightly
+@pooled_first
 def test_a_broadcast_reaches_the_listeners_of_every_container(
     boxes: ContainerProcesses, client: Client
 ) -> None:

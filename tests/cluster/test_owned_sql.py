@@ -18,8 +18,8 @@ from tests.support.real_cluster import RealCluster
     ("database", "has_outbox"),
     [
         ("sqlite", False),
-        pytest.param("sqlite", True, marks=pytest.mark.nightly),
-        pytest.param("postgresql", False, marks=pytest.mark.nightly),
+        pytest.param("sqlite", True, marks=[pytest.mark.nightly, pytest.mark.search]),
+        pytest.param("postgresql", False, marks=[pytest.mark.nightly, pytest.mark.search]),
         pytest.param("postgresql", True, marks=pytest.mark.nightly),
     ],
 )

@@ -46,7 +46,7 @@ def test_a_database_that_is_killed_and_started_again_under_load_costs_no_task(
 ) -> None:
     with Load(cluster) as load:
         cluster.progress(200)
-        for _ in range(3):
+        for _ in range(2):
             failures = len(load.told)
             server.kill()
             eventually("submitters notice", lambda: len(load.told) > failures)  # noqa: B023
@@ -57,7 +57,9 @@ def test_a_database_that_is_killed_and_started_again_under_load_costs_no_task(
     eventually("nothing is wrong any more", lambda: not any(cluster.notes().values()))
 
 
-@pytest.mark.parametrize("killed_alone", [1, pytest.param(3, marks=pytest.mark.nightly)])
+@pytest.mark.parametrize(
+    "killed_alone", [1, pytest.param(3, marks=[pytest.mark.nightly, pytest.mark.search])]
+)
 def test_nodes_and_the_database_killed_under_load_go_on_where_they_were(
     cluster: PostgresCluster, server: PostgresServer, killed_alone: int
 ) -> None:

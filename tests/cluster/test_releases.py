@@ -96,6 +96,14 @@ class Shop(Installation):
         eventually(f"the supervisor starts {node} again", lambda: self.pid(node) not in (0, killed))
         eventually("all nodes take work", lambda: self.each("takes_work") == [True] * 3)
 
+    def kill_workers(self, *nodes: str) -> None:
+        """After an install, a node of the former release starts its next workers from the files of the new one."""
+        for node in nodes:
+            for worker in psutil.Process(self.pid(node)).children():
+                worker.kill()
+        before = len(self.lines("former"))
+        eventually("more tasks were submitted", lambda: len(self.lines("former")) > before + 50)
+
     def finish(self) -> None:
         self.says("cluster", "upgrade", "--finish")
         eventually("the new rules apply", lambda: self.each("ledger_version") == [NEWEST] * 3, 120)
@@ -156,10 +164,16 @@ def shop(tmp_path: Path, wheel_of: Callable[[str], Path]) -> Iterator[Shop]:
 
 
 @pytest.mark.parametrize(
-    ("release", "log"),
-    [*((each, "embedded") for each in RELEASES), (SECOND, "postgresql"), (LAST, "postgresql")],
+    ("release", "log", "loses_workers"),
+    [
+        *((each, "postgresql" if each == SECOND else "embedded", True) for each in RELEASES),
+        *(pytest.param(each, "embedded", False, marks=pytest.mark.search) for each in RELEASES),
+        pytest.param(LAST, "postgresql", False, marks=pytest.mark.search),
+    ],
 )
-def test_a_release_is_upgraded_under_load_and_each_task_takes_effect_once(shop: Shop, release, log) -> None:
+def test_a_release_is_upgraded_under_load_and_each_task_takes_effect_once(
+    shop: Shop, release, log, loses_workers
+) -> None:
     with ExitStack() as stack:
         flags = []
         if log == "postgresql":
@@ -171,12 +185,21 @@ def test_a_release_is_upgraded_under_load_and_each_task_takes_effect_once(shop: 
         (version,) = set(shop.each("ledger_version"))
 
         shop.change_to(TODAY)
+        # Old nodes ignore an order that comes with the upgrade. It holds from the first task on new nodes.
+        if gets_order := release == SECOND:
+            (shop.project / "with-order").touch()
         shop.start_program("new")
+        eventually("old nodes run the new program's tasks", lambda: "new-0-0" in shop.lines("effects"))
+        if loses_workers:
+            shop.kill_workers("n2", "n3")
         said = shop.says("cluster", "upgrade")
         assert ("To go back" in said) == (release != FIRST)
         assert lock_holder(shop.data / "supervisor.lock") not in (0, supervisor)
         assert shop.each("build") == [installed_build()] * 3
         assert shop.each("ledger_version") == [version or 1] * 3
+        if gets_order:
+            shop.start_program("newest")
+            eventually("tasks with an order wait", lambda: "newest-3-book-2" in shop.lines("newest"))
 
         shop.finish()
         shop.kill("n2")
@@ -184,20 +207,8 @@ def test_a_release_is_upgraded_under_load_and_each_task_takes_effect_once(shop: 
         if has_rules(release):
             shop.check_order("former")
             shop.check_order("new")
-
-
-def test_an_order_that_comes_with_the_upgrade_holds_from_the_first_task_on_new_nodes(shop: Shop) -> None:
-    shop.start(SECOND)
-    shop.change_to(TODAY)
-    (shop.project / "with-order").touch()
-    shop.start_program("new")  # old nodes know no order, and run its tasks as before
-    shop.says("cluster", "upgrade")
-    shop.start_program("newest")
-    eventually("tasks with an order wait", lambda: "newest-5-book-2" in shop.lines("newest"))
-    shop.finish()
-    shop.kill("n2")
-    shop.count_effects()
-    shop.check_order("newest")
+        if gets_order:
+            shop.check_order("newest")
 
 
 @pytest.mark.parametrize("release", [SECOND, LAST])
@@ -215,20 +226,4 @@ def test_a_former_release_takes_over_again_what_the_new_one_has_left(shop: Shop,
     shop.says("cluster", "restart")
     assert shop.each("version") == versions
     shop.kill("n3")
-    shop.count_effects()
-
-
-@pytest.mark.parametrize("release", RELEASES)
-def test_nodes_that_lose_their_workers_after_the_install_are_upgraded_all_the_same(
-    shop: Shop, release
-) -> None:
-    """A node of the former release starts its next workers from the files of the new one."""
-    shop.start(release)
-    shop.change_to(TODAY)
-    for node in ("n2", "n3"):
-        for worker in psutil.Process(shop.pid(node)).children():
-            worker.kill()
-    rounds = len(shop.lines("former"))
-    eventually("more tasks were submitted", lambda: len(shop.lines("former")) > rounds + 100)
-    shop.says("cluster", "upgrade")
     shop.count_effects()

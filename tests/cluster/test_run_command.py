@@ -94,15 +94,28 @@ def test_it_waits_for_the_database_and_lets_its_task_end_when_it_is_replaced(
 
 
 @nightly
-def test_only_a_task_that_outlasts_the_drain_is_in_doubt(shop: DisklessShop) -> None:
+def test_the_next_container_shows_the_dead_letter_and_the_one_task_that_outlasted_the_drain(
+    shop: DisklessShop,
+) -> None:
+    """Its code has lost the handler of that task."""
     shop.start("old", "--threads", "1", "--drain", "0.5")
+    dead = shop.client.submit("shop.note", {"wrong": 1}, queue="default")
+    shop.wait_up(line="dead letter")
     endless = shop.submit("wait", "endless")
     shop.wait_for("endless-began")
     behind = [shop.submit("note", f"n{n}") for n in range(5)]
     assert shop.stop("old", seconds=WAIT_S) == [0]
-    shop.start("new")
+
+    (shop.app_dir / "tasks.py").write_text(TASKS.replace("def wait", "def renamed"))
+    shop.start("new", settings={"check_wait_ms": 1000})
     assert [each.result(WAIT_S) for each in behind] == ["n0", "n1", "n2", "n3", "n4"]
+    eventually("a person is asked", lambda: shop.client.request("GET", "/v1/status")["held"])
+    assert "not registered any more" in str(shop.command("in-doubt", "list"))
     assert (endless.status(), len(shop.effects())) == ("suspect", 6)
+    (need,) = (
+        each for each in shop.client.request("GET", "/v1/attention")["needs"] if each["kind"] == "cause"
+    )
+    assert [row["id"] for row in shop.command(*need["command"].split()[1:])["tasks"]] == [dead.id]
 
 
 @nightly
@@ -274,20 +287,6 @@ def test_the_manual_and_the_procfile_work_word_for_word(shop: DisklessShop) -> N
 
 
 @nightly
-def test_dead_letters_are_found_by_their_cause_when_their_container_is_gone(shop: DisklessShop) -> None:
-    shop.start("old")
-    dead = shop.client.submit("shop.note", {"wrong": 1}, queue="default")
-    shop.wait_up(line="dead letter")
-    assert shop.stop("old", seconds=WAIT_S) == [0]
-    shop.start("new")
-    shop.wait_up()
-    (need,) = (
-        each for each in shop.client.request("GET", "/v1/attention")["needs"] if each["kind"] == "cause"
-    )
-    assert [row["id"] for row in shop.command(*need["command"].split()[1:])["tasks"]] == [dead.id]
-
-
-@nightly
 def test_tasks_of_a_new_handler_wait_visibly_for_the_container_that_has_it(shop: DisklessShop) -> None:
     shop.start("old", settings={"stall_ms": 1000})
     shop.wait_up()
@@ -318,20 +317,6 @@ def test_without_a_container_submit_stores_its_task_or_says_that_it_has_not(shop
     eventually("both have run", lambda: len(shop.effects()) >= 2)
     shop.command("wait", "--idle")
     assert shop.effects() == ["x", "x"]
-
-
-@nightly
-def test_a_task_in_doubt_whose_handler_was_removed_reaches_a_person(shop: DisklessShop) -> None:
-    shop.start("old", "--drain", "1s")
-    shop.submit("wait", "cut")
-    shop.wait_for("cut-began")
-    shop.stop("old", seconds=WAIT_S)
-    (shop.app_dir / "tasks.py").write_text(TASKS.replace("def wait", "def renamed"))
-    shop.start("new", settings={"check_wait_ms": 1000})
-    shop.wait_up()
-    eventually("a person is asked", lambda: shop.client.request("GET", "/v1/status")["held"])
-    assert "not registered any more" in str(shop.command("in-doubt", "list"))
-    assert shop.effects() == ["cut-began"]
 
 
 GATED = """

@@ -59,6 +59,18 @@ WORK = [
 ]
 
 
+def is_for_search(test, work="", way="direct", **_):
+    """A pooler hides the server's address and session, whatever the work was. So one work of each cause will do."""
+    return way == "pooled" and work not in (
+        "dump",
+        "template",
+        "base_backup",
+        "promotion",
+        "files_on_another_port",
+        "crash",
+    )
+
+
 @pytest.fixture(scope="module")
 def server():
     server = PostgresServer()

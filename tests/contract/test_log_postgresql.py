@@ -76,7 +76,12 @@ def test_tasks_wait_for_missing_keys(url: str, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    "seed", [2, *(pytest.param(each, marks=pytest.mark.nightly) for each in range(3, 11))]
+    "seed",
+    [
+        2,
+        pytest.param(3, marks=pytest.mark.nightly),
+        *(pytest.param(each, marks=[pytest.mark.nightly, pytest.mark.search]) for each in range(4, 11)),
+    ],
 )
 def test_values_with_the_same_number_keep_their_orders_and_do_not_wait(
     log: PostgresLog, monkeypatch: pytest.MonkeyPatch, seed: int

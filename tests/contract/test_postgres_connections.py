@@ -34,6 +34,11 @@ def each_part(*quick):
 each_way = pytest.mark.parametrize("way", ["direct", pytest.param("pooled", marks=nightly)])
 
 
+def is_for_search(test, kind=LedgerPart, way="direct"):
+    """All parts share the code for a pooler, so one of them meets it."""
+    return way == "pooled" and kind is not LedgerPart
+
+
 class Database:
     """A new user with a cluster of its own. It takes another role at its login, as users do whose passwords are
     rotated."""

@@ -66,7 +66,7 @@ def test_a_node_that_is_killed_when_its_tasks_are_due_leaves_them_to_others_and_
     cluster: KafkaCluster,
 ) -> None:
     began = len(cluster.sink.read())
-    due_ms = wall_ms() + 20_000
+    due_ms = wall_ms() + 8_000
     tasks = submit(cluster, 50, [due_ms + 20 * number for number in range(60)])
     cluster.wait_committed()
     eventually("some have run", lambda: len(cluster.sink.read()) > began + 100)
@@ -129,7 +129,7 @@ def test_what_became_due_without_a_broker_runs_once_when_it_is_back(
     broker = private_kafka()
     with KafkaCluster(tmp_path, broker.bootstrap()) as cluster:
         cluster.up()
-        dues = [wall_ms() + 15_000 + 20 * number for number in range(30)]
+        dues = [wall_ms() + 8_000 + 20 * number for number in range(30)]
         tasks = submit(cluster, 10, dues, others="")
         eventually("all are handed on, or have run", lambda: handed_on(cluster) == tasks)
         broker.kill()

@@ -16,6 +16,13 @@ from tests.support.real_kafka import KafkaCluster
 pytestmark = pytest.mark.nightly
 
 
+def is_for_search(test, role="leader"):
+    """The log plays no part in these cases, and tests/cluster/test_delays_faults.py runs them each night."""
+    return role == "follower" or test.__name__.startswith(
+        ("test_clocks_that_are_set_back", "test_strobing", "test_a_reschedule_that_races")
+    )
+
+
 @pytest.fixture(scope="module")
 def stage(kafka: Kafka, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Stage]:
     folder = tmp_path_factory.mktemp("faults")

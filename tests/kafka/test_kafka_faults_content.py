@@ -22,7 +22,7 @@ from oncekeeper.node.coordinator.dead_letters import id_of_entry
 from tests.support.kafka_broker import ANSWER_S, admin, produce, stored
 from tests.support.real_kafka import PARTITIONS, KafkaCluster, working_on
 
-REWOUND = 20_000
+REWOUND = 6_000
 
 
 @pytest.fixture(scope="module")

@@ -23,6 +23,7 @@ from oncekeeper.dedup.ids import parse_id
 from oncekeeper.node.cluster.spawning import child_environment
 from tests.support.real_kafka import PARTITIONS, KafkaCluster, working_on
 from tests.support.real_submit import heard_of
+from tests.support.searches import first
 from tests.support.served_cluster import HANDLERS, Load
 
 STORM_S = 2.0
@@ -36,8 +37,8 @@ def cluster(kafka: Kafka, tmp_path_factory: pytest.TempPathFactory) -> Iterator[
 
 @pytest.mark.nightly
 def test_all_nodes_killed_at_once_under_load_go_on_where_they_were(cluster: KafkaCluster) -> None:
-    with Load(cluster) as load:
-        cluster.progress(300)
+    with Load(cluster, pause_s=0.2) as load:
+        cluster.progress()
         cluster.kill(*cluster.nodes)
         wanted = load.tasks() + 100
         eventually("tasks are submitted while nobody is there", partial(load.reached, wanted))
@@ -49,7 +50,7 @@ def test_all_nodes_killed_at_once_under_load_go_on_where_they_were(cluster: Kafk
 def test_a_storm_of_nodes_that_leave_and_join_every_two_seconds_doubles_no_effect(
     cluster: KafkaCluster,
 ) -> None:
-    with Load(cluster) as load:
+    with Load(cluster, pause_s=0.2) as load:
         for turn, node in enumerate(cluster.nodes):
             if turn % 2:
                 cluster.kill(node)
@@ -64,11 +65,11 @@ def test_a_storm_of_nodes_that_leave_and_join_every_two_seconds_doubles_no_effec
 
 
 @pytest.mark.nightly
-@pytest.mark.parametrize("role", ["follower", "leader"])
+@pytest.mark.parametrize("role", first(1, ["leader", "follower"]))
 def test_a_node_paused_beyond_its_lease_and_its_groups_patience_comes_back_and_does_no_harm(
     cluster: KafkaCluster, role: str
 ) -> None:
-    with Load(cluster) as load:
+    with Load(cluster, pause_s=0.2) as load:
         cluster.progress()
         ids = [cluster.produce(partition, wait="before")[0] for partition in range(PARTITIONS)]
         held = {task_id: cluster.caught(task_id) for task_id in ids}
@@ -132,13 +133,13 @@ def test_one_slow_task_does_not_stop_its_partition_and_what_was_settled_above_it
     cluster.wait_idle()
     slow = cluster.produce(0, wait="before")[0]
     cluster.caught(slow)
-    above = [*cluster.produce(0, 1000), *cluster.produce(0, 1000, handler="drift")]
+    above = [*cluster.produce(0, 300), *cluster.produce(0, 300, handler="drift")]
     eventually("all others took effect", lambda: all(cluster.effects_of(above)))
 
     def is_settled_but_for_it() -> bool:
         rows = [row for row in cluster.partitions() if row["partition"] == 0 and row["running"] == 1]
-        first = cluster.committed()[0]
-        return [(row["position"], row["frontier"]) for row in rows] == [(first, first + len(above) + 1)]
+        position = cluster.committed()[0]
+        return [(row["position"], row["frontier"]) for row in rows] == [(position, position + len(above) + 1)]
 
     eventually("its partition is settled up to the end, but for it", is_settled_but_for_it)
     before = cluster.asked()

@@ -20,7 +20,7 @@ from tests.support.real_kafka import GROUP_SESSION, working
 from tests.support.served_cluster import Load
 
 
-@pytest.fixture
+@pytest.fixture(scope="module")
 def brokers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Kafka]:
     made = started(tmp_path_factory.mktemp("brokers") / "kafka", brokers=3, settings=GROUP_SESSION)
     try:
@@ -35,14 +35,14 @@ def test_the_broker_of_three_that_leads_the_group_is_killed_under_load_and_costs
 ) -> None:
     folder = tmp_path_factory.mktemp("cluster")
     with working(folder, brokers.bootstrap(), log_settings={"kafka_replication": 3}) as cluster:
-        with Load(cluster) as load:
+        with Load(cluster, pause_s=0.2) as load:
             cluster.progress()
             broker = brokers.brokers[coordinator(brokers, cluster.prefix)]
             broker.kill()
-            cluster.progress(200)
+            cluster.progress()
             broker.start(wait=False)
             broker.wait_ready(brokers.brokers)
-            cluster.progress(200)
+            cluster.progress()
         cluster.judge(load)
         print(f"{load.tasks()} tasks, {len(load.told)} submits that were repeated: {load.told[:3]}")
 
@@ -68,4 +68,7 @@ def test_questions_get_true_answers_while_one_broker_of_three_stays_dead(brokers
         return None
 
     brokers.brokers[1].kill()
-    assert eventually("an answer", answer, ANSWER_S) == (dict.fromkeys(places, 1), ["asked.delay"])
+    try:
+        assert eventually("an answer", answer, ANSWER_S) == (dict.fromkeys(places, 1), ["asked.delay"])
+    finally:
+        brokers.start()

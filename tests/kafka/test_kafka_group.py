@@ -466,17 +466,17 @@ async def test_a_member_without_partitions_is_not_outside_of_the_group(
 
 
 @pytest.mark.nightly
-@pytest.mark.parametrize("protocol", ["classic", "auto"])
 async def test_a_node_that_the_brokers_do_not_let_join_says_so(
-    private_kafka: Made, protocol: str, monkeypatch: pytest.MonkeyPatch
+    private_kafka: Made, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(kafka_group, "TOPICS_S", 0.2)
     monkeypatch.setattr(kafka_group, "JOIN_S", 1.0)
     lonely = private_kafka(settings={"offsets.topic.replication.factor": "3"})  # Kafka's default
     create_topic(lonely.bootstrap(), "lonely.q.default", 2)
-    async with member(lonely.bootstrap(), "lonely", protocol=protocol) as one:
-        await one.until(lambda: one.group.outside, "the reason")
-        assert "have not let this node join 'lonely' within 1 s" in one.group.outside
+    for protocol in ("classic", "auto"):
+        async with member(lonely.bootstrap(), "lonely", protocol=protocol) as one:
+            await one.until(lambda: one.group.outside, "the reason")
+            assert "have not let this node join 'lonely' within 1 s" in one.group.outside
 
 
 @pytest.mark.nightly

@@ -113,7 +113,12 @@ def test_a_new_worker_reads_only_what_came_after_the_index_of_its_node(machine, 
 
 
 @pytest.mark.parametrize(
-    "seed", [1, *(pytest.param(seed, marks=pytest.mark.nightly) for seed in range(2, 6))]
+    "seed",
+    [
+        1,
+        pytest.param(2, marks=pytest.mark.nightly),
+        *(pytest.param(seed, marks=[pytest.mark.nightly, pytest.mark.search]) for seed in range(3, 6)),
+    ],
 )
 def test_each_answer_is_the_same_wherever_the_index_ends(machine, monkeypatch, seed) -> None:
     monkeypatch.setattr(kept_topic, "TAIL_OFFSETS", 2)

@@ -67,16 +67,18 @@ def terminal(tmp_path: Path) -> Iterator[Terminal]:
         yield Terminal(hosts)
 
 
-@pytest.fixture
-def running(terminal: Terminal, profile: str) -> Terminal:
+@pytest.fixture(scope="module")
+def running(tmp_path_factory: pytest.TempPathFactory, profile: str) -> Iterator[Terminal]:
     """A broker and three nodes, as "Start" makes them. Its last command, the demo, is in test_kafka_trials.py."""
-    terminal.profile += profile
-    broker, nodes = procedure(PAGE, "Start")
-    assert terminal.run(broker).splitlines().count(listing(PAGE, "Start").splitlines()[1]) == 1
-    terminal.run(nodes)
-    terminal.send()
-    terminal.wait_idle()
-    return terminal
+    with Hosts(tmp_path_factory.mktemp("running")) as hosts:
+        terminal = Terminal(hosts)
+        terminal.profile += profile
+        broker, nodes = procedure(PAGE, "Start")
+        assert terminal.run(broker).splitlines().count(listing(PAGE, "Start").splitlines()[1]) == 1
+        terminal.run(nodes)
+        terminal.send()
+        terminal.wait_idle()
+        yield terminal
 
 
 def test_the_console_producer_and_java_submit_tasks(running: Terminal) -> None:
@@ -115,7 +117,16 @@ def test_kafkas_tools_show_the_group_and_a_dead_letter(running: Terminal) -> Non
     running.each_letter_was_sent_once()
 
 
-def test_a_partition_goes_on_after_its_loss_was_accepted(running: Terminal) -> None:
+def test_rewinding_runs_no_task_again_and_a_partition_goes_on_after_its_loss_was_accepted(
+    running: Terminal,
+) -> None:
+    down, rewind, up = procedure(PAGE, "Rewind the consumer group")
+    running.run(down)
+    offsets = re.findall(r"letters +letters\.q\.default +\d+ +(\d+)", running.run(rewind))
+    assert offsets == ["0"] * 12
+    running.run(up)
+    running.each_letter_was_sent_once()
+
     running.run("oncekeeper cluster down")
     running.run(f"python -c {shlex.quote(LOSE_FIRST_OF_TWO)}")
     running.run("oncekeeper cluster up --detach")
@@ -167,15 +178,6 @@ def test_delayed_tasks_come_back_from_an_index_after_their_topic_was_deleted(run
     for task in ids.values():
         running.run(f"oncekeeper task reschedule {task} --delay 1s")
     running.expected += names
-    running.each_letter_was_sent_once()
-
-
-def test_rewinding_runs_no_task_again(running: Terminal) -> None:
-    down, rewind, up = procedure(PAGE, "Rewind the consumer group")
-    running.run(down)
-    offsets = re.findall(r"letters +letters\.q\.default +\d+ +(\d+)", running.run(rewind))
-    assert offsets == ["0"] * 12
-    running.run(up)
     running.each_letter_was_sent_once()
 
 

@@ -9,6 +9,12 @@ from tests.support import mixed_suite, worker_storm
 pytestmark = pytest.mark.nightly
 
 
+def is_for_search(test):
+    """Only the choice of queues is Kafka's own matter. The other cases run each night on another log, and
+    test_kafka_workflows.py kills remote workers."""
+    return test is not test_workers_serve_the_queue_that_the_nodes_leave_out
+
+
 @pytest.fixture
 def log(kafka, prefix):
     return {"log": f"kafka://{kafka.bootstrap()}/{prefix}", "partitions": 6}

@@ -15,6 +15,12 @@ from tests.support.values_suite import *  # noqa: F403
 pytestmark = pytest.mark.nightly
 
 
+def is_for_search(test, **_):
+    """Keeps the test of all rules, and that of a long line in the store, which is Kafka's own. The others run
+    each night in tests/cluster/test_values_faults.py."""
+    return not any(words in test.__name__ for words in ("all_rules_hold", "in_the_store"))
+
+
 @pytest.fixture(scope="module")
 def stage(kafka: Kafka, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Stage]:
     folder = tmp_path_factory.mktemp("values")

@@ -4,6 +4,7 @@ Each machine is a data directory of its own and an address of its own. They shar
 
 from __future__ import annotations
 
+import json
 import re
 import shutil
 import signal
@@ -97,9 +98,9 @@ def test_a_lost_machine_is_replaced_while_tasks_run_and_each_runs_once(
     numbers = iter(range(10_000))
 
     def submit(count: int) -> None:
-        for _ in range(count):
-            body = f'{{"number": {next(numbers)}}}'
-            oncekeeper(folder, "submit", "stamps.stamp", "--body", body, "--cluster", "m3")
+        tasks = ({"handler": "stamps.stamp", "body": {"number": next(numbers)}} for _ in range(count))
+        (folder / "tasks.jsonl").write_text("\n".join(map(json.dumps, tasks)))
+        oncekeeper(folder, "submit", "--file", "tasks.jsonl", "--cluster", "m3")
 
     submit(10)
     lost = open_cluster(folder / "m2")

@@ -118,7 +118,7 @@ class Hosts:
         return said
 
     def space(self, host: int | str) -> str:
-        return f"oncekeeper-{os.getpid()}-{host}"
+        return f"oncekeeper-{os.getpid()}-{id(self):x}-{host}"
 
     def _make(self, host: int | str) -> None:
         subprocess.run(["ip", "netns", "add", self.space(host)], check=True)

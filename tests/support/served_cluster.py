@@ -105,7 +105,10 @@ class ServedCluster(RealCluster):
         began = time.monotonic()
         since = len(self.sink.read())
         eventually(
-            f"{tasks} effects more than {since}", lambda: len(self.sink.read()) >= since + tasks, seconds
+            f"{tasks} effects more than {since}",
+            lambda: len(self.sink.read()) >= since + tasks,
+            seconds,
+            pause_s=0.2,
         )
         return time.monotonic() - began
 

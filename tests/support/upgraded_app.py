@@ -107,7 +107,7 @@ def submit_round(name: str) -> list[str]:
     again = f"again-{name.rpartition('-')[2]}"
     plain.options(key=again).submit(again)
     plain.options(delay=3).submit(f"{name}-soon")
-    plain.options(delay=20, **URGENT).submit(f"{name}-later")
+    plain.options(delay=12, **URGENT).submit(f"{name}-later")
     for task in (compute, second_try, parent, limited):
         task.options(**URGENT).submit(f"{name}-{task.name}")
     ends = [*map(str, range(5)), "keyed", "soon", "later", "shop.parent-child"]
@@ -133,4 +133,4 @@ if __name__ == "__main__":
         note(f"{program}.txt", *submit_round(f"{program}-{round_}"))
         if (HERE / f"{program}.stop").exists():
             break
-        time.sleep(0.5)  # the pace of the load
+        time.sleep(1)  # the pace of the load
