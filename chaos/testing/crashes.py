@@ -67,10 +67,11 @@ class Crashes:
             raise plan.death
 
         def arrive(place: Place) -> None:
-            if place.kind == "line" and place.line == plan.line:
+            if place.line == plan.line:
                 raise plan.death
 
-        return call_as_a_worker(task, calls, arguments, Walk({plan.file}.__contains__, arrive), loop)
+        walk = Walk({plan.file}.__contains__, arrive, calls=False)
+        return call_as_a_worker(task, calls, arguments, walk, loop)
 
     def _walk(
         self,
@@ -83,7 +84,7 @@ class Crashes:
         arrive(START)
         # The handlers of a workflow have no lines of the application, and to trace them takes long.
         is_ours = calls.info.starts_runs or task.handler.endswith((TURN, MESSAGE, HALTED))
-        walk = None if is_ours else Walk(self._is_own, lambda place: None if place.call else arrive(place))
+        walk = None if is_ours else Walk(self._is_own, arrive, calls=False)
         value = call_as_a_worker(task, calls, arguments, walk, loop)
         arrive(END)
         return value

@@ -112,14 +112,21 @@ class Walk:
     """Runs a function, and calls ``on_place`` at each place before the function continues.
 
     ``threads``: also trace threads that the function starts. They stay traced until the process ends.
+    ``calls``: whether calls of C functions are places, too. To look for them takes most of the time.
     """
 
     def __init__(
-        self, is_own: Callable[[str], bool], on_place: Callable[[Place], None], *, threads: bool = False
+        self,
+        is_own: Callable[[str], bool],
+        on_place: Callable[[Place], None],
+        *,
+        threads: bool = False,
+        calls: bool = True,
     ) -> None:
         self._is_own = is_own
         self._on_place = on_place
         self._threads = threads
+        self._calls = calls
         self._outside: FrameType | None = None
         self._last = START
 
@@ -129,7 +136,8 @@ class Walk:
         if self._threads:
             threading.setprofile(self._profile)
             threading.settrace(self._trace)
-        sys.setprofile(self._profile)
+        if self._calls:
+            sys.setprofile(self._profile)
         sys.settrace(self._trace)
         try:
             return function()
