@@ -1,7 +1,7 @@
 """Plants a bug for the time of a run.
 
-Use ``replaced`` if a whole function or constant can be swapped: that depends only on its name. ``edit`` changes a
-piece of a function. tests/unit/test_planted_bugs.py fails as soon as a bug no longer fits the code.
+Use ``returns`` or ``swap`` if a whole function or constant can be replaced: that depends only on its name. ``edit``
+changes a piece of a function. tests/unit/test_planted_bugs.py fails as soon as a bug no longer fits the code.
 """
 
 from __future__ import annotations
@@ -60,9 +60,23 @@ def edit(owner: Any, name: str, old: str, new: str) -> PutIn:
     return lambda: replaced(owner, name, altered(inspect.getattr_static(owner, name), old, new))
 
 
+def swap(owner: Any, name: str, value: Any) -> PutIn:
+    """Plants another function or constant."""
+    return lambda: replaced(owner, name, value)
+
+
 def returns(owner: Any, name: str, value: Any) -> PutIn:
-    """Plants a function that does nothing but return this value."""
-    return lambda: replaced(owner, name, lambda *_, **__: value)
+    """Plants a function that does nothing but return this value. It is async if the real one is."""
+
+    def plain(*_: object, **__: object) -> Any:
+        return value
+
+    async def awaited(*_: object, **__: object) -> Any:
+        return value
+
+    return lambda: replaced(
+        owner, name, awaited if inspect.iscoroutinefunction(getattr(owner, name)) else plain
+    )
 
 
 def several(*bugs: PutIn) -> PutIn:

@@ -7,7 +7,6 @@ in the product. If no seed finds a bug, the simulator is not good enough.
 
 from __future__ import annotations
 
-import functools
 from collections.abc import Iterable
 
 from oncekeeper.chaos.simulation.faults.aimed_at_workers import (
@@ -20,12 +19,13 @@ from oncekeeper.chaos.simulation.faults.aimed_at_workers import (
 )
 from oncekeeper.chaos.simulation.faults.slowness import DISK_STALLS
 from oncekeeper.chaos.simulation.machines import workers
-from oncekeeper.chaos.simulation.mutants.plant import Plant, edit, replaced, returns, rule, several
+from oncekeeper.chaos.simulation.mutants.plant import Plant, edit, returns, rule, several, swap
 from oncekeeper.chaos.simulation.mutants.planted_in_pauses import PLANTS_IN_PAUSES
 from oncekeeper.chaos.simulation.mutants.planted_in_sharing import PLANTS_IN_SHARING
 from oncekeeper.chaos.simulation.mutants.planted_in_values import PLANTS_IN_VALUES
 from oncekeeper.chaos.simulation.mutants.planted_without_disks import PLANTS_WITHOUT_DISKS
 from oncekeeper.chaos.simulation.world import LATE_SNAPSHOT, LONG_PAUSE
+from oncekeeper.dedup.ids import NO_IDS
 from oncekeeper.dedup.key_generation import KeyGeneration
 from oncekeeper.dedup.pasts import Past
 from oncekeeper.dedup.suspects import SuspectRun
@@ -43,15 +43,16 @@ from oncekeeper.node.coordinator.claimer import Claimer
 from oncekeeper.node.coordinator.dispatcher import Dispatcher
 from oncekeeper.node.coordinator.intake import Intake
 from oncekeeper.node.coordinator.suspects import Suspects
-from oncekeeper.node.coordinator.waiting.dependents import Dependents
+from oncekeeper.node.coordinator.waiting import dependents
 from oncekeeper.node.coordinator.waiting.due_queue import DueQueue
 from oncekeeper.node.coordinator.waiting.resumed import ResumedTasks
+from oncekeeper.node.effects import proposer
 from oncekeeper.node.effects.proposer import Proposer, Window
 from oncekeeper.node.leader import schedule_firer, task_requeuer
 from oncekeeper.node.leader.silent_nodes import SilentNodes
 from oncekeeper.node.operations import reschedule
 from oncekeeper.node.pools.work_dispatcher import WorkDispatcher
-from oncekeeper.node.recovery.recovery import Recovery
+from oncekeeper.node.recovery.recovery import Recovery, _LostTime
 from oncekeeper.node.remote.gateway import Gateway
 from oncekeeper.node.session import testimony
 from oncekeeper.node.session.session import SessionKeeper
@@ -66,6 +67,7 @@ from oncekeeper.raft.consensus.membership import Memberships
 from oncekeeper.raft.consensus.pysyncobj import LibraryCore
 from oncekeeper.raft.consensus.replication import Replication
 from oncekeeper.raft.ledger import claims, limits, overlaps, schedules, sessions, suspects
+from oncekeeper.raft.ledger.commands import Verdict
 from oncekeeper.raft.ledger.limits import LimitTable
 from oncekeeper.raft.ledger.snapshot import FrozenState
 from oncekeeper.raft.replica import Replica
@@ -100,11 +102,8 @@ PLANTS = (
     Plant(
         "check-not-asked",
         "a suspect runs again, although its handler has a check, which was not asked",
-        edit(
-            Suspects,
-            "_decide",
-            "self._check(doubt, info, effects)",
-            "self._rule(doubt, Verdict.NOT_EXECUTED, 'check', '')",
+        swap(
+            Suspects, "_check", lambda self, doubt, *_: self._rule(doubt, Verdict.NOT_EXECUTED, "check", "")
         ),
     ),
     Plant(
@@ -116,7 +115,7 @@ PLANTS = (
     Plant(
         "crash-uses-a-retry",
         "an attempt that was lost in a neighbour's crash counts as a failure",
-        functools.partial(replaced, Past, "failures", lambda self, attempt: max(1, attempt)),
+        swap(Past, "failures", lambda self, attempt: max(1, attempt)),
         {"poison": True},
     ),
     Plant(
@@ -145,7 +144,7 @@ PLANTS = (
     Plant(
         "barrier-lies",
         "a read barrier is passed without asking anybody",
-        edit(Replica, "barrier", "waiting = self._proposals.barrier()", "return True"),
+        returns(Replica, "barrier", True),
     ),
     Plant(
         "two-of-five-commit",
@@ -207,21 +206,19 @@ PLANTS = (
     Plant(
         "joined-passes-its-neighbours",
         "a part of a joined slice lets the position pass the offsets behind its first task, not its own ones",
-        edit(JoinedSlice, "places", "if max(offsets) - self.offset + 1 == self.count:", "if True:"),
+        swap(JoinedSlice, "places", lambda self: ((self.offset, self.count),)),
         {"bursts": True},
     ),
     Plant(
         "joined-across-handlers",
         "single submits of different handlers are joined, and all get the handler of the first",
-        functools.partial(replaced, joined_tasks, "_options_of", lambda batch: batch.queue),
+        swap(joined_tasks, "_options_of", lambda batch: batch.queue),
         {"bursts": True},
     ),
     Plant(
         "bloom-is-proof",
         "a positive of the Bloom filter is taken for proof that a key was executed",
-        functools.partial(
-            replaced, KeyGeneration, "find", lambda self, keys, hashes: self._filter.query(hashes)
-        ),
+        swap(KeyGeneration, "find", lambda self, keys, hashes: self._filter.query(hashes)),
     ),
     Plant(
         "absence-is-proof",
@@ -251,7 +248,7 @@ PLANTS = (
     Plant(
         "never-loaded",
         "a new owner does not load the delayed tasks that the former one had stored",
-        edit(DueQueue, "_loads", "len(known.rows) > s.rows_max // 2", "True"),
+        returns(DueQueue, "_loads", ()),
     ),
     Plant(
         "changed-fires-again",
@@ -279,7 +276,7 @@ PLANTS = (
     Plant(
         "links-ignored",
         "a task does not wait for the tasks before it",
-        edit(Intake, "line_up", "if not piece.batch.after:", "if True:"),
+        returns(Intake, "_waits_for_tasks", False),
         {"dependents": True},
     ),
     Plant(
@@ -294,7 +291,7 @@ PLANTS = (
     Plant(
         "ruled-has-started",
         "a dependent that a recovery has put in doubt does not wait for keyed tasks",
-        edit(Dependents, "_has_started", "_STARTED", '(*_STARTED, "ruled")'),
+        swap(dependents, "_STARTED", dependents._STARTED | {"ruled"}),
         {"dependents": True, "fault": "cluster restored"},
     ),
     Plant(
@@ -306,14 +303,14 @@ PLANTS = (
     Plant(
         "children-not-listed",
         "what a handler submitted is stored without its list",
-        edit(TableLog, "append_once", "self._put_lists(database, lists)", "pass"),
+        returns(TableLog, "_put_lists", None),
         {"dependents": True},
     ),
     Plant(
         "handler-submits-again",
         "another attempt of a task submits its tasks again",
         several(
-            functools.partial(replaced, KeptResults, "has_returned", lambda self, task: False),
+            returns(KeptResults, "has_returned", False),
             edit(TableLog, "append_once", "if text != mark.text:", "if False:"),
         ),
         {"dependents": True},
@@ -327,7 +324,7 @@ PLANTS = (
     Plant(
         "submitted-is-forgotten",
         "a task counts as executed, and what its handler submitted is not stored",
-        edit(attempt_runner, "_store", "owned.store()", "pass"),
+        returns(attempt_runner, "_store", None),
         {"dependents": True},
     ),
     # --- one for each kind of run, and of aimed fault -------------------------------------------------------------
@@ -340,7 +337,7 @@ PLANTS = (
     Plant(
         "no-vote-of-two",
         "if one of two voters has lost its journal, it never votes again, so there is never a leader",
-        functools.partial(replaced, Elections, "gives_vote", lambda self, term, pair: self.votes),
+        swap(Elections, "gives_vote", lambda self, term, pair: self.votes),
         {"fault": "new disk", "nodes": 2},
     ),
     Plant(
@@ -380,7 +377,7 @@ PLANTS = (
     Plant(
         "restored-tasks-are-new",
         "after a restore, tasks that wait in the copy are taken for tasks that never ran",
-        edit(Recovery, "_doubt_partition", "lost.begun(item)", "NO_IDS"),
+        returns(_LostTime, "begun", NO_IDS),
         RESTORED,
     ),
     Plant(
@@ -417,7 +414,7 @@ PLANTS = (
         "a node has more proposals in flight than the ledger remembers, and takes a forgotten answer for a refusal",
         several(
             returns(Window, "_has_room", True),
-            edit(Proposer, "_propose", "if not is_forgotten(effects):", "if True:"),
+            returns(proposer, "is_forgotten", False),
         ),
         {"fault": "crowd"},
     ),
@@ -435,7 +432,7 @@ PLANTS = (
     Plant(
         "resumed-and-not-found",
         "when a queue is resumed, nobody looks for its tasks in the store",
-        edit(ResumedTasks, "loads", "scan.page is PageLoad.NONE", "False"),
+        returns(ResumedTasks, "loads", ()),
         {"long_lives": True, "fault": LONG_PAUSE},
     ),
     Plant(
@@ -513,7 +510,7 @@ PLANTS = (
     Plant(
         "due-time-looked-at-once",
         "how long a delayed task waits is computed only once, also if the clock is wrong then",
-        edit(Intake, "_route_first", "min(wait_ms, DUE_LOOK_MS)", "wait_ms"),
+        swap(intake, "DUE_LOOK_MS", 1 << 60),
         {"fault": "wall clock"},
     ),
     Plant(
@@ -537,19 +534,14 @@ PLANTS = (
     Plant(
         "failed-node-lingers",
         "a node that failed waits for answers that cannot come",
-        edit(
-            Shutdown,
-            "_leave",
-            "while not self._is_settled:",
-            "while not self._coordinator.idle:",
-        ),
+        swap(Shutdown, "_is_settled", property(lambda self: self._coordinator.idle)),
         {"fault": "disk error"},
     ),
     Plant(
         "wrong-life-testifies",
         "a node testifies about its last session from the work journals of an earlier process",
         several(
-            functools.partial(replaced, testimony, "writers", _newest_before),
+            swap(testimony, "writers", _newest_before),
             edit(testimony.Testifier, "speak", "writers(provable, known)", "writers(provable, kept)"),
         ),
         {"fault": "workers hang"},
@@ -571,15 +563,15 @@ PLANTS = (
     Plant(
         "a-line-for-each-limit",
         "each limit has a waiting line of its own, so nodes can wait for each other",
-        functools.partial(replaced, limits, "LIMIT_QUEUE_SINCE", 1_000),
+        swap(limits, "LIMIT_QUEUE_SINCE", 1_000),
         LIMITS,
     ),
     Plant(
         "slow-line-takes-all-room",
         "tasks that wait for a rate fill a node's memory, and it reads no others",
         several(
-            functools.partial(replaced, Backlog, "_is_slow", lambda self, line: False),
-            functools.partial(replaced, Backlog, "_share", lambda self, line, partition: (1 << 20, 0)),
+            returns(Backlog, "_is_slow", False),
+            returns(Backlog, "_share", (1 << 20, 0)),
         ),
         LIMITS,
     ),
@@ -592,13 +584,13 @@ PLANTS = (
     Plant(
         "waiting-holds-the-position",
         "a task that waits for a rate holds its position until the ledger has forgotten the tasks above it",
-        functools.partial(replaced, Backlog, "take_old", lambda self, now_ms, wall_ms: []),
+        returns(Backlog, "take_old", ()),
         {**LIMITS, "long_lives": True, "fault": LONG_PAUSE},
     ),
     Plant(
         "blocked-unseen",
         "attention does not show tasks that wait for a dead or cancelled one",
-        edit(BlockedTasks, "scan", "if not partitions:", "if True:"),
+        returns(BlockedTasks, "scan", None),
         {"dependents": True},
     ),
     Plant(
@@ -651,7 +643,7 @@ PLANTS = (
         "a remote worker lets its tasks run after its lease has ended",
         several(
             edit(Agent, "_confirmed", "set_lease(deadline_ms", "set_lease(2 * deadline_ms"),
-            edit(Agent, "_check_lease", "self._fence()", "pass"),
+            returns(Agent, "_fence", None),
         ),
         {"fault": OUTLIVES},
     ),
@@ -693,7 +685,7 @@ PLANTS = (
     Plant(
         "recovery-outruns-workers",
         "a recovery closes the leases of remote workers that may still run tasks",
-        edit(Recovery, "_begin_generation", "await self._outwait_workers()", "pass"),
+        returns(Recovery, "_outwait_workers", None),
         {"fault": QUICK_RESTORE},
     ),
     *PLANTS_IN_PAUSES,

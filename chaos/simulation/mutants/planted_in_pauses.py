@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from oncekeeper.chaos.simulation.faults.pauses import ABSENT
-from oncekeeper.chaos.simulation.mutants.plant import Plant, edit
+from oncekeeper.chaos.simulation.mutants.plant import Plant, edit, returns
 from oncekeeper.node.coordinator import claimer
 from oncekeeper.node.pools.work_dispatcher import WorkDispatcher
 from oncekeeper.node.wiring import Wiring
@@ -25,7 +25,7 @@ PLANTS_IN_PAUSES = (
     Plant(
         "doubt-within-the-grace",
         "the ledger puts the claims of a silent node in doubt while their tasks may still run",
-        edit(absences, "deadline_ms", "claim.grace_ms and", "0 and"),
+        returns(absences, "deadline_ms", 0),
         {"fault": ABSENT},
     ),
     Plant(

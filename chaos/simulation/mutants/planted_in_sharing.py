@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from oncekeeper.chaos.simulation.mutants.plant import Plant, edit
+from oncekeeper.chaos.simulation.mutants.plant import Plant, edit, returns
 from oncekeeper.node.coordinator.lender import Lender
 from oncekeeper.node.coordinator.sharing.borrower import Borrower
 
@@ -10,7 +10,7 @@ PLANTS_IN_SHARING = (
     Plant(
         "guests-are-not-claimed",
         "a node forgets the tasks that it has borrowed, and they wait for their owner",
-        edit(Borrower, "guests", "now_ms < until_ms", "now_ms > until_ms"),
+        returns(Borrower, "guests", ()),
     ),
     Plant(
         "a-loan-is-an-end",

@@ -106,7 +106,7 @@ _IN_COORDINATOR = (
     _plant(
         "retry-answered-early",
         "a retry is answered before its task is in the line again",
-        edit(cancel_and_retry, "_until_in_line", "while retried:", "while False:"),
+        returns(cancel_and_retry, "_until_in_line", None),
     ),
     _plant(
         "stored-line-overtaken",
