@@ -19,13 +19,14 @@ from oncekeeper.chaos.simulation.generations import (
     run_survivor,
     run_workers,
 )
-from oncekeeper.chaos.simulation.mutants.plant import PutIn, edit, several
+from oncekeeper.chaos.simulation.mutants.plant import PutIn, edit, returns, several
 from oncekeeper.node.recovery.recovery import Recovery
 from oncekeeper.node.remote.lease_keeper import LeaseKeeper
 from oncekeeper.node.session import reach
 from oncekeeper.node.session.fitness import Fitness
 from oncekeeper.node.session.generation import GenerationGuard
 from oncekeeper.node.session.reach import ReachKeeper
+from tests.support.seeds import nightly, seed_that_finds
 
 ALL_EMPTY = Disaster((EMPTY,) * 3, KEPT)
 ALL_OLDER = Disaster((OLDER,) * 3, KEPT)
@@ -45,28 +46,23 @@ def test_whole_ledgers_need_no_recovery_on_an_older_log() -> None:
     assert run_loss(Disaster((KEPT,) * 3, OLDER), seed=1) == GenerationOutcome(was_recovered=False)
 
 
-@pytest.mark.nightly
-@pytest.mark.parametrize(("seed", "loss"), list(enumerate(all_losses())), ids=map(name_of, all_losses()))
-def test_no_state_of_disks_and_log_deceives(seed: int, loss: Disaster) -> None:
-    assert run_loss(loss, seed).wrong == []
+# Among every seventh loss there is each state of each disk and of the log.
+@pytest.mark.parametrize("loss", nightly(all_losses()[::7], all_losses()), ids=name_of)
+def test_no_state_of_disks_and_log_deceives(loss: Disaster) -> None:
+    assert run_loss(loss, seed=all_losses().index(loss)).wrong == []
 
 
-@pytest.mark.parametrize(
-    "seed", [0, *(pytest.param(seed, marks=pytest.mark.nightly) for seed in range(1, 8))]
-)
+@pytest.mark.parametrize("seed", [0, *nightly({1, 2}, range(1, 8))])
 def test_tasks_that_only_waited_just_run_after_a_recovery_from_a_node_that_lagged(seed: int) -> None:
     assert run_survivor(seed) == GenerationOutcome(was_recovered=True)
 
 
-@pytest.mark.nightly
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", nightly({0}, range(4)))
 def test_the_others_run_the_tasks_of_a_node_that_is_cut_from_the_log_alone(seed: int) -> None:
     assert run_cut(seed) == GenerationOutcome(was_recovered=False)
 
 
-@pytest.mark.parametrize(
-    "seed", [0, *(pytest.param(seed, marks=pytest.mark.nightly) for seed in range(1, 4))]
-)
+@pytest.mark.parametrize("seed", [0, *nightly({1}, range(1, 4))])
 def test_remote_workers_that_outlive_a_recovery_run_no_task_again(seed: int) -> None:
     assert run_workers(seed) == GenerationOutcome(was_recovered=True)
 
@@ -91,8 +87,8 @@ PLANTS: dict[str, tuple[PutIn, Callable[[int, PutIn], GenerationOutcome], str]] 
     ),
     "nodes claim without the log": (
         several(
-            edit(GenerationGuard, "_covers", "return self.is_sure and", "return True or"),
-            edit(ReachKeeper, "may_start", "guard = self._guard", "return True"),
+            returns(GenerationGuard, "_covers", True),
+            returns(ReachKeeper, "may_start", True),
         ),
         of(CUT_OFF),
         "took effect twice",
@@ -108,7 +104,7 @@ PLANTS: dict[str, tuple[PutIn, Callable[[int, PutIn], GenerationOutcome], str]] 
         "only waited",
     ),
     "tasks start beyond their front": (
-        edit(ReachKeeper, "may_start", "guard = self._guard", "return True"),
+        returns(ReachKeeper, "may_start", True),
         run_survivor,
         "took effect twice",
     ),
@@ -118,7 +114,7 @@ PLANTS: dict[str, tuple[PutIn, Callable[[int, PutIn], GenerationOutcome], str]] 
         "took effect twice",
     ),
     "a node without the log keeps its partitions": (
-        edit(Fitness, "check", "await self._step_aside()", "pass"),
+        returns(Fitness, "_step_aside", None),
         run_cut,
         "tasks wait for a node",
     ),
@@ -139,4 +135,4 @@ PLANTS: dict[str, tuple[PutIn, Callable[[int, PutIn], GenerationOutcome], str]] 
 @pytest.mark.parametrize("name", PLANTS)
 def test_a_planted_bug_is_found(name: str) -> None:
     plant, story, found = PLANTS[name]
-    assert any(found in text for seed in range(3) for text in story(seed, plant).wrong)
+    seed_that_finds(lambda seed: any(found in text for text in story(seed, plant).wrong), range(3))

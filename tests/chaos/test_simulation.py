@@ -1,7 +1,6 @@
 """The simulator: what it says can be replayed, and a bug that is put in is found.
 
-`make simulate` shows whether the product keeps its promises there, and `oncekeeper simulate --plants` puts in every
-bug (docs/internals/simulation.md).
+`make simulate` shows whether the product keeps its promises there (docs/internals/simulation.md).
 """
 
 from __future__ import annotations
@@ -20,8 +19,7 @@ from oncekeeper.chaos.invariants.positions import positions_never_go_back
 from oncekeeper.chaos.simulation.machines.node_log import _Writer
 from oncekeeper.chaos.simulation.mutants.plant import edit
 from oncekeeper.chaos.simulation.mutants.planted import BY_NAME
-from oncekeeper.chaos.simulation.mutants.planted_in_values import PLANTS_IN_VALUES
-from oncekeeper.chaos.simulation.runner import find_plant, run_one
+from oncekeeper.chaos.simulation.runner import run_one
 from oncekeeper.chaos.simulation.simulated_cluster import SimulatedCluster, run_seed
 from oncekeeper.chaos.simulation.world import LONG_PAUSE, RunOptions
 from oncekeeper.cli.program import run
@@ -32,6 +30,7 @@ from oncekeeper.log.tables.log import TableLog
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.effects.performer import Performer
 from tests.support.machine_calls import machine_calls
+from tests.support.seeds import nightly, seed_that_finds
 
 ROOT = Path(__file__).resolve().parents[2]
 SEARCHED = 200
@@ -84,26 +83,7 @@ FIRST = {
     "writer-knows-too-much": 7,
     "wrong-life-testifies": 13,
 }
-"""Which seed finds a planted bug at present, if it is not seed 0. After a change of the code another one may, so
-those that follow are tried, too."""
-COSTLY = {
-    "a-line-for-each-limit",
-    "acknowledged-and-not-moved",
-    "changed-fires-again",
-    "dead-is-for-good",
-    "due-time-looked-at-once",
-    "failed-node-lingers",
-    "last-failure-forgotten",
-    "message-has-the-last-word",
-    "never-loaded",
-    "old-snapshot-for-ever",
-    "resumed-and-not-found",
-    "settled-tasks-take-room",
-    "slow-line-takes-all-room",
-    "stale-sweep",
-    "waiting-holds-the-position",
-} | {plant.name for plant in PLANTS_IN_VALUES} - FIRST.keys()
-"""They take long runs, or many seeds. Only `make nightly` puts them in."""
+"""Which seed finds a planted bug at present, if it is not seed 0."""
 
 
 def told(seed: int, options: RunOptions | None = None) -> str:
@@ -123,17 +103,17 @@ RIGHT = set()  # runs without a planted bug that have passed; many bugs share th
     "name",
     [
         pytest.param(name, marks=() if name in AT_EACH_RUN else pytest.mark.nightly)
-        for name in sorted(BY_NAME.keys() - COSTLY)
+        for name in sorted(BY_NAME)
     ],
 )
 def test_a_planted_bug_is_found_and_without_it_nothing_is_wrong(name: str):
-    first = FIRST.get(name, 0)
-    found = find_plant(name, range(first, first + SEARCHED), RunOptions())
-    assert found.seed is not None, BY_NAME[name].what
     options = RunOptions(**BY_NAME[name].options)
-    if (found.seed, repr(options)) not in RIGHT:
-        assert not run_seed(found.seed, options).violations, told(found.seed, options)
-        RIGHT.add((found.seed, repr(options)))
+    seed = seed_that_finds(
+        lambda seed: run_seed(seed, options, BY_NAME[name].put_in).failed, range(SEARCHED), FIRST.get(name)
+    )
+    if (seed, options) not in RIGHT:
+        assert not run_seed(seed, options).violations, told(seed, options)
+        RIGHT.add((seed, options))
 
 
 RUNS = {
@@ -192,17 +172,17 @@ RUNS = {
         {"reschedule moved", "reschedule refused"},
     ),
 }
-"""Runs that `make simulate` rarely or never makes, how many of each at least, and what they must reach. A change of
-the code shifts the course of a seed, so more seeds follow until that is reached."""
+"""Runs that `make simulate` rarely or never makes, how many of each `make search` plays, and what they must
+reach. A change of the code shifts the course of a seed, so more seeds follow until that is reached."""
 
 
-@pytest.mark.nightly
+@pytest.mark.parametrize("length", nightly({"short"}, ["short", "whole"]))
 @pytest.mark.parametrize("kind", RUNS)
-def test_nothing_is_lost_or_done_twice_though(kind: str):
+def test_nothing_is_lost_or_done_twice_though(kind: str, length: str):
     options, seeds, wanted = RUNS[kind]
     reached: set[str] = set()
     for seed in range(SEARCHED):
-        if seed >= seeds and wanted <= reached:
+        if seed >= (seeds if length == "whole" else 1) and wanted <= reached:
             break
         report = run_seed(seed, options)
         assert not report.failed, told(seed, options)

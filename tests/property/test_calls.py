@@ -21,9 +21,10 @@ from oncekeeper.handlers import Handler
 from oncekeeper.worker.messages import Ended
 from tests.support import drawn_calls
 from tests.support.drawn_calls import UNHINTED, Call, described, draw_call, draw_type
+from tests.support.seeds import divided
 from tests.support.worker_pool import bench
 
-SEEDS = [range(600), pytest.param(range(600, 4000), marks=pytest.mark.nightly)]
+SEEDS = [range(600), *divided(600, 1200, 4000)]
 
 
 def handler_of(function: Callable[..., Any], keep_types: bool) -> Handler:

@@ -22,6 +22,7 @@ from oncekeeper.node.operations.reschedule import (
 from oncekeeper.raft.ledger.commands import Advance, Answered, Cancel, Claim, Hold, Outcome
 from oncekeeper.worker.messages import HandlerInfo
 from tests.support.coordinated import RescheduleCaller, World, handler, run_schedule, settle_all
+from tests.support.seeds import nightly
 
 HOUR_MS = 3_600_000
 SLOW_RETRY = HandlerInfo("app.flaky", "cpu", "short", False, 10_000, 4, 61_000, 64_000, "check", "default")
@@ -56,8 +57,7 @@ def check(world: World, dues: dict[TaskId, int]) -> None:
     world.ledger.check_invariants()
 
 
-@pytest.mark.nightly
-@pytest.mark.parametrize("block", range(4))
+@pytest.mark.parametrize("block", nightly({0}, range(4)))
 def test_every_delayed_task_runs_once_and_never_early_whatever_dies(block: int) -> None:
     for seed in range(block * 10, block * 10 + 10):
         world = started(seed)

@@ -9,12 +9,14 @@ from dataclasses import dataclass
 import pytest
 
 from oncekeeper import App, workflows
+from oncekeeper.chaos.simulation.mutants.plant import edit, returns
 from oncekeeper.chaos.testing import InMemoryCluster
 from oncekeeper.runs import recorded_values
 from oncekeeper.runs.history import RunHistory
 from oncekeeper.runs.replay import RunReplay
 from oncekeeper.runs.workflow_loop import WorkflowLoop
-from tests.property.test_drawn_workflows import plant
+from tests.support.fixed_course import fixed_course
+from tests.support.seeds import nightly, seed_that_finds
 
 pytestmark = pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
 app = App("auctions")
@@ -78,7 +80,7 @@ def faults_of(seed):
     styles = ("receive", "wait_for", "around", "deadline")
     lots = [(chance.choice(styles), chance.choice((100, 5000))) for _ in range(4)]
     charged.clear()
-    with InMemoryCluster(nodes=1, deterministic=False) as cluster:
+    with fixed_course(seed), InMemoryCluster(nodes=1, deterministic=False) as cluster:
         run = auction.submit(lots)
         for number, (style, _) in enumerate(lots):
             run.send("open")
@@ -101,26 +103,28 @@ def faults_of(seed):
         return [] if (run.status(), charged) == ("succeeded", expected) else [seed, lots, charged, expected]
 
 
-@pytest.mark.parametrize(
-    "seed", [0, *(pytest.param(seed, marks=pytest.mark.nightly) for seed in range(1, 40))]
-)
+@pytest.mark.parametrize("seed", [0, *nightly(range(1, 8), range(1, 40))])
 def test_each_lot_is_charged_by_its_timely_bids_and_the_newest_code(seed):
     assert faults_of(seed) == []
 
 
 PLANTS = {
-    "old code passes a branch": (RunReplay._check_marks, "mark.is_binding", "False"),
-    "a late message wins": (RunHistory.message_for, "0 < wait.until_ms < message.at_ms", "False"),
-    "any alarm ends a receive": (RunHistory._arrive, " and alarm.in_order", ""),
-    "the loop's clock stands still": (WorkflowLoop.time, "if self._is_time_noted:", "if False:"),
+    "old code passes a branch": returns(RunReplay, "_check_marks", None),
+    "a late message wins": edit(RunHistory, "message_for", "0 < wait.until_ms < message.at_ms", "False"),
+    "any alarm ends a receive": edit(RunHistory, "_arrive", " and alarm.in_order", ""),
+    "the loop's clock stands still": edit(WorkflowLoop, "time", "if self._is_time_noted:", "if False:"),
+    "a value is not compared": returns(recorded_values, "difference", ""),
 }
+FIRST = {
+    "a late message wins": 2,
+    "any alarm ends a receive": 1,
+    "a value is not compared": 2,
+}
+"""Which seed finds a planted bug at present, if it is not seed 0."""
 
 
 @pytest.mark.nightly
-@pytest.mark.parametrize("name", [*PLANTS, "a value is not compared"])
-def test_a_planted_bug_is_found(name, monkeypatch):
-    if name in PLANTS:
-        plant(monkeypatch, *PLANTS[name])
-    else:
-        monkeypatch.setattr(recorded_values, "difference", lambda *_: "")
-    assert any(map(faults_of, range(40)))
+@pytest.mark.parametrize("name", PLANTS)
+def test_a_planted_bug_is_found(name):
+    with PLANTS[name]():
+        seed_that_finds(faults_of, range(40), FIRST.get(name))

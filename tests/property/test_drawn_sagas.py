@@ -5,6 +5,7 @@ from itertools import count
 
 import pytest
 
+from oncekeeper.chaos.simulation.mutants.plant import edit
 from oncekeeper.chaos.testing import InMemoryCluster
 from oncekeeper.chaos.testing.crashes import WorkerDied
 from oncekeeper.chaos.testing.steps import START
@@ -17,10 +18,11 @@ from oncekeeper.runs.function_end import FunctionEnd
 from oncekeeper.runs.history import RunHistory
 from oncekeeper.runs.overtaking import StepOvertaking
 from oncekeeper.worker.attempt_runner import hosts
-from tests.property.test_drawn_workflows import plant
 from tests.support import drawn_sagas as sagas
+from tests.support.fixed_course import fixed_course
 from tests.support.inline_steps import call_inline
 from tests.support.saga_judge import SagaTrial
+from tests.support.seeds import nightly, seed_that_finds
 from tests.support.step_reports import disturb_reports
 
 pytestmark = pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
@@ -36,7 +38,7 @@ def play(seed, act, point):
     crash = chance.randrange(60)
     sagas.CODE["version"] = "first"
     entered = [0]
-    with InMemoryCluster(nodes=1, partitions=2, deterministic=False) as cluster:
+    with fixed_course(seed), InMemoryCluster(nodes=1, partitions=2, deterministic=False) as cluster:
         trial = SagaTrial(
             seed,
             f"{seed}-{act.replace(' ', '-')}-{point}",
@@ -104,39 +106,50 @@ def folder(tmp_path, monkeypatch):
     monkeypatch.setenv(sagas.FOLDER, str(tmp_path))
 
 
-def nightly(values):
-    return [pytest.param(each, marks=pytest.mark.nightly) for each in values]
-
-
-@pytest.mark.parametrize("first", [0, *nightly(range(20, 2_000, 20))])
+@pytest.mark.parametrize("first", [0, *nightly({20, 40}, range(20, 2_000, 20))])
 def test_a_cancel_or_a_retry_at_a_drawn_point_does_no_harm(first):
     assert [fault for seed in range(first, first + 20) for fault in faults_at_one_point(seed)] == []
 
 
-@pytest.mark.nightly
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize("seed", range(2_000, 2_030))
+@pytest.mark.parametrize("seed", nightly({2_000}, range(2_000, 2_030)))
 def test_a_cancel_or_a_retry_at_any_point_does_no_harm(seed):
     assert faults_at_every_point(seed) == []
 
 
 PLANTS = {
-    "the oldest step is undone first": (RunDebts.newest_first, "reversed(self.owed)", "iter(self.owed)"),
-    "a child keeps its undos": (RunDebts.ended, "step.finished.outcome.undos", "()"),
-    "a restart drops the undos": (RunHistory._restart, "self.steps, entry.undos", "self.steps"),
-    "a retry takes a new id": (Draft.resume, "is_retry and bool(halt.redo)", "False"),
-    "a cancelled step is tried again": (RunSteering._stop, "after_attempt=True", "after_attempt=False"),
-    "a cancel enters a shield": (RunCancels.check, "not self.spares(self.known, doing)", "doing != 'result'"),
-    "a cancelled run undoes nothing": (FunctionEnd.ending, "if history.debts.owed else", "if False else"),
-    "a retry overlooks a timeout": (StepOvertaking._overtakers, "step.position <= self._news_at", "False"),
-    "a child's retry overlooks its parent": (RunSteering.retry, "obstacle and history.must_heed_parents", "False"),
-    "a commit takes the blocks of others": (FunctionCall._made_final, "tuple(sorted(of_others))", "()"),
-    "a late shield is no declaration": (FunctionCall.shield, "self.replay.declare()", "pass"),
-}  # fmt: skip
+    "the oldest step is undone first": edit(
+        RunDebts, "newest_first", "reversed(self.owed)", "iter(self.owed)"
+    ),
+    "a child keeps its undos": edit(RunDebts, "ended", "step.finished.outcome.undos", "()"),
+    "a restart drops the undos": edit(RunHistory, "_restart", "self.steps, entry.undos", "self.steps"),
+    "a retry takes a new id": edit(Draft, "resume", "is_retry and bool(halt.redo)", "False"),
+    "a cancelled step is tried again": edit(
+        RunSteering, "_stop", "after_attempt=True", "after_attempt=False"
+    ),
+    "a cancel enters a shield": edit(
+        RunCancels, "check", "not self.spares(self.known, doing)", "doing != 'result'"
+    ),
+    "a cancelled run undoes nothing": edit(
+        FunctionEnd, "ending", "if history.debts.owed else", "if False else"
+    ),
+    "a retry overlooks a timeout": edit(
+        StepOvertaking, "_overtakers", "step.position <= self._news_at", "False"
+    ),
+    "a child's retry overlooks its parent": edit(
+        RunSteering, "retry", "obstacle and history.must_heed_parents", "False"
+    ),
+    "a commit takes the blocks of others": edit(
+        FunctionCall, "_made_final", "tuple(sorted(of_others))", "()"
+    ),
+    "a late shield is no declaration": edit(FunctionCall, "shield", "self.replay.declare()", "pass"),
+}
+FIRST = {}
+"""Which seed finds a planted bug at present, if it is not seed 0."""
 
 
-@pytest.mark.parametrize("name", nightly(PLANTS))
-@pytest.mark.timeout(900)
-def test_a_planted_bug_is_found(name, monkeypatch):
-    plant(monkeypatch, *PLANTS[name])
-    assert any(map(faults_at_one_point, range(600)))
+@pytest.mark.nightly
+@pytest.mark.parametrize("name", PLANTS)
+def test_a_planted_bug_is_found(name):
+    with PLANTS[name]():
+        seed_that_finds(faults_at_one_point, range(600), FIRST.get(name))

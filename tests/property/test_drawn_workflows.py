@@ -1,13 +1,12 @@
 """Drawn workflows do in a troubled cluster in memory what they do as plain Python; and planted bugs are found."""
 
 import random
-import sys
 from contextlib import closing
 
 import pytest
 from msgspec.structs import replace
 
-from oncekeeper.chaos.simulation.mutants.plant import altered
+from oncekeeper.chaos.simulation.mutants.plant import edit, returns
 from oncekeeper.chaos.testing import InMemoryCluster
 from oncekeeper.chaos.testing.crashes import NodeDied, WorkerDied
 from oncekeeper.chaos.testing.world import WorldAsNode, at_once
@@ -16,7 +15,7 @@ from oncekeeper.log.port import Costs, UnknownAppend, Unsent
 from oncekeeper.log.tables.log import TableLog
 from oncekeeper.node.operations.store_items import _ChunkWriter
 from oncekeeper.node.views.runs.loading import find_history
-from oncekeeper.runs import events
+from oncekeeper.runs import events, run_job
 from oncekeeper.runs.draft import Draft
 from oncekeeper.runs.function_call import FunctionCall
 from oncekeeper.runs.history import RunHistory
@@ -26,7 +25,9 @@ from oncekeeper.runs.run_job import RunJob
 from oncekeeper.runs.run_turn import LetterRan
 from oncekeeper.worker.attempt_runner import hosts
 from tests.support import drawn_workflows as drawn
+from tests.support.fixed_course import fixed_course
 from tests.support.inline_steps import call_inline
+from tests.support.seeds import nightly, seed_that_finds
 from tests.support.step_reports import FATES, disturb_reports
 
 pytestmark = pytest.mark.filterwarnings(
@@ -134,6 +135,10 @@ class Trouble:
         self.rival._serve([[replace(turn, attempt=2, on_done=lambda: None)]])
         self.is_rivalling = False
 
+    def forget_runs(self):
+        self.engine.close()  # only its own thread may touch its runs; the next turn starts another
+        self.close()
+
     def close(self):
         self.rival._evict(everything=True)
 
@@ -143,6 +148,7 @@ def faults_of(seed, day_s, folder, monkeypatch):
     monkeypatch.setenv(drawn.FOLDER, str(folder))
     monkeypatch.setitem(drawn.CODE, "version", "first")
     with (
+        fixed_course(seed),
         InMemoryCluster(deterministic=False) as cluster,
         closing(Trouble(cluster, seed, monkeypatch)) as trouble,
     ):
@@ -160,8 +166,7 @@ def faults_of(seed, day_s, folder, monkeypatch):
                     return faults
             if turn in (4, 9):
                 drawn.CODE["version"] = "misfit" if turn == 9 else "second"
-                for engine in (trouble.engine, trouble.rival):  # new code comes with new processes
-                    engine._evict(everything=True)
+                trouble.forget_runs()  # new code comes with new processes
             elif trouble.happens(0.15):
                 cluster.pause()
             before = len(trouble.turns)
@@ -181,44 +186,49 @@ def faults_of(seed, day_s, folder, monkeypatch):
         return [fault for each in trials for fault in each.faults()] + [*left.values()]
 
 
-@pytest.mark.parametrize(
-    "seed", [0, *(pytest.param(seed, marks=pytest.mark.nightly) for seed in range(1, 120))]
-)
+KEPT = {1, 10, 15}
+"""Seed 1 has long days, and stores pages and tasks apart. The others have once failed."""
+
+
+@pytest.mark.parametrize("seed", [0, *nightly(KEPT, range(1, 120))])
 def test_results_and_effects_are_those_of_plain_python(seed, tmp_path, monkeypatch):
     assert faults_of(seed, DAY_S if seed % 4 == 1 else 600, tmp_path, monkeypatch) == []
 
 
 NEW_TRY = "history = self.history\nfor step in history.pending.values(): step.key_number += 1"
 PLANTS = {
-    "a message that comes again counts again": (RunJob._tell, "if message.task not in history.messages", "if True"),
-    "a half stored write is not mended": (RunJob.next_write, "if self._must_repair:", "if False:"),
-    "a writer that comes second writes anyway": (RunJob._catch_up, "may_swap(self._draft.entries, theirs)", "True"),
-    "the first of several steps is not recorded": (RunReplay._next_over, "if len(waits) > 1:", "if False:"),
-    "other code is taken for the old": (RunReplay.decide, " or not fits(recorded)", ""),
-    "a restart drops waiting messages": (RunHistory._restart, "in entry.inbox", "in ()"),
-    "chance is drawn again": (FunctionCall.recorded, "decode(decision.value)", "decode(e.encode(make()))"),
-    "an alarm rings too early": (RunHistory._arrive, "clock_ms, entry.at_ms)", "clock_ms, 2 * entry.at_ms)"),
-    "items that come again are stored again": (_ChunkWriter.read, "part.first + len(part.values)", "0"),
-    "a guard looks at nothing": (Draft.watch, "self._of_step(step, with_task=False)", "()"),
-    "a step that is submitted again is new": (Draft.repair, "history = self.history", NEW_TRY),
-}  # fmt: skip
+    "a message that comes again counts again": edit(
+        RunJob, "_tell", "if message.task not in history.messages", "if True"
+    ),
+    "a half stored write is not mended": edit(RunJob, "next_write", "if self._must_repair:", "if False:"),
+    "a writer that comes second writes anyway": returns(run_job, "may_swap", True),
+    "the first of several steps is not recorded": edit(
+        RunReplay, "_next_over", "if len(waits) > 1:", "if False:"
+    ),
+    "other code is taken for the old": edit(RunReplay, "decide", " or not fits(recorded)", ""),
+    "a restart drops waiting messages": edit(RunHistory, "_restart", "in entry.inbox", "in ()"),
+    "chance is drawn again": edit(
+        FunctionCall, "recorded", "decode(decision.value)", "decode(e.encode(make()))"
+    ),
+    "an alarm rings too early": edit(
+        RunHistory, "_arrive", "clock_ms, entry.at_ms)", "clock_ms, 2 * entry.at_ms)"
+    ),
+    "items that come again are stored again": edit(
+        _ChunkWriter, "read", "part.first + len(part.values)", "0"
+    ),
+    "a guard looks at nothing": edit(Draft, "watch", "self._of_step(step, with_task=False)", "()"),
+    "a step that is submitted again is new": edit(Draft, "repair", "history = self.history", NEW_TRY),
+}
 
-
-def plant(monkeypatch, method, right, wrong):
-    owner = getattr(sys.modules[method.__module__], method.__qualname__.split(".")[0])
-    monkeypatch.setattr(owner, method.__name__, altered(method, right, wrong))
-
-
+FIRST = {}
+"""Which seed finds a planted bug at present, if it is not the first one that is tried."""
 QUICK = "a half stored write is not mended", "an alarm rings too early"
 
 
 @pytest.mark.parametrize(
     "name", [name if name in QUICK else pytest.param(name, marks=pytest.mark.nightly) for name in PLANTS]
 )
-@pytest.mark.timeout(900)
 def test_a_planted_bug_is_found(name, tmp_path, monkeypatch):
-    plant(monkeypatch, *PLANTS[name])
-
     def finds(seed):
         try:
             return faults_of(seed, 600, tmp_path, monkeypatch)
@@ -228,4 +238,5 @@ def test_a_planted_bug_is_found(name, tmp_path, monkeypatch):
             return True
 
     # With odd seeds, pages and tasks are stored apart, and workers report no steps.
-    assert any(map(finds, range(0 if "guard" in name else 1, 40, 2)))
+    with PLANTS[name]():
+        seed_that_finds(finds, range(0 if "guard" in name else 1, 40, 2), FIRST.get(name))

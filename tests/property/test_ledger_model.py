@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+from functools import partial
 from types import FunctionType, ModuleType
 
 import pytest
@@ -27,6 +28,7 @@ from oncekeeper.raft.ledger.ledger import LedgerCorrupt
 from oncekeeper.raft.ledger.versions import NEWEST
 from tests.support.ledger_model import KINDS, RULES, random_steps, run
 from tests.support.searches import tries
+from tests.support.seeds import divided, raising, seed_that_finds
 
 small = st.integers(0, 119)
 steps = st.lists(st.tuples(st.integers(0, KINDS - 1), small, small, small, small), max_size=50)
@@ -56,13 +58,58 @@ def run_with_values(seed: int, twin: bool) -> None:
 
 
 @pytest.mark.usefixtures("few_places")
-@pytest.mark.parametrize(
-    "seeds", [range(tries(8)), pytest.param(range(8, 300), marks=pytest.mark.nightly)], ids=str
-)
+@pytest.mark.parametrize("seeds", [range(tries(8)), *divided(8, 40, 300)], ids=str)
 def test_places_merges_and_rates_of_values_agree_also_after_snapshots(seeds: range) -> None:
     for seed in seeds:
         run_with_values(seed, twin=True)
 
+
+FIRST = {
+    "a retry runs early": 4,
+    "a lapsed lease gets claims": 1,
+    "a claim for a lease is granted twice": 4,
+    "a worker continues another's lease": 1,
+    "leases never lapse": 3,
+    "a snapshot forgets how many leases were given": 2,
+    "a closed letter is revived": 8,
+    "a task that may still come is closed": 1,
+    "a retry does not count": 1,
+    "a stale attempt is granted": 3,
+    "doubt leaves no testimony": 4,
+    "any node testifies": 20,
+    "an earlier incarnation testifies": 9,
+    "a ruling hits any fence": 4,
+    "never started counts as an attempt": 2,
+    "a new incarnation leaves the old session": 5,
+    "a heartbeat does not renew": 17,
+    "a cancel forgets the fence": 1,
+    "a suspect is revived": 2,
+    "a time fires twice": 24,
+    "what was due in a pause fires": 3,
+    "a paused schedule fires": 33,
+    "an earlier revision fires": 6,
+    "what passes is laid down": 2,
+    "a launched firing is kept": 15,
+    "anybody changes a schedule": 6,
+    "a new time fires for the past": 4,
+    "a snapshot forgets firings": 1,
+    "executed ids are forgotten": 2,
+    "a snapshot forgets the executed set": 2,
+    "a start that never was counts": 1,
+    "a retried task is merged": 5,
+    "debounce keeps the first task": 7,
+    "a burst has no longest wait": 7,
+    "a running task is open": 3,
+    "a dead letter holds back nothing": 11,
+    "a retry gives up its turn": 3,
+    "nobody hears that a rate has room": 1,
+    "nobody hears that a claim has made room": 2,
+    "the first step of time counts": 1,
+    "merged tasks count as executed after a failure": 3,
+    "a snapshot forgets the starts": 1,
+    "a snapshot forgets how many merges there were": 3,
+}
+"""Which seed finds a planted bug at present, if it is not seed 0."""
 
 # ruff: noqa: E501 - a row of the table of planted bugs is one line
 
@@ -134,12 +181,9 @@ def test_a_planted_bug_is_seen(
     bug: str, module: ModuleType, right: str, wrong: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     plant(module, right, wrong, monkeypatch)
-    for seed in range(400):
-        try:
-            run(random_steps(seed), twin=module is ledger_snapshot)
-        except (AssertionError, LedgerCorrupt, KeyError, ValueError):
-            return
-    pytest.fail(f"400 random histories did not show that {bug}")
+    errors = AssertionError, LedgerCorrupt, KeyError, ValueError
+    finds = raising(lambda seed: run(random_steps(seed), twin=module is ledger_snapshot), *errors)
+    seed_that_finds(finds, range(400), FIRST.get(bug))
 
 
 PLANTED_IN_VALUES = [
@@ -171,9 +215,8 @@ def test_a_planted_bug_in_the_rules_for_values_is_seen(
     bug: str, module: ModuleType, right: str, wrong: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     plant(module, right, wrong, monkeypatch)
-    with pytest.raises((AssertionError, LedgerCorrupt, KeyError)):  # noqa: PT012 - any of the seeds may show it
-        for seed in range(200):
-            run_with_values(seed, twin="snapshot" in bug)
+    finds = raising(partial(run_with_values, twin="snapshot" in bug), AssertionError, LedgerCorrupt, KeyError)
+    seed_that_finds(finds, range(200), FIRST.get(bug))
 
 
 def plant(module: ModuleType, right: str, wrong: str, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 import msgspec
 import pytest
 
-from oncekeeper.chaos.simulation.mutants.plant import edit
+from oncekeeper.chaos.simulation.mutants.plant import edit, returns
 from oncekeeper.log.memory import MemoryLog
 from oncekeeper.node.coordinator.backlog import Backlog
 from oncekeeper.node.coordinator.base import messages as m
@@ -153,9 +153,9 @@ def test_under_a_limit_urgent_tasks_of_one_node_do_not_starve_those_of_another()
 
 
 PLANTS = {
-    "no task is lifted": edit(Overtaking, "passed", "self.credit >= 0", "False"),
+    "no task is lifted": returns(Overtaking, "passed", False),
     "a retry keeps its turn": edit(Backlog, "divide", "here.sort_key = AS_NEW", "pass"),
-    "retries keep their room": edit(Backlog, "divide", "self._would_pass_left(piece)", "False"),
+    "retries keep their room": returns(Backlog, "_would_pass_left", False),
     "the first rows stay first": edit(LeftRows, "take", "self._round += 1", "pass"),
 }
 

@@ -14,6 +14,7 @@ from zoneinfo import ZoneInfo, available_timezones
 import pytest
 
 from oncekeeper.schedules import parse
+from tests.support.seeds import nightly
 
 MINUTE = 60
 DAY = 86_400
@@ -98,8 +99,9 @@ def disagreements(name: str, change: int) -> Iterator[str]:
                 break
 
 
-@pytest.mark.nightly
-@pytest.mark.parametrize("years", [(year, year + 4) for year in range(1973, 2038, 5)], ids=str)
+@pytest.mark.parametrize(
+    "years", nightly({(2023, 2027)}, [(year, year + 4) for year in range(1973, 2038, 5)]), ids=str
+)
 def test_lines_fire_as_the_clock_says_around_each_change_in_each_zone(years: tuple[int, int]) -> None:
     found = list(changes(*years))
     assert len(found) > 30

@@ -25,6 +25,7 @@ from oncekeeper.worker.messages import Ended
 from tests.support.busy_cluster import BusyNode, BusyWorld, slow_handler
 from tests.support.coordinated import PARTITIONS, RescheduleCaller
 from tests.support.searches import tries
+from tests.support.seeds import nightly, seed_that_finds
 
 HANDLERS = {
     "work": slow_handler("work"),
@@ -83,26 +84,24 @@ def drawn(seed: int) -> BusyWorld:
     return world
 
 
-@pytest.mark.parametrize(
-    "seed", [*range(tries(6)), *(pytest.param(n, marks=pytest.mark.nightly) for n in range(6, 400))]
-)
+@pytest.mark.parametrize("seed", [*range(tries(6)), *nightly(range(6, 18), range(6, 400))])
 def test_no_ready_task_waits_for_half_a_second_beside_a_free_slot(seed):
     assert drawn(seed).idle[:1] == []
 
 
 @pytest.mark.nightly  # planted bugs for the test before this one
 @pytest.mark.parametrize(
-    ("part", "name", "instead"),
+    ("part", "name", "instead", "known"),
     [
-        (Offering, "has_news", lambda *_: False),
-        (Borrower, "guests", lambda *_: ()),
-        (Lender, "_may_lend", lambda self, piece: not piece.batch.per),
+        (Offering, "has_news", lambda *_: False, 1),
+        (Borrower, "guests", lambda *_: (), 1),
+        (Lender, "_may_lend", lambda self, piece: not piece.batch.per, 3),
     ],
     ids=["offers wait for a regular heartbeat", "guests are never claimed", "ordered tasks are not lent"],
 )
-def test_the_oracle_finds_a_planted_bug(monkeypatch, part, name, instead):
+def test_the_oracle_finds_a_planted_bug(monkeypatch, part, name, instead, known):
     monkeypatch.setattr(part, name, instead)
-    assert any(drawn(seed).idle for seed in range(1, 12))
+    seed_that_finds(lambda seed: drawn(seed).idle, range(1, 12), known)
 
 
 def test_nodes_without_a_partition_fill_their_slots_from_one_row():

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import re
 from unittest.mock import patch
 
 import pytest
 
-from oncekeeper.chaos.simulation.mutants.plant import edit
+from oncekeeper.chaos.simulation.mutants.plant import edit, returns
 from oncekeeper.chaos.simulation.mutants.planted import BY_NAME
 from oncekeeper.dedup.ids import ids_of
 from oncekeeper.log import delay_port, reservations
@@ -18,6 +19,7 @@ from oncekeeper.node.coordinator.waiting.value_holders import ValueHolders
 from oncekeeper.node.coordinator.waiting.value_loads import ValueLoads
 from oncekeeper.raft.ledger.commands import Admit, Cancel, Claim, Outcome, Result, Settle, Settlement
 from tests.support.searches import tries
+from tests.support.seeds import divided, nightly, seed_that_finds
 from tests.support.value_storm import STEPS, Storm
 
 HOUR_MS = 3_600_000
@@ -34,9 +36,17 @@ PLANTS = {
     )
 } | {
     "carried-rule-ignored": edit(Lanes, "rule_of", "if carried:", "if False:"),
-    "old-rule-kept": edit(ValueHolders, "poll", "self._new_rule(permit)", "None"),
-    "holder-not-sought": edit(ValueHolders, "poll", "self._seek(permit, now_ms)", "pass"),
+    "old-rule-kept": returns(ValueHolders, "_new_rule", None),
+    "holder-not-sought": returns(ValueHolders, "_seek", None),
 }
+FIRST = {
+    "stored-tail-goes-first": 9,
+    "stored-line-overtaken": 1,
+    "reservation-ignored": 6,
+    "strays-not-awaited": 2,
+    "carried-rule-ignored": 9,
+}
+"""Which seed finds a planted bug at present, if it is not seed 0."""
 
 
 def run_storms(seeds):
@@ -50,9 +60,7 @@ def test_order_and_exclusion_hold_and_no_task_waits_for_a_sweep(seed):
     Storm(seed).run()
 
 
-@pytest.mark.parametrize(
-    "seeds", [range(tries(12)), pytest.param(range(12, 120), marks=pytest.mark.nightly)], ids=["few", "many"]
-)
+@pytest.mark.parametrize("seeds", [range(tries(12)), *divided(12, 30, 120)], ids=str)
 def test_values_with_the_same_number_keep_their_orders_and_are_never_merged(monkeypatch, seeds):
     for module in (reservations, value_lines):
         monkeypatch.setattr(module, "when_admitted", lambda key: delay_port.WHEN_ADMITTED_MS)
@@ -205,8 +213,7 @@ def test_a_near_retry_is_not_late_because_a_node_with_a_fast_clock_has_stored_it
     assert [task_id for task_id, _ in storm.started] == [*task.ids]
 
 
-@pytest.mark.nightly
-@pytest.mark.parametrize("first", range(0, 2_000, 100))
+@pytest.mark.parametrize("first", nightly({0}, range(0, 2_000, 100)))
 def test_the_same_holds_in_many_storms(first):
     run_storms(range(first, first + 100))
 
@@ -214,5 +221,14 @@ def test_the_same_holds_in_many_storms(first):
 @pytest.mark.nightly
 @pytest.mark.parametrize("name", PLANTS)
 def test_a_storm_finds_the_planted_bug(name):
-    with PLANTS[name](), pytest.raises(AssertionError, match=r"overtaken|overlap|between|wait in vain"):
-        run_storms(range(300))
+    def finds(seed):
+        try:
+            Storm(seed).run()
+        except AssertionError as error:
+            if not re.search("overtaken|overlap|between|wait in vain", str(error)):
+                raise
+            return True
+        return False
+
+    with PLANTS[name]():
+        seed_that_finds(finds, range(300), FIRST.get(name))

@@ -29,6 +29,9 @@ def test_the_bugs_of_recoveries_fit():
     "module",
     [
         "applications.plants",
+        "property.test_drawn_deploys",
+        "property.test_drawn_sagas",
+        "property.test_drawn_workflows",
         "property.test_learned_classes",
         "property.test_no_starving",
         "property.test_value_storms",
@@ -37,14 +40,6 @@ def test_the_bugs_of_recoveries_fit():
 )
 def test_the_bugs_of_other_tests_fit(module):
     put_in_each(import_module(f"tests.{module}").PLANTS.values())
-
-
-@pytest.mark.parametrize("drawn", ["workflows", "sagas", "deploys"])
-def test_the_bugs_in_workflows_fit(drawn):
-    module = import_module(f"tests.property.test_drawn_{drawn}")
-    for row in module.PLANTS.values():
-        with pytest.MonkeyPatch.context() as patch:
-            module.plant(patch, *row)
 
 
 def test_the_bugs_in_the_ledger_fit():

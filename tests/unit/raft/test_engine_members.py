@@ -16,6 +16,7 @@ from oncekeeper.raft.messages import MEMBERS, AppendEntries, Message, PreVoteReq
 from tests.support.member_storm import TwoTruths, Witness, storm, storm_with_lost_journals
 from tests.support.raft_net import MemoryJournal, Net
 from tests.support.searches import tries
+from tests.support.seeds import raising, seed_that_finds
 
 
 def change(net: Net, by: str, new: Members, after: int | None = None) -> object:
@@ -422,15 +423,12 @@ PLANTS = {
         Replication, "_take_entries", "self._entries_deleted(index)", "self.synced_index = index - 1"
     ),
 }
+FIRST = {}
+"""Which seed finds a planted bug at present, if it is not seed 0."""
 
 
 @pytest.mark.nightly
 @pytest.mark.parametrize("name", PLANTS)
 def test_the_storm_sees_a_planted_bug(name: str):
     with PLANTS[name]():
-        for seed in (1, 104, 332, *range(400)):  # the first three show the bugs at present
-            try:
-                storm(seed)
-            except (TwoTruths, EngineCorrupt, AssertionError):
-                return
-    pytest.fail(f"400 storms did not show it: {name}")
+        seed_that_finds(raising(storm, TwoTruths, EngineCorrupt, AssertionError), range(400), FIRST.get(name))

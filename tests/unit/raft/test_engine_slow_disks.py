@@ -8,6 +8,7 @@ from oncekeeper.raft.consensus.replication import Replication
 from oncekeeper.raft.messages import AppendEntries, AppendReply, TakeOver
 from tests.support.member_storm import TwoTruths, storm
 from tests.support.raft_net import Net
+from tests.support.seeds import divided
 
 NO_OP = b"\x01"
 
@@ -116,9 +117,7 @@ def test_a_sync_that_outlasts_its_term_neither_acknowledges_nor_commits_the_entr
     assert (acknowledged[-1], engine.commit_index) == (last + 2, last)
 
 
-@pytest.mark.parametrize(
-    "seeds", [range(15), [830], pytest.param(range(15, 1000), marks=pytest.mark.nightly)], ids=str
-)
+@pytest.mark.parametrize("seeds", [range(15), [830], *divided(15, 80, 1000)], ids=str)
 def test_all_agree_after_a_storm_on_slow_disks(seeds: range):
     for seed in seeds:
         storm(seed, slow=True)
