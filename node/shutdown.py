@@ -84,7 +84,7 @@ class Shutdown:
         self._jobs.schedules.wind_down()
         self._runners.gateway.close()
         if self.exit_code == 0:  # else there is no time to lose
-            await self._session.hand_on()
+            await self._session.stop_taking_tasks()
             if self._jobs.members is not None:
                 self._jobs.members.give_way()
         if self._parts.config.app or self._parts.config.coordinate_only:

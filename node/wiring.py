@@ -160,7 +160,7 @@ class Wiring:
             self.clock,
             self._next_incarnation,
             heartbeat=self._heartbeat,
-            on_joined=self._joined,
+            on_unfenced=self._joined,
             on_lease=self._leased,
             on_fenced=self._fenced,
             on_closed=lambda: self.pools.kill_all(LEASE_OVER, spares_ended=True),

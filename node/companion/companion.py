@@ -219,7 +219,7 @@ class WorkerCompanion(asyncio.Protocol):
         if self._present is not None:
             self._present.agent.stop()
             if self._present.node is not None:
-                self._spawn(self._present.node.hand_on())
+                self._spawn(self._present.node.stop_taking_tasks())
         if serve.queues and not self._stop.is_set():
             self._changing = self._loop.call_later(CHANGE_S if self._present else 0, self._begin, serve)
 

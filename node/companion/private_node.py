@@ -84,10 +84,10 @@ class PrivateNode:
         node = self._container and self._container.node
         return node if isinstance(node, ServingNode) and not self._is_stopped else None
 
-    async def hand_on(self) -> None:
+    async def stop_taking_tasks(self) -> None:
         """Gives the node's partitions to the others. It still settles its tasks, and answers questions."""
         if self._container and (node := self._container.node):
-            await node.session.hand_on()
+            await node.session.stop_taking_tasks()
 
     def claimed_by(self, lease: int) -> int:
         """Returns how many open claims the lease has, as far as this node has heard."""

@@ -33,7 +33,7 @@ from oncekeeper.node.coordinator.base.slices import (
 from oncekeeper.node.coordinator.dead_letters import ID_TAKEN, ID_USED, KEY_TAKEN, refused
 from oncekeeper.node.coordinator.joined_tasks import join_admitted
 from oncekeeper.node.coordinator.state import CoordinatorState
-from oncekeeper.node.coordinator.waiting.delays import due_by_message, is_far_retry, is_kept
+from oncekeeper.node.coordinator.waiting.delays import always_goes_to_store, due_by_message, is_far_retry
 from oncekeeper.node.coordinator.waiting.forwarder import LOOK_MS
 from oncekeeper.node.coordinator.waiting.later_submits import Fate
 from oncekeeper.node.coordinator.waiting.value_line import may_be_stale
@@ -330,7 +330,7 @@ class Intake:
             # were stored with that later time, the tasks behind it would pass it.
             return not has_order(piece.batch) or any(self._ledger.values.of(piece.ids))
         closed = span.outcome is Outcome.EXECUTED or span.outcome in _NOT_FINAL
-        if piece.row is not None or closed or not is_kept(piece.batch):
+        if piece.row is not None or closed or not always_goes_to_store(piece.batch):
             return False
         # A row in the store proves that its task has not run. So a task that may have run must not get a row.
         return due_by_message(piece) > self._state.wall_ms or not self.may_have_run(piece)

@@ -17,7 +17,7 @@ from typing import Final
 from oncekeeper.node.coordinator.base.loans import LOAN_MS, LentTasks, Loan, Wish, code_of
 from oncekeeper.node.coordinator.base.slices import SliceState, TaskSlice, share_out
 from oncekeeper.node.coordinator.intake import Intake
-from oncekeeper.node.coordinator.scheduling.limit_gate import ANSWERS
+from oncekeeper.node.coordinator.scheduling.limit_gate import ANSWER_TIME_FACTOR
 from oncekeeper.node.coordinator.state import CoordinatorState
 from oncekeeper.raft.ledger.commands import Outcome, Span
 from oncekeeper.raft.ledger.steering import STEERING_SINCE
@@ -116,7 +116,7 @@ class Lender:
 
     def _look_at(self, piece: TaskSlice, span: Span, lent_ms: int) -> None:
         state = self._state
-        is_early = state.now_ms < lent_ms + LOAN_MS + ANSWERS * state.gate.answer_ms
+        is_early = state.now_ms < lent_ms + LOAN_MS + ANSWER_TIME_FACTOR * state.gate.answer_ms
         if span.outcome is Outcome.HELD and span.detail not in state.fleet.workers:
             piece.enter(SliceState.HELD)
             self._follow(piece, lent_ms)

@@ -129,7 +129,7 @@ class Reading:
             case m.LookedUp():
                 for piece in self._delays.looked_up(event):
                     (self._intake.line_up if piece.is_delayed else self._intake.back)(piece)
-        for piece in self._delays.lines_written.take():
+        for piece in self._delays.written_for_values.take():
             self._lines.written(piece)
 
     def lines_loaded(self, event: m.LinesLoaded) -> None:

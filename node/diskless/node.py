@@ -125,7 +125,7 @@ class DisklessNode(Node):
         If the ledger is out of reach, the handlers get the time of a drain, and nothing waits for the database:
         until this process has ended, the platform starts no other."""
         self._feed(Drain())
-        await self.session.hand_on()
+        await self.session.stop_taking_tasks()
         while self.coordinator.running_tasks > self.pools.storing and self.replica.status().has_quorum:
             await asyncio.sleep(WAIT_S)
         until_ms = self.clock.monotonic_ms() + self.config.drain_ms_max

@@ -142,4 +142,4 @@ class Fitness:
             self._assignment.assign()
         if is_aside and self.lacks == "workers":
             self._pools.return_waiting(_NOTES["workers"])  # so that their claims are given back
-        await self._session.correct(self._ledger.session_of(self._config.node_id))
+        await self._session.correct_ledger(self._ledger.session_of(self._config.node_id))

@@ -2,9 +2,15 @@
 
 The *session* is the node's registration in the ledger; it *lapses* if no heartbeat renews it in time. The *lease*
 is the node's own, shorter count of that time. When the lease runs out, the node is *fenced*: it starts and claims
-nothing, but its running tasks go on, each for a time that is called its *grace*. A heartbeat that is confirmed
-later shows whether the session still exists. If it does not, the node joins again under a higher number, its next
-*incarnation*, and tells the ledger what it did under the last one (node/session/testimony.py).
+nothing. (This is not the *fence* that numbers a claim.) Its running tasks go on, each for a further time that its
+claim names, the *grace*, and are then killed. The ledger waits at least as long before it gives up their claims.
+
+A heartbeat that is confirmed later shows whether the session still exists. If it does not, the node joins again,
+and tells the ledger what it did before (node/session/testimony.py).
+
+The ledger numbers the sessions. The node numbers its *incarnations*: it takes a higher one at each start, and for
+each new session. By that number the ledger tells a repeated Join, which only updates the session, from a new one,
+which closes the node's older session.
 """
 
 from __future__ import annotations
@@ -28,7 +34,7 @@ from oncekeeper.raft.ledger.settings import LedgerSettings
 
 _log = logging.getLogger("oncekeeper.session")
 
-HAND_ON_MS = 500
+JOIN_AGAIN_MS = 500
 """How long a node waits for the ledger to note that it takes no more tasks, or takes them again."""
 LATE_BEATS = 1.1
 """A heartbeat is late if the last confirmed one was sent more than so many intervals ago."""
@@ -39,11 +45,12 @@ LEAVE_POLL_S = 0.05
 class Lease:
     """The time until which this node may start tasks. There is no lease before the first heartbeat is confirmed.
 
-    The ledger lapses a session ``timeout_ms`` of ledger time after it applied the last heartbeat, and ledger time
-    never runs faster than a leader's monotonic clock. A node cannot see when its heartbeat was applied, but it
-    knows when it *sent* it, which was earlier. So work that stops ``margin_ms`` before sending time + timeout
-    stops before the session can lapse anywhere (Gray and Cheriton, "Leases", 1989). The margin covers clock drift
-    and the time that a kill takes. All times are milliseconds of one monotonic clock of the machine.
+    The ledger lapses a session ``timeout_ms`` after it applied the last heartbeat. It counts by its own clock,
+    which the leader moves in steps, and never faster than real time. A node cannot see when its heartbeat was
+    applied, but it knows when it *sent* it, which was earlier. So a lease that ends ``margin_ms`` before sending
+    time + timeout ends before the session can lapse (Gray and Cheriton, "Leases", 1989). Both sides add the grace
+    for a running task, so it is killed before the ledger gives up its claim. The margin covers clock drift and the
+    time that a kill takes. All times here are milliseconds of one monotonic clock of the machine.
     """
 
     def __init__(self, timeout_ms: int, margin_ms: int) -> None:
@@ -72,43 +79,49 @@ class Lease:
 
 @define(eq=False, slots=False)
 class SessionKeeper:
-    """``heartbeat`` makes the heartbeat command for a session.
-
-    The keeper calls ``on_joined(session, incarnation)`` when tasks may start, ``on_lease(deadline_ms)`` each
-    time that the lease was renewed, ``on_fenced()`` when it has ended, and ``on_closed()`` when the
-    session is gone."""
+    """Joins the ledger, sends the heartbeats, and tells the rest of the node whether tasks may start."""
 
     _config: NodeConfig
     _proposer: Proposer
     _clock: Clock
+    """Its ``lease_ms`` is monotonic, is the same in the workers, and runs on while the machine is suspended."""
     _next_incarnation: Callable[[int], int]
     """Returns the number under which the node joins next. It is at least the given one."""
     _heartbeat: Callable[[int], Heartbeat]
-    _on_joined: Callable[[int, int], None]
+    """Makes the heartbeat command for a session."""
+    _on_unfenced: Callable[[int, int], None]
+    """Called with the session and the incarnation when tasks may start: after a join, and when a heartbeat renews
+    a lease that had run out."""
     _on_lease: Callable[[int], None]
+    """Called with the lease's deadline at each renewal."""
     _on_fenced: Callable[[], None]
+    """Called when the lease has ended."""
     _on_closed: Callable[[], None]
+    """Called when the ledger says that the session is gone."""
     _spawn: Callable[[Coroutine[Any, Any, None]], None]
     """Runs a coroutine in the background."""
 
     lease: Lease = field(init=False)
-    session = 0
+    _queues: tuple[str, ...] = field(init=False)
+    """The queues whose tasks this node takes; empty: all queues."""
+    session: int = field(default=0, init=False)
     """The number of this node's session in the ledger; 0 while it has none."""
-    incarnation = 0
+    incarnation: int = field(default=0, init=False)
     """The number under which the node has joined, or is joining."""
-    fenced = True
+    fenced: bool = field(default=True, init=False)
     """Whether the node has no valid lease, so that no task may start. Its session may still exist."""
     _fence_timer: asyncio.TimerHandle | None = field(default=None, init=False)
     """Fires when the lease runs out."""
     _is_closed: asyncio.Event = field(factory=asyncio.Event, init=False)
     """Set when the ledger has said that the session is gone, so that ``run`` joins again at once."""
-    is_aside = False
-    """Whether this node cannot work, and leaves its partitions to the others (node/session/fitness.py)."""
-    _trouble = ""
+    is_aside: bool = field(default=False, init=False)
+    """Whether this node leaves its partitions to the others for now, because it has no log or no workers. It keeps
+    its session. node/session/fitness.py sets this, and then calls ``correct_ledger``."""
+    _trouble: str = field(default="", init=False)
     """Why the last heartbeat got no answer; "" if it got one. Each reason is logged once."""
-    _hands_on = False
+    _is_draining: bool = field(default=False, init=False)
     """Whether the node is stopping, and leaves its partitions to the others while its last tasks end."""
-    _stopping = False
+    _stopping: bool = field(default=False, init=False)
     """Whether ``leave`` was called."""
 
     def __attrs_post_init__(self) -> None:
@@ -126,11 +139,12 @@ class SessionKeeper:
                 async with asyncio.timeout(self._config.heartbeat_ms / 1000):
                     await self._is_closed.wait()
             except TimeoutError:
-                # Without waiting for the answer. Otherwise a slow ledger would delay each renewal twice.
+                # In the background. If the next heartbeat waited for this answer, a slow ledger would delay both
+                # its sending and its confirmation.
                 self._spawn(self._beat(self.session))
 
     def beat_now(self) -> None:
-        """Sends a further heartbeat, because the other nodes must hear what it says."""
+        """Sends a heartbeat at once, because it also carries news for the other nodes, such as offers of tasks."""
         if self.session:
             self._spawn(self._beat(self.session))
 
@@ -142,16 +156,16 @@ class SessionKeeper:
         )
         return age_ms > LATE_BEATS * config.heartbeat_ms
 
-    async def hand_on(self) -> None:
+    async def stop_taking_tasks(self) -> None:
         """Tells the ledger that this node takes no more tasks, while its last ones end. Call it before ``leave``.
 
-        The other nodes then get our partitions, unless the log assigns them.
+        The other nodes then get our partitions, unless the log assigns them itself, as Kafka's consumer group does.
         If the ledger cannot be reached now, the other nodes get the partitions when the session is closed."""
-        self._hands_on = True
+        self._is_draining = True
         await self._join_again()
 
-    async def correct(self, known: Session | None) -> None:
-        """Tells the ledger whether this node takes tasks, if its session there says something else."""
+    async def correct_ledger(self, known: Session | None) -> None:
+        """Tells the ledger whether this node takes tasks, if its record of our session (``known``) is outdated."""
         if (
             known is not None
             and known.session == self.session
@@ -163,7 +177,7 @@ class SessionKeeper:
         """Proposes a Join under the same incarnation. That updates the open session, and does not end it."""
         if self.session and not self.fenced and self._proposer.reaches_majority:
             with suppress(Unavailable, OutcomeUnknown):
-                await self._proposer.propose((self._join_command(),), timeout_ms=HAND_ON_MS)
+                await self._proposer.propose((self._join_command(),), timeout_ms=JOIN_AGAIN_MS)
 
     async def leave(self) -> None:
         """Closes the session. Call it when the work has ended.
@@ -193,9 +207,9 @@ class SessionKeeper:
         config = self._config
         # A node without an application reads no tasks, and one that stops begins none. As a consumer it would still
         # own partitions, and their tasks would not run.
-        consumes = config.takes_tasks and not self._hands_on and not self.is_aside
-        # Add one step of the ledger's clock. An Advance that is applied after a heartbeat may count time that
-        # passed before it; without the addition the session could lapse before the lease ends.
+        consumes = config.takes_tasks and not self._is_draining and not self.is_aside
+        # The ledger's clock moves in steps, and the step after a heartbeat may count time that passed before it.
+        # So ask for the longest possible step more. Otherwise the session could lapse before the lease ends.
         timeout_ms = config.session_timeout_ms + LedgerSettings().advance_ms_max
         return Join(
             config.node_id,
@@ -203,7 +217,7 @@ class SessionKeeper:
             timeout_ms,
             consumes,
             str(config.http),
-            self._heartbeat(0).speaks,
+            self._heartbeat(0).speaks,  # the highest version of the ledger's rules that we know
             self._queues,
         )
 
@@ -265,7 +279,7 @@ class SessionKeeper:
         if self.fenced:
             # This is the first confirmation of a session, or the lease had ended but the session still exists.
             self.fenced = False
-            self._on_joined(self.session, self.incarnation)
+            self._on_unfenced(self.session, self.incarnation)
 
     def _lease_ended(self) -> None:
         left_ms = self.lease.left_ms(self._clock.lease_ms())

@@ -1,10 +1,12 @@
 """Limits for the whole cluster: how many tasks of a queue or handler run at once, and start within a time.
 
-A node needs the ledger's grant of a *claim* to run a task, and asks for it in the name of its *session*. The ledger
-sees every claim, so it grants no more than a limit allows. The other ids of the claim are answered ``LIMITED``. A
-limit belongs to a scope, ``queue:NAME`` or ``handler:NAME``. The ledger does not know the queue and the handler of
-an id, so a claim names the scopes whose limits hold for its ids. It also names the last change of the limits that
-its node knew (``revision``). A claim that was made under older limits is answered LIMITED as a whole.
+To run tasks, a node sends a *claim* for their ids, and the ledger *grants* it. The ledger knows the node by its
+*session*, the number of its present registration. It sees every claim, so it grants no more than a limit allows.
+The other ids of the claim are answered ``LIMITED``.
+
+A limit belongs to a *scope*, ``queue:NAME`` or ``handler:NAME``. The ledger does not know the queue and the handler
+of an id, so a claim names the scopes whose limits hold for its ids. It also names the last change of the limits
+that its node knew (``revision``). A claim that was made under older limits is answered LIMITED as a whole.
 
 **Never more than N run.** The ledger counts the open claims of a scope. A claim closes when its task has ended, or
 some time (its *grace*) after its node has gone silent, and the task is killed before that. So every running task is
@@ -13,18 +15,20 @@ counted.
 **Never more than N start in any window of W.** The ledger keeps the grants of the last W, and grants no more than N
 in that time (a sliding window log). Two things could make the tasks start closer together than their grants:
 
-- A node starts a task some time after the grant. So its claim says how long after asking the node may start the
+- A node starts a task some time after the grant. So its claim says how long after sending it the node may start the
   tasks (``start_within_ms``). It gives back the tasks that have not started by then, and these do not count. A node
   that gets slow answers asks for more time: with a fixed time, a busy cluster would give back all tasks for ever.
-- *Ledger time*, the ledger's own clock, moves in steps. The first step after a grant may contain time from before
-  the grant. The leader measured the second step after the first had been applied. So all time after the second step
-  is surely time after the grant, and only that time counts.
+- *Ledger time*, the ledger's own clock, moves in steps: the leader reads its clock, appends the time since its last
+  reading, and waits until that entry is applied. The reading for the first step after a grant may be from before
+  the grant, and the second step counts from that reading. So only the steps after these two count for the window.
 
 So the ledger remembers each grant for W + ``start_within_ms`` after the second step. The price is that a queue that
 always has work starts slightly fewer than N tasks in a window.
 
-**The oldest task is next.** A session that is refused gets a ticket in a queue (raft/ledger/limit_queue.py). Before
-version 6, each scope has a queue of its own, in which sessions take turns (``Usage.waiting``).
+**The oldest task is next.** A session that is refused gets a *ticket*: a place in the *limit queue*, which holds
+sessions, not tasks (raft/ledger/limit_queue.py). A ``Waiter`` names the session, its pool of workers and the
+scopes, and its *sort key* says how urgent and how old its first task is. Before version 6 of the ledger's rules,
+which old journals still need, the refused sessions take turns in each scope (``Usage.waiting``).
 """
 
 from __future__ import annotations
@@ -39,13 +43,13 @@ from oncekeeper.raft.ledger.limit_queue import LimitQueue, LimitTicket, SortKey,
 from oncekeeper.raft.ledger.limit_queue import Scopes as Scopes
 
 LIMIT_QUEUE_SINCE = 6
-"""From this version of the ledger on, the refused sessions of all scopes wait in one queue."""
+"""From this version of the ledger on, the refused sessions of all scopes wait in one limit queue."""
 SLICES = 50
 """A window has this many slices. Grants in the same slice are merged, and get the time of the last one."""
 NO_LIMIT = 1 << 40
 ANY_REVISION = -1
-"""A recovery claims tasks only to put them in doubt or to end them. Such a claim needs no limit, and names this
-revision."""
+"""A claim with this ``revision`` is never refused for older limits. A recovery, which rebuilds a ledger that has
+lost changes, names it: it claims tasks only to put them in doubt or to end them, and runs none."""
 
 
 class Limit(msgspec.Struct, frozen=True, array_like=True):
@@ -55,10 +59,16 @@ class Limit(msgspec.Struct, frozen=True, array_like=True):
     """At most this many tasks start in any ``window_ms``."""
     window_ms: int = 0
     running: int = 0  # at most this many tasks at the same time
-    weight: int = 1  # the queue's share of the workers' time
-    reserved: int = 0  # worker slots of each node that long tasks of other queues do not take
-    owner: str = "hand"  # "code": the application declares it; "hand": a person has set it
-    by: str = ""  # the person, or the application whose queue it is
+    weight: int = 1
+    """Only for a queue: queues that all have work share the workers' time in the ratio of their weights."""
+    reserved: int = 0
+    """Only for a queue: so many of each node's slots (places for one task in a pool of workers) are not given to
+    long tasks of other queues. Tasks are *long* if their handler says so, or they were not measured as short."""
+    owner: str = "hand"
+    """Where the limit comes from. "code": the application declares it. "hand": a person has set it, and the code
+    cannot replace it."""
+    by: str = ""
+    """With "hand": the person's name. With "code": the application's name for a queue, and "" for a handler."""
     since_ms: int = 0
     """When it was set (ledger time)."""
 
@@ -72,7 +82,7 @@ START_WITHIN_MS_MAX = 10_000
 
 
 def usual_start_within_ms(window_ms: int) -> int:
-    """How long after it was claimed a task may start at the latest, if its node gets answers quickly."""
+    """How long after sending a claim a node may start its tasks at the latest, if it gets answers quickly."""
     return min(max(window_ms // 10, 100), 5_000)
 
 
@@ -81,13 +91,14 @@ class Grants(msgspec.Struct, frozen=True, array_like=True):
 
     first: int
     fence: int
+    """The index of the last of these entries. The index of the entry that grants a claim is the claim's *fence*."""
     count: int
     at_ms: int = 0
     """The ledger time of the last step that ``steps`` has counted."""
     steps: int = 0
-    """How many steps of ledger time have passed since the grant, up to 2. The window begins only at the second,
-    because the first may contain time from before the grant."""
-    within_ms: int = 0  # how long after asking the tasks may start
+    """How many steps of ledger time have passed since the grant, up to 2. The window begins after the second,
+    because both may contain time from before the grant."""
+    within_ms: int = 0  # the claim's ``start_within_ms``
 
     def remembered_ms(self, limit: Limit) -> int:
         return limit.window_ms + self.within_ms
@@ -109,7 +120,7 @@ class Usage(msgspec.Struct, array_like=True):
 
 
 class LimitsRow(msgspec.Struct, frozen=True, array_like=True):
-    """``LimitTable`` as it stands in a snapshot, with the same fields."""
+    """``LimitTable`` as it stands in a snapshot, without ``queue``: the snapshot has the tickets separately."""
 
     revision: int = 0
     by_scope: tuple[tuple[str, Limit], ...] = ()
@@ -131,7 +142,7 @@ class LimitTable:
         """The ids of the open claims that count for a limit, each with its scopes. When the claim closes, these
         scopes get the place back."""
         self.queue = LimitQueue()
-        """The sessions that were refused, and wait."""
+        """The limit queue: the sessions that were refused, and wait."""
 
     def put(self, index: int, scope: str, limit: Limit | None) -> None:
         """Sets the limit of a scope; None: removes it."""
@@ -142,7 +153,8 @@ class LimitTable:
         self.revision = index
 
     def step_ms(self, longest_ms: int, other_windows: Iterable[int] = ()) -> int:
-        """Returns how often ledger time should move, so that short windows are measured well."""
+        """Returns the time between two steps of ledger time: a 20th of the shortest window, so that this is
+        measured well, but between 50 ms and ``longest_ms``. ``other_windows``: those of rates with ``per``."""
         windows = [limit.window_ms for limit in self.by_scope.values() if limit.starts]
         windows += other_windows
         return max(50, min(longest_ms, min(windows, default=20 * longest_ms) // 20))
@@ -174,7 +186,7 @@ class LimitTable:
 
     def free(self, scope: str, now_ms: int) -> tuple[int, int]:
         """Returns (count, wait_ms): how many tasks the scope's limit allows to start now, and how long it takes
-        until its rate allows one again. ``wait_ms`` 0: the rate is not used up."""
+        until its rate allows one again. ``wait_ms`` is 0 if the rate is not used up, even if the count is 0."""
         limit = self.by_scope.get(scope)
         if limit is None:
             return NO_LIMIT, 0
@@ -190,9 +202,9 @@ class LimitTable:
         return max((self.free(scope, now_ms)[1] for scope in scopes), default=0)
 
     def room(self, waiter: Waiter, sort_key: SortKey, now_ms: int, version: int) -> tuple[int, int]:
-        """Returns (count, wait_ms): how many tasks the waiter may start now, and if it is none, when to ask again.
+        """Returns (count, wait_ms): how many tasks the waiter may start now, and if it is none, for how long.
 
-        ``wait_ms`` 0: when another task has ended.
+        As in ``free``, ``wait_ms`` is 0 if no rate is used up. Running tasks or earlier tickets are in the way.
         """
         if not waiter.scopes:
             return NO_LIMIT, 0
@@ -203,6 +215,8 @@ class LimitTable:
         return room, 0 if room else self.wait_ms(waiter.scopes, now_ms)
 
     def _share_in_scope(self, scope: str, session: int, now_ms: int) -> int:
+        """Before version 6: divides what is free equally between the session and those in front of it. A number
+        near NO_LIMIT means that the scope has no limit, and is not divided."""
         free = self.free(scope, now_ms)[0]
         usage = self.usage.get(scope)
         return (
@@ -220,7 +234,7 @@ class LimitTable:
     # --- changes ----------------------------------------------------------------------------------------------
 
     def charge(self, ids: Ids, count: int, scopes: Scopes, fence: int, within_ms: int) -> None:
-        """These ids were granted, and start up to ``within_ms`` after their node asked."""
+        """Counts ids granted by the entry ``fence``. They start up to ``within_ms`` after the claim was sent."""
         self.charged.set(ids, scopes)
         for scope in scopes:
             usage = self._usage(scope)

@@ -1,32 +1,40 @@
-"""The command Admit: tasks get a permit for their value (raft/ledger/value_table.py), or are merged into another.
+"""The ledger's commands for tasks with ``per``. ``Admit`` gives each a permit, or merges it into another task.
 
-A *value* is what ``per`` names, such as one customer, and its *rule* has the options that go with it. (But a
-variable ``value`` is a task's state in the ledger.) With ``unique`` or ``debounce``, tasks are *merged*: one of
-them, the *lead*, runs and *stands for* the others. A *suspect* is a task in doubt.
+A *value* is what ``per`` names, such as one customer; its *key* is a hash of it, and its *rule* has the options
+that go with it. A node runs a task only under a *claim* that the ledger has granted. A task with a rule can be
+claimed only while it has a *permit* for its value. ``state.values`` has the permits (raft/ledger/value_table.py).
+With ``unique`` or ``debounce``, tasks are *merged*: one of them, the *lead*, runs and *stands for* the others. A
+*suspect* is a task of which nobody knows yet whether it took effect.
 
-**Exclusion and limits.** A value has only as many permits as its rule allows, and a claim needs a permit. Only a
-dead letter, or a suspect that waits for a person, may get one more.
+``Admit`` answers for each task SETTLED (it has a permit), LIMITED (no permit is free), MERGED, or else the state
+that the task is in. The other commands here keep the table up to date: ``ChangeRule``, ``Expire``, ``ForgetLeads``,
+``NoteLostMerges`` and ``NoteStrays``. Old journals must replay as they did, so later rules ask for the ledger's
+version: IN_TURNS_SINCE brought ``Admit.queue`` and ``Admit.parents``, and SUBMITS_SINCE ``Admit.submits``.
 
-**Order.** The ledger does not know the order. All tasks of a value stand in one partition, and each owner of that
-partition asks for them in the order of the log. An ordered task keeps its permit until it has ended, so the next
-one cannot overtake it. After a recovery from a backup, suspects and dead letters may lack their permits, and ask,
-too.
+**Exclusion and limits.** A value has only as many permits as its rule allows. The exceptions are a dead letter and
+a suspect that waits for a person: they get a permit even if none is free.
 
-**No submit is swallowed.** A new task is merged only into an *open* one. A task stops
-being open with its first claim, so its run begins after all submits that it stands for. ``unique="unfinished"`` is
-the exception that a user asks for: such a task is open until it has ended, is told to stop, or its handler has
-submitted a successor.
+**Order.** The ledger does not check whose turn it is. All tasks of a value stand in one partition, and each owner
+of that partition asks for them in the order of the log. An ordered task keeps its permit until it has ended, so the
+next one cannot overtake it. After a recovery from a backup, suspects and dead letters may lack their permits, and
+ask, too.
+
+**No submit is swallowed.** A new task is merged only into the *open* task of its value. A task stops being open
+with its first claim, so its run begins after all submits that it stands for. ``unique="unfinished"`` is the
+exception that a user asks for: such a task is open until it has ended, is told to stop, or its own handler submits
+the next task of the value.
 
 **No submit expires early.** A task that stands for others expires only when the last of them would. With
 ``unique``, an open task that has expired stands for no new one: it is cancelled when that one asks.
 
 **Older arguments never run last.** A debounced task may ask late, because it has waited or a person has retried it.
-Then it is merged into a newer task of its value, even if that one has started or was executed (last_runs.py).
+So for debounced tasks the ledger does compare offsets and submit times. It merges the late task into a newer one of
+its value, even if that one has started or was executed (last_runs.py).
 
-A merged task never runs. It is executed when the task that stands for it is executed. If that task dies or is
-cancelled, the merged one is cancelled. Either way the ledger keeps the link until the leader has copied it to the
-log (node/leader/merge_lister.py), because a task may wait for a merged one and all that it submits. That must then
-include what the lead has submitted.
+A merged task never runs. It counts as executed when its lead is executed, and is cancelled if the lead dies or is
+cancelled. Another task may wait for the merged one and for all that it submits, and must then wait for what the
+lead has submitted. So the ledger remembers the lead of an ended task (``state.values.ended``), until the leader of
+the cluster has copied it to the log (node/leader/merge_lister.py).
 """
 
 from __future__ import annotations
@@ -80,7 +88,7 @@ def admit(state: LedgerState, command: Admit) -> Answered:
     _check(state, command)
     command = replace(command, rule=_checked(command.rule))
     spans: list[Span] = []
-    at = 0
+    at = 0  # the index of the part's first task in the command
     for part, count, outcome, fence, detail in _bound_standings(state, command):
         if outcome is Outcome.NEW and not command.rule.merges:
             for number, has_permit in _give_permits(state, command, part, at):
@@ -104,28 +112,31 @@ def _holds_back(rule: ValueRule, outcome: Outcome) -> bool:
     """Whether a task that cannot be claimed now needs a permit, so that the later ones wait for it."""
     if outcome is Outcome.DEAD:
         return bool(rule.ordered) and rule.if_dead == "wait"
-    return outcome is Outcome.SUSPECT and rule.keeps_order
+    return outcome is Outcome.SUSPECT and rule.keeps_order  # ordered, or debounced
 
 
 def change_rule(state: LedgerState, command: ChangeRule) -> Done:
+    """After a deploy: gives these tasks' permits the new rule, if it differs only in numbers and ``if_dead``."""
     state.check_ids("ids", command.ids)
     rule = _checked(command.rule)
     for permit in list(state.values.of(command.ids)):
         if rule.is_like(permit.rule) and not permit.is_running:
             permit.rule = rule
-            state.values.freed.append(permit.key)
+            state.values.freed.append(permit.key)  # so that nodes look at its waiting tasks again
             if rule.ordered and rule.if_dead == "run" and isinstance(state.states.get(permit.id), Dead):
                 state.values.remove([permit])
     return Done()
 
 
 def forget_leads(state: LedgerState, command: ForgetLeads) -> Done:
+    """Forgets the leads of these merged tasks that have ended, because the log has them now."""
     state.check_ids("ids", command.ids)
     state.values.ended.remove(command.ids)
     return Done()
 
 
 def expire(state: LedgerState, command: Expire) -> Done:
+    """Cancels these expired tasks, except those that stand for a task which has not expired."""
     state.check_ids("ids", command.ids)
     values = state.values
     fresh = {
@@ -137,13 +148,16 @@ def expire(state: LedgerState, command: Expire) -> Done:
 
 
 def note_lost_merges(state: LedgerState, command: NoteLostMerges) -> Done:
+    """After a recovery from a backup, the ledger may not know into which lead a task was merged. This notes all
+    possible leads, so that a task that waits for the merged one waits for each of them."""
     for each in command.merges:
         state.check_ids("merges.ids", each.ids)
         state.check_ids("merges.leads", each.leads)
     lost_leads = state.values.lost_leads
     for each in command.merges:
         lost_leads.add(each)
-        # The tasks that were merged into one of these before the backup will count as executed with it.
+        # One of these tasks may be a lead itself in the backup. The tasks that were merged into it will count as
+        # executed with it, so they get the same possible leads.
         for permit in state.values.of(each.ids):
             for ids, _, _ in state.under(state.merged, permit.merge) if permit.merge else ():
                 lost_leads.add(replace(each, ids=ids))
@@ -152,6 +166,8 @@ def note_lost_merges(state: LedgerState, command: NoteLostMerges) -> Done:
 
 
 def note_strays(state: LedgerState, command: NoteStrays) -> Done:
+    """Notes until when nodes must search all partitions for *strays*: ordered tasks that stand in any partition,
+    because their submitter did not know the rule. ``command.order`` is the name that ``ordered`` gives."""
     check_text("order", command.order)
     check_number("ms", command.ms, 0, state.settings.retry_delay_ms_max)
     until_ms = state.values.strays_until_ms
@@ -188,16 +204,20 @@ def _checked(rule: ValueRule) -> ValueRule:
 
 
 def _bound_standings(state: LedgerState, command: Admit) -> Iterator[tuple[Ids, int, Outcome, int, int]]:
+    """Like ``_standings``, but STALE for an id that is *bound* to another submit: if the log has several submits of
+    one id with different arguments, only the first that asks may run (fingerprints.py)."""
     for ids, count, may_go_on in bind(state, command.ids, command.fingerprints):
         yield from _standings(state, ids) if may_go_on else [(ids, count, Outcome.STALE, 0, 0)]
 
 
 def _standings(state: LedgerState, ids: Ids) -> Iterator[tuple[Ids, int, Outcome, int, int]]:
-    for part, count, value in state.parts(ids):
-        if value is None:
+    """Yields the ids in parts that are in one state: (ids, count, outcome, fence, detail). NEW: it may be claimed.
+    ``fence`` is the number of a suspect's lost claim, and ``detail`` the holder of an open claim; else 0."""
+    for part, count, task_state in state.parts(ids):
+        if task_state is None:
             yield from ((some, number, outcome, 0, 0) for some, number, outcome in state.unknown(part))
         else:
-            yield part, count, *standing(value)
+            yield part, count, *standing(task_state)
 
 
 def _give_permits(state: LedgerState, command: Admit, ids: Ids, at: int) -> list[tuple[int, bool]]:
@@ -206,7 +226,7 @@ def _give_permits(state: LedgerState, command: Admit, ids: Ids, at: int) -> list
     rule = command.rule
     tasks = [*ids]
     end = at + len(tasks)
-    keys = _KEY.findall(command.keys, at * KEY_BYTES, end * KEY_BYTES)
+    keys = _KEY.findall(command.keys, at * KEY_BYTES, end * KEY_BYTES)  # it has them one after the other
     alike = repeat(command.handler), repeat(rule), repeat(command.partition)
     permits: Iterator[Permit] = map(
         Permit, tasks, keys, *alike, command.offsets[at:end], repeat(state.now_ms)
@@ -218,26 +238,29 @@ def _give_permits(state: LedgerState, command: Admit, ids: Ids, at: int) -> list
 
 
 def _admit_one(state: LedgerState, command: Admit, task_id: TaskId, at: int) -> Outcome:
+    """Gives a permit to the command's task with the index ``at``, or merges it. SETTLED: it has a permit."""
     values = state.values
     rule = command.rule
     if task_id in values.permits:
         return Outcome.SETTLED
     key = command.keys[at * KEY_BYTES : (at + 1) * KEY_BYTES]
-    value = state.states.get(task_id)
-    if isinstance(value, MergedTask):
+    task_state = state.states.get(task_id)
+    if isinstance(task_state, MergedTask):
         return Outcome.MERGED  # by an earlier id of this command
     # A task that waits for a person is stored outside of the partitions, and no node would ask for it again. So it
     # gets its permit even if none is free.
-    is_parked = isinstance(value, Dead) or (isinstance(value, Suspect) and bool(value.held_by))
+    is_parked = isinstance(task_state, Dead) or (isinstance(task_state, Suspect) and bool(task_state.held_by))
     if not (is_parked or values.free(key, rule)):
         return Outcome.LIMITED
     permit = Permit(task_id, key, command.handler, rule, command.partition, command.offsets[at], state.now_ms)
-    permit.was_claimed = isinstance(value, Suspect | Dead)  # it does not wait for a worker
+    # Such a task was claimed before it got this permit, so it must not count as waiting for its first worker.
+    permit.was_claimed = isinstance(task_state, Suspect | Dead)
     if rule.debounce_ms:
         permit.first_ms = permit.last_ms = command.times_ms[at]
     submit = _submit_of(state, command, at, task_id)
     if submit is not None and rule.debounce_ms and not permit.was_claimed:
         if submit.passes:
+            # It overtakes an older task that still waits. Remember its run, so that the older one does not follow.
             values.last_runs.expect(key)
         if _is_late(submit) and (outcome := _merge_into_newer(state, permit, submit)) is not None:
             return outcome
@@ -251,8 +274,8 @@ def _admit_one(state: LedgerState, command: Admit, task_id: TaskId, at: int) -> 
             _cancel_expired(state, other.id)
             permit.is_open = True
         elif state.entries + values.ended.runs < state.settings.entries_max // 2:
-            # Each merged task takes an entry of the ledger, and half of these are kept for claims. Beyond that, the
-            # task gets a permit of its own.
+            # A merged task takes an entry of the ledger, also while it is in ``ended`` (``runs`` counts these).
+            # Half of all entries are kept for claims. Beyond that, the task gets a permit of its own.
             return _merge(state, permit, submit, other)
     values.add([permit])
     if submit is not None:
@@ -269,19 +292,23 @@ def _admit_one(state: LedgerState, command: Admit, task_id: TaskId, at: int) -> 
 def _submit_of(state: LedgerState, command: Admit, at: int, task_id: TaskId) -> SubmitTimes | None:
     if state.version < SUBMITS_SINCE or not (command.submits and command.rule.merges):
         return None
-    value = state.states.get(task_id)
-    if isinstance(value, Waiting) and value.how == "revived":
+    task_state = state.states.get(task_id)
+    if isinstance(task_state, Waiting) and task_state.how == "revived":
+        # A person has retried it, which appends it to the log again.
         return replace(command.submits[at], has_moved=True)
     return command.submits[at]
 
 
 def _is_late(submit: SubmitTimes) -> bool:
-    """Whether a newer task may have got its permit first. All other tasks ask in the order of their submits."""
+    """Whether a newer task may have got its permit first: this one had a delay or ``after`` (``has_waited``), or
+    was appended to the log again (``has_moved``). All other tasks ask in the order of their submits."""
     return submit.has_waited or submit.has_moved
 
 
 def _merge_into_newer(state: LedgerState, late: Permit, submit: SubmitTimes) -> Outcome | None:
-    """Returns None if the ledger knows of no newer task that is executed, or has a permit. HELD: ask again."""
+    """Merges a late debounced task into a newer one that was executed (EXECUTED), or has a permit (MERGED).
+
+    Returns None if the ledger knows of no such task, and HELD if the node must ask again later."""
     values = state.values
     order = order_of(late, submit)
     last = values.last_runs.of(late.key)
@@ -307,37 +334,43 @@ def _merge_into_newer(state: LedgerState, late: Permit, submit: SubmitTimes) -> 
 
 
 def _is_outdated_by(task: SubmitOrder, run: SubmitOrder) -> bool:
-    # The run may be much older than the log. Offsets begin at 0 again when Kafka's topic is created again.
+    # If Kafka's topic was created again since the run, offsets have begun at 0 again, and a new task seems to be
+    # before the run. So the submit times must not contradict the offsets.
     return task.is_before(run) and task.at_ms <= run.at_ms + CLOCKS_APART_MS
 
 
 def _expires_unrun(state: LedgerState, command: Admit, submit: SubmitTimes, other: Permit) -> bool:
     """Whether the open task had expired when this one came, or expires before its retry is due."""
-    value = state.states.get(other.id)
+    task_state = state.states.get(other.id)
     from_ms = state.values.expires_from_ms(other.id)
-    if not (command.expires_ms and from_ms and command.rule.unique) or not isinstance(value, Waiting | None):
+    if not (command.expires_ms and from_ms and command.rule.unique) or not isinstance(
+        task_state, Waiting | None
+    ):
         return False
-    wait_ms = 0 if value is None else max(0, value.due_ms - state.now_ms)
+    wait_ms = 0 if task_state is None else max(0, task_state.due_ms - state.now_ms)
     return from_ms + command.expires_ms < submit.expires_from_ms + wait_ms
 
 
 def _cancel_expired(state: LedgerState, task_id: TaskId) -> None:
     ids = ids_of([task_id])
-    value = state.states.get(task_id)
-    state.move(ids, 1, value, Cancelled(0 if value is None else value.fence, EXPIRED, state.now_ms))
+    task_state = state.states.get(task_id)
+    state.move(
+        ids, 1, task_state, Cancelled(0 if task_state is None else task_state.fence, EXPIRED, state.now_ms)
+    )
     state.events.append(Deleted(ids, EXPIRED))
 
 
 def _must_run_itself(state: LedgerState, command: Admit, at: int, other: Permit) -> bool:
     """Whether the open task of the value cannot stand for this one."""
     if other.rule.unique != command.rule.unique:
-        return True  # the other task may have started, or have arguments that are too old
+        # The rule has changed. Under its own rule, the open task may have started, or have older arguments.
+        return True
     if state.version < IN_TURNS_SINCE:
         return False
     queue = state.values.queues.get(other.id, command.queue)
     if queue != command.queue and _is_paused(state, queue) and not _is_paused(state, command.queue):
-        return True
-    # If its handler has submitted this task, its run is over, or as good as over.
+        return True  # the open task waits in a paused queue, and this one need not
+    # If the open task's handler has submitted this one, that run is over, or as good as over.
     return other.was_claimed and other.id in command.parents[at : at + 1]
 
 
@@ -346,15 +379,18 @@ def _is_paused(state: LedgerState, queue: str) -> bool:
 
 
 def _is_untouched(state: LedgerState, task_id: TaskId) -> bool:
-    """Whether the task has neither been claimed, nor retried by a person."""
-    value = state.states.get(task_id)
-    return value is None or (isinstance(value, Waiting) and value.how == "held")
+    """Whether the task has neither been claimed, nor retried by a person. A reschedule makes it "held"."""
+    task_state = state.states.get(task_id)
+    return task_state is None or (isinstance(task_state, Waiting) and task_state.how == "held")
 
 
 def _merge(state: LedgerState, new: Permit, submit: SubmitTimes | None, old: Permit) -> Outcome:
+    """Merges a task that asks (``new``) with the open one (``old``). The open one stays the lead (MERGED), unless
+    the rule is a debounce and the other has the newer arguments (SETTLED)."""
     values = state.values
     is_newer = new.offset > old.offset if new.partition == old.partition else new.last_ms >= old.last_ms
-    is_newer |= submit is not None and _is_late(submit)  # or ``_merge_into_newer`` would have taken it
+    # A late debounced task gets here only if ``_merge_into_newer`` has found no newer one.
+    is_newer |= submit is not None and _is_late(submit)
     if not (new.rule.debounce_ms and is_newer):
         _merge_into(state, new.id, old)
         _keep_fresh(state, old, submit)
@@ -377,13 +413,14 @@ def _keep_fresh(state: LedgerState, lead: Permit, merged: SubmitTimes | None) ->
     """The lead must not expire before the task that was merged into it would."""
     submits = state.values.submits
     if merged is not None and merged.expires_from_ms > state.values.expires_from_ms(lead.id):
-        own = submits.get(lead.id) or SubmitTimes(lead.last_ms, 0)  # its permit is from before version 8
+        # A lead that got its permit before SUBMITS_SINCE has no entry in ``submits``.
+        own = submits.get(lead.id) or SubmitTimes(lead.last_ms, 0)
         submits[lead.id] = replace(own, expires_from_ms=merged.expires_from_ms)
 
 
 def _merge_into(state: LedgerState, task_id: TaskId, lead: Permit, had_permit: bool = False) -> None:
     ids = ids_of([task_id])
-    value = state.states.get(task_id)
-    fence = value.fence if value is not None and state.version >= SUBMITS_SINCE else 0
-    state.move(ids, 1, value, MergedTask(fence, state.values.merge_number(lead)))
+    task_state = state.states.get(task_id)
+    fence = task_state.fence if task_state is not None and state.version >= SUBMITS_SINCE else 0
+    state.move(ids, 1, task_state, MergedTask(fence, state.values.merge_number(lead)))
     state.events.append(TasksMerged(ids, lead.id, had_permit))

@@ -10,7 +10,7 @@ from oncekeeper.message.wire import decode_task
 from oncekeeper.node.coordinator.base import messages as m
 from oncekeeper.node.coordinator.base.slices import TaskSlice
 from oncekeeper.node.coordinator.waiting import delays
-from oncekeeper.node.coordinator.waiting.delays import due_by_message, is_kept
+from oncekeeper.node.coordinator.waiting.delays import always_goes_to_store, due_by_message
 from oncekeeper.node.coordinator.waiting.store_answers import answer_of_store
 from oncekeeper.node.operations.reschedule import (
     NoSuchTask,
@@ -321,7 +321,7 @@ def test_a_dead_letter_that_is_brought_back_does_not_wait_for_the_time_of_its_me
     ((_, task),) = world.log.parked("dead", 0, 10)
     piece = TaskSlice(0, 1, 0, decode_task(task.message), 0, 1)
     assert due_by_message(piece) == 0
-    assert not is_kept(piece.batch)
+    assert not always_goes_to_store(piece.batch)
 
 
 def test_a_task_in_its_paused_queue_is_not_rescheduled_by_the_row_that_a_new_owner_has_written_again() -> (

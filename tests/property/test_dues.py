@@ -209,7 +209,7 @@ def test_tasks_in_hand_are_not_fetched_again_when_the_rest_of_their_row_is_loade
     (fetch,) = (each for each in it.poll(1_000, 50) if isinstance(each, FetchDue))
     it.fetched(fetch, [(row, None)])
     it.settled(row, 0, 3)
-    it.left(row, 8, 2)
+    it.release(row, 8, 2)
     it.resumed([WaitRow(1_000, 0, 2, 8)])
     assert it.poll(1_000, 50) == [FetchDue((WaitRow(1_000, 0, 8, 2),))]
 

@@ -263,12 +263,12 @@ class DueFetched(msgspec.Struct, frozen=True):
 
 
 class DueEnqueued(msgspec.Struct, frozen=True):
-    """The answer to EnqueueDue. Tasks were appended to ``partitions``. ``left``: entries that cannot be decoded,
-    and so were not appended."""
+    """The answer to EnqueueDue. Tasks were appended to ``partitions``. The ``undecodable`` entries were
+    not."""
 
     enqueue: EnqueueDue
     partitions: frozenset[int]
-    left: tuple[tuple[WaitRow, Fetched | Undecodable], ...] = ()
+    undecodable: tuple[tuple[WaitRow, Fetched | Undecodable], ...] = ()
 
 
 class LookedUp(msgspec.Struct, frozen=True):

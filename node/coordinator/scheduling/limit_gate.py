@@ -2,11 +2,14 @@
 
 The ledger enforces the limits (raft/ledger/limits.py). This node reads its own replica first, so that it rarely
 asks in vain. If nothing is free, it asks once for one task, in order to be refused: that gives it a *ticket*, a
-place in the ledger's queue of those who wait for the limit. Then it waits for its turn. Each lane (a pool of
-workers) asks for itself, so that none of them can starve another.
+place in the ledger's *limit queue* of those who wait for the limit. Then it waits for its turn.
 
-A *scope* names a limit, such as "queue:mail". A task's *sort key* says since when it is ready, and how urgent it
-is. The tickets are in that order.
+A *lane* is one of the node's pools of workers, and has a *slot* for each task that it can hold. Each lane asks for
+itself, so that none of them can starve another. A *look* is one round in which the node decides what to claim.
+
+A *scope* names a limit, such as "queue:mail". A task's *sort key* is a pair: the time since which it is ready (made
+earlier if it is urgent), and a number that breaks ties. The lowest key is next, also among the tickets. Within a
+node that time is by the monotonic clock, and in the ledger by the wall clock.
 
 The application's code may declare limits. They are proposed when the node has a session. Until the ledger has
 answered, the node claims no task that they concern.
@@ -32,7 +35,8 @@ LIMITED_SINCE = 2
 """The version of the ledger that brought limits."""
 LOOK_MS_MIN = 20
 LOOK_MS_MAX = 500
-ANSWERS = 4
+"""With LOOK_MS_MIN: the bounds of the wait for the next look, after a limit has held tasks back."""
+ANSWER_TIME_FACTOR = 4
 """A claimed task gets this multiple of the ledger's answer time to start, because a busy machine also starts tasks
 slowly."""
 FADING = 0.9
@@ -61,7 +65,10 @@ def declared_limits(handlers: Mapping[str, HandlerInfo]) -> dict[str, Limit]:
 
 
 def too_many_reserved(reserved: int, slots: Mapping[str, int]) -> str:
-    """Returns an error text if all queues together reserve too many slots; "" if the slots fit."""
+    """Returns an error text if all queues together reserve too many slots; "" if the slots fit.
+
+    ``slots``: of each kind of pool. The pool of threads ("io") is the measure, and one of its slots must stay
+    unreserved."""
     most = max(0, slots.get("io", 0) - 1)
     if reserved <= most:
         return ""
@@ -76,9 +83,9 @@ class LimitGate:
         not count them against the limits yet, so this node must."""
         self._wall_ahead_ms = 0
         """How far the wall clock is ahead of the monotonic one."""
-        self._undeclared: dict[str, PutLimit] = {}
-        """The application's limits that the ledger has not confirmed yet, by scope."""
-        self._declaring: dict[str, PutLimit] = {}  # in a proposal that the ledger has not answered
+        self._unconfirmed: dict[str, PutLimit] = {}
+        """By scope: the commands that set or remove the application's limits, until the ledger has answered."""
+        self._declaring: dict[str, PutLimit] = {}  # those that were proposed, until that answer
         self._session = 0
         """This node's session at the last ``begin``."""
         self._now_ms = 0
@@ -89,62 +96,63 @@ class LimitGate:
         self._weights: dict[str, int] = {}
         """The share of the workers' time of each queue that has a limit."""
         self.reserved: dict[str, int] = {}
-        """For each queue that has some: how many slots long tasks of other queues do not take."""
+        """For each queue that reserves slots: how many. Long-running tasks of other queues do not get these."""
         self.look_ms: int | None = None
-        """When to try to claim again, because a limit may allow more then. None: no limit has held anything
-        back."""
+        """When the next look is due (monotonic clock), because a limit may allow more then. None: no limit has held
+        anything back in the last look."""
 
     # --- what the code declares -------------------------------------------------------------------------------
 
     def declare(self, handlers: Mapping[str, HandlerInfo]) -> None:
-        """Notes the application's limits. Limits that only its earlier code declared are removed."""
+        """Notes what to propose: the application's limits, and the removal of those that it no longer declares."""
         declared = declared_limits(handlers)
         apps = {info.app for info in handlers.values()}
 
         def is_ours(scope: str, limit: Limit) -> bool:
-            """Other nodes may run another application, or a newer one. Their limits must stay."""
+            """Whether this application has declared the limit. Other nodes may run another application, or newer
+            code with further handlers, and their limits must stay."""
             kind, _, name = scope.partition(":")
             return limit.owner == "code" and (name in handlers if kind == "handler" else limit.by in apps)
 
         known = self._ledger.limits.by_scope
         gone = [scope for scope, limit in known.items() if is_ours(scope, limit) and scope not in declared]
-        self._undeclared = {scope: PutLimit(scope, limit) for scope, limit in declared.items()}
-        self._undeclared |= {scope: PutLimit(scope, None, "code") for scope in gone}
+        self._unconfirmed = {scope: PutLimit(scope, limit) for scope, limit in declared.items()}
+        self._unconfirmed |= {scope: PutLimit(scope, None, "code") for scope in gone}
 
     @property
     def has_business(self) -> bool:
-        """Whether it has limits to declare, or has asked for a look."""
-        return bool(self._undeclared) or self.look_ms is not None
+        """Whether there are limits to propose, or tasks that a limit has held back."""
+        return bool(self._unconfirmed) or self.look_ms is not None
 
     def declarations(self) -> list[PutLimit]:
         """Returns what to propose now."""
-        if not self._undeclared or self._declaring or self._ledger.version < LIMITED_SINCE:
+        if not self._unconfirmed or self._declaring or self._ledger.version < LIMITED_SINCE:
             return []
-        self._declaring = self._undeclared
-        return list(self._undeclared.values())
+        self._declaring = self._unconfirmed
+        return list(self._unconfirmed.values())
 
     def declared(self) -> None:
         """The ledger has answered the declarations."""
-        if self._undeclared is self._declaring:  # else the application was changed meanwhile
-            self._undeclared = {}
+        if self._unconfirmed is self._declaring:  # else the application was changed meanwhile
+            self._unconfirmed = {}
         self._declaring = {}
 
     def is_limited(self, queue: str, handler: str) -> bool:
-        if not self._ledger.limits.by_scope and not self._undeclared:
+        if not self._ledger.limits.by_scope and not self._unconfirmed:
             return False
         return self._counts(f"queue:{queue}") or self._counts(f"handler:{handler}")
 
     def _counts(self, scope: str) -> bool:
         """Whether the scope has a limit, or will have one when the ledger has answered the declarations."""
-        declared = self._undeclared.get(scope)
+        declared = self._unconfirmed.get(scope)
         limit = self._ledger.limits.by_scope.get(scope) or (declared.limit if declared else None)
         return limit is not None and limit.counts
 
     # --- sort keys --------------------------------------------------------------------------------------------
 
     def set_clocks(self, now_ms: int, wall_ms: int) -> None:
-        """Notes how the wall clock relates to the monotonic one. Small changes are ignored, because they would mix
-        up tasks that were submitted a millisecond apart."""
+        """Notes how far the wall clock is ahead of the monotonic one. Sort keys are converted by that difference.
+        If it followed each small change, two tasks that were submitted a millisecond apart could swap places."""
         if abs(wall_ms - now_ms - self._wall_ahead_ms) > CLOCKS_DIFFER_MS:
             self._wall_ahead_ms = wall_ms - now_ms
 
@@ -153,6 +161,7 @@ class LimitGate:
         batch = piece.batch
         if not self.is_limited(batch.queue, batch.handler):
             return None
+        # All these are wall-clock times, and 0 if they are unknown.
         since_ms = piece.ready_ms or max(batch.submitted_ms, batch.due_ms) or wall_ms
         # A client whose clock is far ahead must not put its tasks behind all that come later.
         return min(since_ms, wall_ms + CLOCKS_DIFFER_MS) - self._wall_ahead_ms
@@ -194,12 +203,12 @@ class LimitGate:
         return self._room(queue, handler, lane, sort_key, queues_up=True)
 
     def free(self, queue: str, handler: str, lane: int, sort_key: SortKey) -> int:
-        """Like ``room``, but never asks for a ticket in the ledger's queue. That is for tasks that do not wait
-        here: their ticket would hold up other nodes after they have left."""
+        """Like ``room``, but never asks for a ticket. That is for tasks that this node borrows from another one.
+        They do not wait here for the limit, so their ticket would stay behind and hold up other nodes."""
         return self._room(queue, handler, lane, sort_key, queues_up=False)
 
     def _room(self, queue: str, handler: str, lane: int, sort_key: SortKey, queues_up: bool) -> int:
-        if self._undeclared and not self._undeclared.keys().isdisjoint(
+        if self._unconfirmed and not self._unconfirmed.keys().isdisjoint(
             (f"queue:{queue}", f"handler:{handler}")
         ):
             return 0
@@ -224,7 +233,8 @@ class LimitGate:
         return 0
 
     def rival(self, queue: str, handler: str, lane: int) -> SortKey | None:
-        """Returns the sort key of the first tasks that wait for the same limits in another node or lane."""
+        """Returns the sort key, by this node's clock, of the first ticket that another node or lane has for one of
+        the same limits; None if there is none. By it the caller sees whether more urgent tasks pass its own."""
         limits = self._ledger.limits
         if not limits.queue.tickets or not (scopes := limits.of(queue, handler)):
             return None
@@ -235,8 +245,9 @@ class LimitGate:
         return None
 
     def start_within_ms(self, scopes: Scopes, value_window_ms: int = 0) -> int:
-        """Returns how long after they were claimed tasks must have started; 0: at any time.
+        """Returns how long after their claim was sent tasks must have started; 0: at any time.
 
+        ``value_window_ms``: the window of the tasks' rate for each value of ``per``; 0 if they have no such rate.
         A longer time lowers the rate that tasks can reach, so it is as short as the ledger's answers allow.
         """
         limits = (self._ledger.limits.by_scope.get(scope) for scope in scopes)
@@ -246,7 +257,8 @@ class LimitGate:
         if not windows:
             return 0
         return min(
-            max(usual_start_within_ms(min(windows)), int(ANSWERS * self.answer_ms)), START_WITHIN_MS_MAX
+            max(usual_start_within_ms(min(windows)), int(ANSWER_TIME_FACTOR * self.answer_ms)),
+            START_WITHIN_MS_MAX,
         )
 
     def claimed(self, lane: int, scopes: Scopes, count: int) -> None:

@@ -35,7 +35,7 @@ from oncekeeper.node.coordinator.base.loans import (
 from oncekeeper.node.coordinator.base.slices import GUEST, SliceState, TaskSlice
 from oncekeeper.node.coordinator.scheduling.lane import Lane
 from oncekeeper.node.coordinator.scheduling.lanes import Lanes
-from oncekeeper.node.coordinator.scheduling.limit_gate import ANSWERS, LimitGate
+from oncekeeper.node.coordinator.scheduling.limit_gate import ANSWER_TIME_FACTOR, LimitGate
 from oncekeeper.node.coordinator.scheduling.urgency import ready_ms_of
 from oncekeeper.node.coordinator.sharing.heard_offers import HeardOffers
 from oncekeeper.raft.ledger.limit_queue import SortKey
@@ -90,7 +90,7 @@ class Borrower:
         return next((self._late_ms(each) for each in self._asking.values() if each.slots), None)
 
     def _late_ms(self, asking: _Asking) -> int:
-        return asking.asked_ms + LOAN_MS + int(ANSWERS * self._gate.answer_ms)
+        return asking.asked_ms + LOAN_MS + int(ANSWER_TIME_FACTOR * self._gate.answer_ms)
 
     def poll(self, now_ms: int) -> None:
         for asking in self._asking.values():

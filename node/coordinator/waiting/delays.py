@@ -1,26 +1,32 @@
 """Hands delayed tasks on to the log's store when they are read, and takes them back when they are due (pure).
 
-    read, not due --Defer--> store -- due_queue.py --> a piece with a row --claimed, run, settled--> dropped
-                                                  |  retry: MoveDelayed, back to the store
+A *piece* is a ``TaskSlice``: some tasks in memory that are in the same state. The *store* is a table beside the
+log. It has a *row* for some neighbouring tasks, with their ``due_ms``. To *hand on* a piece is to write its row
+(*defer*), or to change the ``due_ms`` of the row that it has (*move*). Once there is a row, the partition's
+*position*, the offset at which its next owner would begin to read, may pass the tasks.
 
-The *store* is a table beside the log. It has a *row* for some neighbouring tasks (in memory: a *piece*), with the
-time at which they are due. To *hand on* or *defer* tasks is to write that row. Then the partition's *position*, the
-offset at which its next owner would begin to read, may pass them. An *epoch* is one ownership of a partition, and a
-*ticket* the number by which an answer names its request.
+To *load* is to read rows, to *fetch* is to read the messages of due rows, and to *drop* is to delete rows. A row's
+*way* (the field ``then``) says what happens when it is due: RUN here, or ENQUEUE at the end of the tasks' queue.
 
-A former owner of the partition may have handed a task on already, and somebody may have rescheduled it since. So
-the message alone decides whether a task goes to the store (``is_kept``), and every owner hands such a task on,
-however soon it is due. The store keeps a row that it has already, and the row alone says when the task is due.
-Otherwise a rescheduled task would run by the time in its message.
+    read, not due --defer--> row --load, due, fetch--> piece --run, ended--> row dropped
+                              ^-------move (a retry)-----'
 
-A task that is due soon after it was submitted waits in memory, unless ``per`` keeps it in order with other tasks.
-When its time has come, it is looked up in the store (``look_up``): it has a row there only if somebody rescheduled
-it, and then the row says when it is due. A piece that could not run yet is looked up or fetched again before it
-runs (``again``), for the same reason.
+**``due_ms`` is often not a time.** Numbers from WHEN_RESUMED_MS on name what else the tasks wait for: a paused
+queue (``until_resumed``), other tasks (``until_executed``), or a permit for their *value*, which is what ``per``
+names, such as one customer (``until_admitted``). ``waits_for`` tells which. Tasks that wait long for a limit or a
+worker go to the store, too (``until_needed``). In memory all these would take the room of other tasks, and hold up
+their partition's position.
 
-Tasks of a paused queue are handed on, too, until the queue is resumed (``until_resumed``). In memory they would
-take the room of other tasks, and the position of their partition could not move for as long as the pause lasts.
-The same holds for tasks that wait long for a limit or a worker (``until_needed``, node/coordinator/backlog.py).
+A reschedule changes the row, and not the message. So an owner that reads a message again must not run it by the
+time in it, even if that has come. Therefore the message alone decides whether a task goes to the store
+(``always_goes_to_store``), and every owner hands such a task on. The store keeps a row that it has already.
+
+A task that is due soon after it was submitted waits in memory, unless it is ordered or debounced. When its time has
+come, it is looked up in the store (``look_up``): it has a row there only if somebody rescheduled it, and then the
+row says when it is due. A piece that could not run yet is looked up or fetched again before it runs (``again``),
+for the same reason.
+
+Here a *ticket* is the number by which the store's answer names its request.
 """
 
 from __future__ import annotations
@@ -82,17 +88,17 @@ DEFER_ROWS_MAX = 512
 RELOAD_MS = 15_000
 """How often the rows are loaded anew, in case we were not told that somebody rescheduled tasks."""
 RELOAD_ROWS = 4_000
-"""Reloading pauses when this many rows were dropped: a node may have hundreds of partitions."""
+"""One ``poll`` reloads no further partition once it has forgotten this many loaded rows: a node may have hundreds
+of partitions."""
 LOOK_UP_MAX = 256  # pieces of one LookUp: a few milliseconds of the loop
 MOVE_STEP_MS = 100  # due times of retries are rounded up to this, so that many share one write
 _LATEST_MS = WHEN_RESUMED_MS - MOVE_STEP_MS
 """Other producers may name any year. In the store, later times mean that a task waits for something else."""
-_Kept = tuple[TaskSlice, int]
-"""A piece, and the due time that its row shall have. Times from WHEN_RESUMED_MS on stand for other waits: for a
-queue, for other tasks, or for a value."""
+_Write = tuple[TaskSlice, int]
+"""A piece, and the ``due_ms`` that its row shall have."""
 
 
-def is_kept(batch: TaskBatch) -> bool:
+def always_goes_to_store(batch: TaskBatch) -> bool:
     """Whether the tasks of this message always go to the store, whichever node reads them, and however late."""
     return is_delayed(batch) and (is_far(batch.due_ms - batch.submitted_ms) or has_order(batch))
 
@@ -100,8 +106,8 @@ def is_kept(batch: TaskBatch) -> bool:
 def due_by_message(piece: TaskSlice) -> int:
     """Returns the due time in the message, or 0 if the message does not decide when the piece may run.
 
-    For a piece from the store, only its row says when it is due. An enqueued task has waited already. The
-    messages of both may still name a due time from before a reschedule.
+    For a piece from the store, only its row says when it is due. A task that was appended to its queue when
+    it was due has waited already. The messages of both may still name a due time from before a reschedule.
     """
     return piece.batch.due_ms if piece.row is None and is_delayed(piece.batch) else 0
 
@@ -136,6 +142,7 @@ class DueEntry:
 @define(eq=False, slots=False)
 class Delays:
     _partitions: Partitions
+    """The partitions that this node owns. Its ``settled(piece)`` lets the position pass the piece."""
     _numbers: Iterator[int]
     """Gives out the tickets."""
     _due_queue: DueQueue
@@ -143,43 +150,45 @@ class Delays:
     _dependents: Dependents
     """Knows which rows wait for other tasks, and says when to look at them again."""
     _ledger: m.LedgerReads
+    """This node's replica of the ledger, which may lag."""
 
-    tasks = 0
+    tasks: int = field(default=0, init=False)
     """How many tasks are on their way to the store, or being looked up there."""
     left: LeftRows = field(factory=LeftRows, init=False)
     """Due rows that stay in the store, because their *stream* (the tasks of one queue, handler and priority) has no
     room in memory."""
-    lines_written: Mailbox[TaskSlice] = field(factory=Mailbox, init=False)
-    """Pieces that wait for their value of ``per`` (``until_admitted``), and whose rows were just written."""
+    written_for_values: Mailbox[TaskSlice] = field(factory=Mailbox, init=False)
+    """Pieces of ``until_admitted`` whose rows were just written. The caller takes them out, and tells the lines in
+    which the tasks of each value wait."""
     _wanted: set[WaitRow] = field(factory=set, init=False)
-    """Rows that were left, and are being fetched again."""
+    """Rows from ``left`` that are being fetched again."""
     _arrived: set[WaitRow] = field(factory=set, init=False)
     """Those of them that the last fetch has brought."""
-    _resumed: ResumedTasks = field(factory=ResumedTasks, init=False)
-    """Scans the store for the rows that have no due time, such as those of a queue that was resumed."""
+    _scans: ResumedTasks = field(factory=ResumedTasks, init=False)
+    """Scans the store for the rows whose ``due_ms`` is no time, such as those of a queue that was resumed."""
     _paused: frozenset[str] = frozenset()
     """The queues that are paused now."""
-    _to_defer: list[_Kept] = field(factory=list, init=False)
+    _to_defer: list[_Write] = field(factory=list, init=False)
     """The pieces that get a row with the next write."""
-    _to_move: list[_Kept] = field(factory=list, init=False)
+    _to_move: list[_Write] = field(factory=list, init=False)
     """The pieces whose row gets another due time with the next write."""
-    _deferring: dict[int, list[_Kept]] = field(factory=dict, init=False)
+    _deferring: dict[int, list[_Write]] = field(factory=dict, init=False)
     """Those of ``_to_defer`` that are being written, by ticket."""
-    _moving: dict[int, list[_Kept]] = field(factory=dict, init=False)
+    _moving: dict[int, list[_Write]] = field(factory=dict, init=False)
     """Those of ``_to_move`` that are being written, by ticket."""
     _unconfirmed: dict[TaskSlice, None] = field(factory=dict, init=False)
-    """Pieces that have their row. The position passes them when our replica of the ledger is surely up to date."""
+    """An ordered set of the pieces that have got their row, and wait for ``confirmed``. See ``deferred``."""
     _to_look: deque[TaskSlice] = field(factory=deque, init=False)
     """The pieces for which the store is asked next whether somebody has rescheduled them."""
     _looking: dict[int, list[TaskSlice]] = field(factory=dict, init=False)
     """Those for which it is being asked, by ticket."""
-    _fetching = 0
+    _fetching: int = field(default=0, init=False)
     """How many tasks are being fetched."""
-    _reload_ms = 0
+    _reload_ms: int = field(default=0, init=False)
     """When the last periodic reload began."""
     _to_reload: list[int] = field(factory=list, init=False)
     """The partitions that it has not reached yet."""
-    _is_open = False
+    _is_open: bool = field(default=False, init=False)
     """Whether the node could take tasks at the last ``poll``."""
 
     # --- partitions -------------------------------------------------------------------------------------------
@@ -191,13 +200,15 @@ class Delays:
         """
         epochs = self._partitions.epochs()
         self._due_queue.assign(epochs)
-        self._resumed.assign(epochs)
+        self._scans.assign(epochs)
         self.left.assign(epochs)
         self._wanted.clear()
-        kept = [kept for kept in self._to_defer if self._partitions.is_ours(kept[0])]
-        self.tasks -= sum(piece.count for piece, _ in self._to_defer) - sum(piece.count for piece, _ in kept)
-        self._to_defer = kept
-        self._to_move = [kept for kept in self._to_move if self._partitions.is_ours(kept[0])]
+        writes = [write for write in self._to_defer if self._partitions.is_ours(write[0])]
+        self.tasks -= sum(piece.count for piece, _ in self._to_defer) - sum(
+            piece.count for piece, _ in writes
+        )
+        self._to_defer = writes
+        self._to_move = [write for write in self._to_move if self._partitions.is_ours(write[0])]
         looked = deque(piece for piece in self._to_look if self._partitions.is_ours(piece))
         self.tasks -= sum(piece.count for piece in self._to_look) - sum(piece.count for piece in looked)
         self._to_look = looked
@@ -208,9 +219,10 @@ class Delays:
         self._due_queue.assign(self._partitions.epochs())
         self.left.assign(self._partitions.epochs())
         self._wanted.clear()
-        self._resumed.pause(queues, self._partitions.epochs())
+        self._scans.pause(queues, self._partitions.epochs())
 
     def changed(self, partitions: Iterable[int]) -> None:
+        """Somebody has rescheduled tasks of these partitions, so their rows are loaded anew."""
         for number in partitions:
             self._due_queue.reload(number)
 
@@ -229,6 +241,7 @@ class Delays:
             self._move(piece, -(-due_ms // MOVE_STEP_MS) * MOVE_STEP_MS)
 
     def _move(self, piece: TaskSlice, due_ms: int) -> None:
+        # A piece may be *joined* from tasks that were submitted one by one. A row has only neighbours of one batch.
         self._to_move += [(part, due_ms) for part in piece.unjoined()]
 
     def _defer(self, piece: TaskSlice, due_ms: int) -> None:
@@ -239,15 +252,16 @@ class Delays:
         """Lets the piece wait in the store until its queue is resumed.
 
         ``may_have_run``: the tasks are so old that they may have run, and the ledger has forgotten it. The row
-        records that, because after a long pause all tasks are old, also those that surely have not run.
+        records that, because after a long pause all tasks are old, also those that surely have not run. The queue's
+        number is even, and such a row has the odd number after it.
         """
-        self._without_time(piece, when_resumed(piece.batch.queue) + may_have_run)
+        self._without_time(piece, when_resumed(piece.batch.queue) + int(may_have_run))
 
     def until_needed(self, piece: TaskSlice, may_have_run: bool) -> None:
         """Lets a piece that may run wait in the store until its stream has room.
 
-        A new row says that its tasks wait for their queue, which is not paused. So every owner of the partition
-        finds them due.
+        There is no ``due_ms`` for this wait. A piece without a row is stored as if its queue were paused. The queue
+        is not, so every owner of the partition finds the row due. A piece that has a row keeps it.
         """
         if piece.row is None:
             self.until_resumed(piece, may_have_run)
@@ -271,7 +285,8 @@ class Delays:
                 self._due_queue.again(row, row.offset, row.count)
 
     def until_executed(self, piece: TaskSlice, before: Before, may_have_run: bool) -> None:
-        """Lets the piece wait in the store until a task before it has ended."""
+        """Lets the piece wait in the store until a task that must be executed first (``before.awaited``) ends.
+        ``may_have_run``: as in ``until_resumed``."""
         self._without_time(piece, when_executed(before.key, may_have_run))
 
     def until_admitted(self, piece: TaskSlice, due_ms: int) -> bool:
@@ -289,16 +304,16 @@ class Delays:
         elif piece.row.due_ms == due_ms:
             # The queue was resumed and is paused again, for example: the row in the store is still right.
             for offset, count in piece.places():
-                self._due_queue.left(piece.row, offset, count)
+                self._due_queue.release(piece.row, offset, count)
             self._note_dependents([(piece, due_ms)])
         else:
             self._move(piece, due_ms)
 
-    def _written(self, written: list[_Kept]) -> None:
+    def _written(self, written: list[_Write]) -> None:
         """Makes written tasks due at once if their queue is not paused. The search for such rows (resumed.py) may
         have run before the write, and missed them."""
         self._note_dependents(written)
-        self.lines_written += [
+        self.written_for_values += [
             piece
             for piece, due_ms in written
             if waits_for(due_ms) is WaitsFor.VALUE and self._partitions.is_ours(piece)
@@ -311,18 +326,18 @@ class Delays:
             and self._partitions.is_ours(piece)
         )
 
-    def _note_dependents(self, written: list[_Kept]) -> None:
+    def _note_dependents(self, written: list[_Write]) -> None:
         for piece, due_ms in written:
             if waits_for(due_ms) is WaitsFor.TASKS and self._partitions.is_ours(piece):
                 self._dependents.stored(WaitRow(due_ms, piece.partition, piece.offset, piece.count), piece)
 
     def deferred(self, ticket: int) -> list[TaskSlice]:
-        """The store has written the tasks. Returns the pieces that ``confirmed`` must get once our replica of the
-        ledger is up to date.
+        """The store has written the rows of this request. Returns the pieces that the position may not pass yet.
+        The caller lets our replica of the ledger catch up, and then gives each to ``confirmed``.
 
-        A task may have ended before its row was written. Nobody else would delete that row before its wait is over,
-        which may be never. But a task that only seems cancelled, because our replica lacks its retry, needs its
-        row.
+        A task may have been cancelled just before its row was written. That row would stay until its wait is over,
+        which may be never, so ``confirmed`` deletes it. A lagging replica cannot decide that: it may lack the
+        cancel, or show a task as cancelled that a person has retried since.
         """
         unsure: list[TaskSlice] = []
         written = self._deferring.pop(ticket)
@@ -376,8 +391,8 @@ class Delays:
 
     @property
     def keeps_up(self) -> bool:
-        """Whether reading may go on. Slices count, too, because each status and each garbage collection walks
-        through all of them without giving way to the event loop."""
+        """Whether the store writes fast enough that reading may go on. The number of pieces is bounded, too:
+        status reports and Python's garbage collector visit each piece, and block the event loop meanwhile."""
         return self.tasks < DEFERRING_MAX and len(self._to_defer) < DEFERRING_SLICES_MAX
 
     def _writes(self) -> Iterator[m.Effect]:
@@ -387,7 +402,7 @@ class Delays:
             ticket = next(self._numbers)
             self._deferring[ticket] = self._to_defer[:DEFER_ROWS_MAX]
             self._to_defer = self._to_defer[DEFER_ROWS_MAX:]
-            yield m.Defer(ticket, tuple(_deferral(*kept) for kept in self._deferring[ticket]))
+            yield m.Defer(ticket, tuple(_deferral(*write) for write in self._deferring[ticket]))
         if self._to_move and not self._moving:
             ticket = next(self._numbers)
             self._moving[ticket] = self._to_move
@@ -407,11 +422,11 @@ class Delays:
         """Whether only time, or an answer of the store, can give ``poll`` or ``fetch_left`` something to do."""
         if self._to_defer or self._to_move or self._to_reload or self._to_look or self._dependents.due:
             return False
-        return not (self.left.tasks or self._resumed.is_scanning) and self._due_queue.is_idle
+        return not (self.left.tasks or self._scans.is_scanning) and self._due_queue.is_idle
 
     def poll(self, now_ms: int, wall_ms: int, is_open: bool, room: int) -> Iterator[m.Effect]:
-        """Yields the writes to the store. If ``is_open``, also yields fetches of due tasks, about ``room`` at
-        most."""
+        """Yields the writes to the store. If the node can take tasks (``is_open``), also yields the loads, and
+        fetches of about ``room`` due tasks at most."""
         if self._to_defer or self._to_move:
             yield from self._writes()
         self._is_open = is_open
@@ -419,9 +434,11 @@ class Delays:
             return
         if now_ms - self._reload_ms > RELOAD_MS:
             self._reload_ms = now_ms
-            self._wanted.clear()  # they are not fetched if the clock was set back
+            # If the wall clock was set back, a wanted row is not due any more, and does not arrive. ``fetch_left``
+            # must not go on waiting for it.
+            self._wanted.clear()
             self._to_reload = list(self._partitions.epochs())
-            self._resumed.scan(self._partitions.epochs())
+            self._scans.scan(self._partitions.epochs())
         given_up = 0
         while self._to_reload and given_up < RELOAD_ROWS:
             given_up += self._due_queue.reload(self._to_reload.pop())
@@ -438,7 +455,7 @@ class Delays:
             else:
                 yield effect
         if not self._due_queue.has_due:
-            yield from self._resumed.loads()
+            yield from self._scans.loads()
 
     def _by_queue(self, effect: EnqueueDue) -> Iterator[EnqueueDue]:
         """Makes one EnqueueDue for each queue that has partitions of its own.
@@ -452,16 +469,17 @@ class Delays:
 
     def loaded(self, event: m.DueLoaded) -> None:
         if is_scan(event.load):
-            self._due_queue.resumed(self._dependents.unknown(self._resumed.loaded(event.load, event.rows)))
+            self._due_queue.resumed(self._dependents.unknown(self._scans.loaded(event.load, event.rows)))
         else:
             self._due_queue.loaded(event.load, event.rows)
 
     def found_hash_ranges(self) -> Sequence[tuple[int, int]]:
-        """Returns where the scans have met rows that wait for values: each partition, and the first hash of the
-        range."""
-        return self._resumed.hash_ranges.take()
+        """Returns (partition, first hash of a range) for the ranges in which scans have met rows of
+        ``until_admitted`` since the last call. The hashes of one handler's values lie in one range."""
+        return self._scans.hash_ranges.take()
 
     def hurry(self, row: WaitRow) -> None:
+        """Makes a row due now whose wait may be over, without waiting until it is loaded in its turn."""
         self._due_queue.hurry(row)
 
     def is_in_hand(self, partition: int, offset: int) -> bool:
@@ -486,9 +504,13 @@ class Delays:
         return [DueEntry(*each) for each in self._due_queue.fetched(event.fetch, event.found)]
 
     def enqueued(self, event: m.DueEnqueued) -> list[DueEntry]:
-        """Returns the entries that could not be decoded, and so not be appended: they become dead letters."""
+        """Due tasks with the way ENQUEUE were appended to their queues. Returns the entries that could not be
+        decoded, and so not be appended: they become dead letters."""
         self._partitions.more(event.partitions)
-        return [DueEntry(*each) for each in self._due_queue.fetched(FetchDue(event.enqueue.rows), event.left)]
+        return [
+            DueEntry(*each)
+            for each in self._due_queue.fetched(FetchDue(event.enqueue.rows), event.undecodable)
+        ]
 
     def again(self, piece: TaskSlice) -> None:
         """Asks the store again about a piece that has waited in memory:
@@ -543,10 +565,12 @@ class Delays:
         return runs
 
     def settled(self, piece: TaskSlice) -> None:
+        """The tasks of a piece from the store have ended, or were parked. Their rows will be dropped."""
         piece.enter(SliceState.PASSED)
         if piece.row is None or not self._partitions.is_ours(piece):
             return
-        if piece.row.reason is WaitsFor.VALUE:  # each task of a joined slice has the number of its own value
+        if piece.row.reason is WaitsFor.VALUE:
+            # A joined piece may have tasks of several values, and so rows with different ``due_ms``.
             for row in _rows_of(piece):
                 self._due_queue.settled(row, row.offset, row.count)
         else:
@@ -554,6 +578,7 @@ class Delays:
                 self._due_queue.settled(piece.row, offset, count)
 
     def drops(self) -> list[LogPosition]:
+        """Returns the places whose rows the store may delete, as found since the last call."""
         return self._due_queue.drops()
 
     def next_look_ms(self, now_ms: int, wall_ms: int) -> int | None:
@@ -570,14 +595,16 @@ class Delays:
 
     def pieces(self) -> list[TaskSlice]:
         """Returns the pieces that are being stored, moved to another time in the store, or looked up there."""
-        kept = (self._to_defer, self._to_move, *self._deferring.values(), *self._moving.values())
+        writes = (self._to_defer, self._to_move, *self._deferring.values(), *self._moving.values())
         looked = (self._to_look, *self._looking.values(), self._unconfirmed)
-        return [piece for some in kept for piece, _ in some] + [piece for some in looked for piece in some]
+        return [piece for some in writes for piece, _ in some] + [piece for some in looked for piece in some]
 
     def in_hand(self) -> dict[int, int]:
+        """Counts by partition the tasks that are due and in this node's hands, and still have their rows."""
         return self._due_queue.in_hand_by_partition()
 
     def in_hand_untimed(self) -> dict[int, int]:
+        """Counts by partition the due tasks in this node's hands whose ``due_ms`` is no time."""
         return self._due_queue.untimed_by_partition()
 
 

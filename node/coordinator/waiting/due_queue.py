@@ -353,7 +353,7 @@ class DueQueue:
 
     def moved(self, row: WaitRow, offset: int, count: int, due_ms: int) -> None:
         """The store has moved these tasks of a due row to another due time, durably."""
-        self.left(row, offset, count)
+        self.release(row, offset, count)
         self.stored((msgspec.structs.replace(row, offset=offset, count=count, due_ms=due_ms),))
 
     def again(self, row: WaitRow, offset: int, count: int) -> None:
@@ -364,7 +364,7 @@ class DueQueue:
             self._busy.add(part)
             self._due[_way_of(part)].append(part)
 
-    def left(self, row: WaitRow, offset: int, count: int) -> None:
+    def release(self, row: WaitRow, offset: int, count: int) -> None:
         """This node has finished with these tasks of a due row."""
         self._busy.remove(part_of(row, offset, count))
 

@@ -18,7 +18,7 @@ class Judged:
         self.log_is = "well"
         self.ready_workers = 1
         self.notes = dict[str, str]()
-        self.session = SimpleNamespace(is_aside=False, correct=lambda known: asyncio.sleep(0))
+        self.session = SimpleNamespace(is_aside=False, correct_ledger=lambda known: asyncio.sleep(0))
         parts: list[Any] = [
             SimpleNamespace(node_id="n1"),
             self,

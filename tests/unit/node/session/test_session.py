@@ -91,7 +91,7 @@ def keeper(replica: Replica) -> SessionKeeper:
         cast(Clock, SimpleNamespace(lease_ms=lambda: 1)),
         lambda _: 1,
         heartbeat=Heartbeat,
-        on_joined=lambda _session, _incarnation: None,
+        on_unfenced=lambda _session, _incarnation: None,
         on_lease=lambda _: None,
         on_fenced=lambda: None,
         on_closed=lambda: None,
@@ -143,7 +143,7 @@ async def test_a_node_that_stops_takes_no_partitions_again_if_its_session_lapses
 
     first = await joined(after=0)
     assert list(driver.ledger.served_queues()) == ["this"]
-    await session.hand_on()
+    await session.stop_taking_tasks()
     assert not driver.ledger.served_queues()
     assert driver.do(Leave(first)) == Done()  # as if it had lapsed
     assert await joined(after=first) in driver.ledger.sessions
@@ -154,7 +154,7 @@ async def test_a_node_that_stops_takes_no_partitions_again_if_its_session_lapses
 async def test_a_gap_in_the_lease_is_noticed_also_if_the_renewal_comes_before_the_timer() -> None:
     session = keeper(Replica())
     calls = []
-    session._on_fenced, session._on_joined = lambda: calls.append("ended"), lambda *_: calls.append("began")
+    session._on_fenced, session._on_unfenced = lambda: calls.append("ended"), lambda *_: calls.append("began")
     for now_ms in (1, 2_000, 60_000):
         session._clock.lease_ms = lambda now_ms=now_ms: now_ms
         session._confirmed(now_ms)
