@@ -1,47 +1,49 @@
 """Drawn workflows on real nodes under faults. tests/kafka/test_kafka_workflows.py has the same on Kafka."""
 
 from contextlib import nullcontext
+from functools import partial
 
 import pytest
 
 from tests.support.drawn_on_nodes import faults_on_nodes, saga_faults_on_nodes
 from tests.support.postgres import running_postgres
 
+pytestmark = [pytest.mark.nightly, pytest.mark.timeout(900)]
+search = partial(pytest.param, marks=pytest.mark.search)
 
-@pytest.mark.nightly
-@pytest.mark.timeout(900)
+
 @pytest.mark.parametrize(
-    ("log", "kind"),
+    ("log", "kind", "runs"),
     [
-        ("embedded", "nodes"),
-        pytest.param("postgresql", "nodes", marks=pytest.mark.search),
-        pytest.param("postgresql", "remote", marks=pytest.mark.search),
-        ("postgresql", "diskless"),
+        ("embedded", "nodes", 24),
+        search("embedded", "nodes", 160),
+        search("postgresql", "nodes", 160),
+        search("postgresql", "remote", 160),
+        search("postgresql", "diskless", 160),
     ],
 )
-def test_results_and_effects_are_those_of_plain_python(tmp_path, monkeypatch, log, kind):
+def test_results_and_effects_are_those_of_plain_python(tmp_path, monkeypatch, log, kind, runs):
     with nullcontext() if log == "embedded" else running_postgres() as port:
         url = f"postgresql://postgres@127.0.0.1:{port}/postgres" if port else log
-        faults, effects = faults_on_nodes(tmp_path, monkeypatch, url, kind, runs=96, strikes=6)
+        faults, effects = faults_on_nodes(tmp_path, monkeypatch, url, kind, runs, strikes=6)
     print(f"{effects[1]} effects happened once")
     assert (faults, effects.keys()) == ([], {1})
 
 
-@pytest.mark.nightly
-@pytest.mark.timeout(900)
 @pytest.mark.parametrize(
-    ("kind", "first"),
+    ("kind", "seeds"),
     [
-        pytest.param("nodes", 3_000, marks=pytest.mark.search),
-        ("remote", 3_100),
-        pytest.param("diskless", 3_200, marks=pytest.mark.search),
+        ("remote", range(3_100, 3_110)),
+        ("diskless", range(3_200, 3_210)),
+        search("nodes", range(3_000, 3_034)),
+        search("remote", range(3_110, 3_144)),
+        search("diskless", range(3_210, 3_244)),
     ],
+    ids=str,
 )
-def test_cancels_and_retries_leave_no_effect_doubled_or_not_undone(tmp_path, monkeypatch, kind, first):
+def test_cancels_and_retries_leave_no_effect_doubled_or_not_undone(tmp_path, monkeypatch, kind, seeds):
     with nullcontext() if kind == "nodes" else running_postgres() as port:
         url = f"postgresql://postgres@127.0.0.1:{port}/postgres" if port else "embedded"
-        faults, states = saga_faults_on_nodes(
-            tmp_path, monkeypatch, url, kind, range(first, first + 34), strikes=2
-        )
+        faults, states = saga_faults_on_nodes(tmp_path, monkeypatch, url, kind, seeds, strikes=2)
     print(states)
     assert (faults, "cancelled" in states) == ([], True)
