@@ -203,6 +203,6 @@ def test_an_outbox_without_any_remote_worker_is_shown(shop: Shop) -> None:
     with shop.tasks.engine.begin() as transaction:
         shop.tasks.note.submit_in(transaction, "d")
     assert "the outbox cannot be read" in shop.not_idle()
-    assert "no worker is ready" in shop.needs("outbox")[0]["detail"]
+    assert "No remote worker of stuckshop runs" in shop.needs("unwatched")[0]["detail"]
     shop.workers.start("w1")
     shop.ends_with("d")

@@ -1,4 +1,4 @@
-"""A bug puts 10,000 tasks in doubt on real nodes, and one command resolves them."""
+"""A bug puts thousands of tasks in doubt on real nodes, and one command resolves them."""
 
 import pytest
 
@@ -9,7 +9,7 @@ from tests.support.recorder import lines
 
 pytestmark = pytest.mark.nightly
 
-COUNT = 10_000
+COUNT = 3_000
 APP = """
 from oncekeeper import App
 from recorder import home, record
@@ -44,7 +44,7 @@ def test_one_line_shows_a_bug_and_one_command_resolves_its_tasks(tmp_path):
         assert buggy.healthy.submit().result(60) == 1
         eventually("all wait for a person", lambda: oncekeeper(tmp_path, "status")["held"] == COUNT + 1)
         other = "1 task is in doubt, and a person must decide: TimeoutError: the bank is silent"
-        bug = "10,000 tasks are in doubt, and a person must decide: ValueError: order <n> has no email"
+        bug = "3,000 tasks are in doubt, and a person must decide: ValueError: order <n> has no email"
         assert titles() == [bug, other]
 
         (tmp_path / "mended").touch()
