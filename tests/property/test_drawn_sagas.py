@@ -144,7 +144,14 @@ PLANTS = {
     ),
     "a late shield is no declaration": edit(FunctionCall, "shield", "self.replay.declare()", "pass"),
 }
-FIRST = {}
+FIRST = {
+    "a child keeps its undos": 10,
+    "a cancelled step is tried again": 2,
+    "a cancel enters a shield": 18,
+    "a cancelled run undoes nothing": 2,
+    "a retry overlooks a timeout": 7,
+    "a child's retry overlooks its parent": 13,
+}
 """Which seed finds a planted bug at present, if it is not seed 0."""
 
 

@@ -102,6 +102,7 @@ FIRST = {
     "a running task is open": 3,
     "a dead letter holds back nothing": 11,
     "a retry gives up its turn": 3,
+    "one claim passes the limit": 161,
     "nobody hears that a rate has room": 1,
     "nobody hears that a claim has made room": 2,
     "the first step of time counts": 1,

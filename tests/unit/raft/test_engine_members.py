@@ -423,7 +423,7 @@ PLANTS = {
         Replication, "_take_entries", "self._entries_deleted(index)", "self.synced_index = index - 1"
     ),
 }
-FIRST = {}
+FIRST = {"a second change at once": 30, "a deleted list stays in force": 371}
 """Which seed finds a planted bug at present, if it is not seed 0."""
 
 
