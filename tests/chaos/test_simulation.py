@@ -38,7 +38,8 @@ SEARCHED = 200
 FIRST = {
     "a-finished-task-has-a-deadline": 1,
     "a-line-for-each-limit": 1,
-    "absence-is-proof": 2,
+    "a-loan-is-an-end": 3,
+    "absence-is-proof": 3,
     "acknowledged-during-the-sync": 3,
     "answered-before-the-commit": 1,
     "barrier-lies": 5,
@@ -46,48 +47,46 @@ FIRST = {
     "bloom-is-proof": 1,
     "carried-rule-ignored": 1,
     "catch-up-always": 8,
-    "check-not-asked": 29,
+    "changed-fires-again": 3,
+    "check-not-asked": 3,
     "children-ignored": 28,
     "children-not-listed": 2,
-    "copied-journals-believed": 22,
-    "debounce-keeps-the-first": 4,
     "debounce-not-awaited": 1,
-    "due-time-ignored": 8,
+    "due-time-looked-at-once": 6,
     "failed-handler-submits": 1,
     "failed-node-lingers": 1,
     "failed-sync-forgiven": 1,
     "forgets-before-the-settlement": 1,
     "guests-are-not-claimed": 1,
     "handler-submits-again": 50,
-    "held-is-granted": 5,
-    "holder-waits-again": 17,
+    "held-is-granted": 4,
+    "joined-passes-its-neighbours": 2,
     "late-work-is-taken": 1,
-    "lease-from-the-answer": 2,
+    "leads-not-listed": 2,
+    "lease-from-the-answer": 3,
     "limit-per-claim": 6,
     "links-ignored": 1,
     "merged-into-a-stopped-task": 1,
-    "new-key-twice": 1,
-    "no-fsync": 13,
     "no-vote-of-two": 1,
     "no-window": 1,
     "old-rule-stays": 51,
-    "recovery-forgets-the-order": 4,
-    "removed-still-votes": 53,
-    "reservation-ignored": 37,
+    "recovery-outruns-workers": 1,
     "retry-answered-early": 7,
-    "ruled-has-started": 2,
-    "runs-after-its-grace": 17,
-    "second-try-has-the-last-word": 8,
+    "second-try-has-the-last-word": 1,
+    "settle-without-fence": 1,
+    "settled-tasks-take-room": 1,
+    "silence-counted-on": 1,
+    "slow-line-takes-all-room": 1,
     "snapshot-without-retries": 19,
-    "stands-after-a-slow-sync": 4,
-    "stored-tail-goes-first": 0,
-    "successor-swallowed": 5,
-    "sweeper-drops-first": 3,
-    "testimony-twice": 13,
+    "stored-lines-not-found": 1,
+    "testimony-twice": 1,
+    "unclaimed-so-ended": 1,
+    "unfinished-is-waiting": 1,
+    "workers-die-with-their-node": 1,
+    "works-after-its-lease": 1,
     "writer-knows-too-much": 7,
-    "wrong-life-testifies": 13,
 }
-"""Which seed finds a planted bug at present, if it is not seed 0."""
+"""Which seed finds a planted bug at present, if one above 0 is known."""
 
 
 def told(seed: int, options: RunOptions | None = None) -> str:
@@ -100,15 +99,21 @@ AT_EACH_RUN = {  # a sample shows that the judge still sees
     "forgotten-means-free",
     "rule-by-release",
 }
+IN_STORMS = {  # tests/property/test_value_storms.py finds the same bugs, and takes less time
+    "absent-task-overtaken",
+    "reservation-ignored",
+    "stored-line-overtaken",
+    "stored-tail-forgotten",
+    "stored-tail-goes-first",
+    "strays-not-awaited",
+    "tail-overtaken",
+}
 RIGHT = set()  # runs without a planted bug that have passed; many bugs share theirs
 
 
 @pytest.mark.parametrize(
     "name",
-    [
-        pytest.param(name, marks=() if name in AT_EACH_RUN else pytest.mark.nightly)
-        for name in sorted(BY_NAME)
-    ],
+    [*sorted(AT_EACH_RUN), *nightly(BY_NAME.keys() - IN_STORMS, sorted(BY_NAME.keys() - AT_EACH_RUN))],
 )
 def test_a_planted_bug_is_found_and_without_it_nothing_is_wrong(name: str):
     options = RunOptions(**BY_NAME[name].options)

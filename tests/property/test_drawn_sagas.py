@@ -151,6 +151,11 @@ FIRST = {
     "a cancelled run undoes nothing": 2,
     "a retry overlooks a timeout": 7,
     "a child's retry overlooks its parent": 13,
+    "the oldest step is undone first": 29,
+    "a restart drops the undos": 29,
+    "a retry takes a new id": 22,
+    "a commit takes the blocks of others": 59,
+    "a late shield is no declaration": 25,
 }
 """Which seed finds a planted bug at present, if it is not seed 0."""
 

@@ -65,6 +65,7 @@ class Trouble:
         self.store_items = hosts[-1].item_sender._send
         hosts[-1].item_sender._send = self.send_items
         self.sent_items = []
+        self.faults = []
         monkeypatch.setattr(TableLog, "costs", Costs(writes_pages_apart=not self.is_atomic))
 
     def take(self, turn):
@@ -106,6 +107,9 @@ class Trouble:
             self.store_items(self.chance.choice(self.sent_items))
         positions = self.store_items(sent)
         if self.happens(0.3):
+            # A reader would take a second copy for a new attempt, and drop the first one.
+            if self.store_items(sent) != positions:
+                self.faults.append(f"items that came again have made the stream longer: {sent}")
             raise UnknownAppend("the answer is lost")
         return positions
 
@@ -158,6 +162,8 @@ def faults_of(seed, day_s, folder, monkeypatch):
         for turn in range(400):
             if not (unfinished := [each for each in trials if not each.is_over]) or calm > 12:
                 break
+            if trouble.faults:
+                return trouble.faults
             trouble.is_on = turn < 25
             for trial in unfinished:
                 trial.tend()
@@ -183,7 +189,7 @@ def faults_of(seed, day_s, folder, monkeypatch):
             cluster._world.log.drop_results(cluster.wall_ms - 35 * DAY_S * 1000)
         cluster.advance(600)
         left = cluster.dead_letters() | cluster.in_doubt()
-        return [fault for each in trials for fault in each.faults()] + [*left.values()]
+        return [fault for each in trials for fault in each.faults()] + [*left.values(), *trouble.faults]
 
 
 KEPT = {1, 10, 15}

@@ -45,6 +45,7 @@ FIRST = {
     "reservation-ignored": 6,
     "strays-not-awaited": 2,
     "carried-rule-ignored": 9,
+    "tail-overtaken": 19,
 }
 """Which seed finds a planted bug at present, if it is not seed 0."""
 
