@@ -14,6 +14,9 @@ ROOT = Path(__file__).resolve().parents[2]
 FAILED_BEFORE = ROOT / "tests" / "nightly" / "failed_before.txt"
 PYTEST = "python -m pytest -q"
 NIGHTLY = "nightly and not search"
+FILES_ON_ONE_BROKER = 4
+ONLY_COMPUTE = "tests/property/", "tests/chaos/test_simulation.py", "tests/chaos/test_generations.py"
+"""These may wait long for a processor, and no clock matters to them. So they have no time limit."""
 ON_OLDEST_KAFKA = "contract delayed_contract group opening rights rights_contract rights_delayed"
 
 
@@ -51,6 +54,18 @@ def faults() -> dict[str, str]:
     }
 
 
+def of_tests(files: list[str]) -> dict[str, str]:
+    """Returns a command for each file. Kafka's files go in groups, because the tests of a process share brokers."""
+    kafka = [file for file in files if file.startswith("tests/kafka/")]
+    groups = [kafka[at : at + FILES_ON_ONE_BROKER] for at in range(0, len(kafka), FILES_ON_ONE_BROKER)]
+    groups += [[file] for file in files if file not in kafka]
+    parts = {}
+    for group in groups:
+        limit = " --timeout=0" if group[0].startswith(ONLY_COMPUTE) else ""
+        parts[group[0].removesuffix(".py")] = f"{PYTEST} -m '{NIGHTLY}'{limit} {' '.join(group)}"
+    return parts
+
+
 def all_parts(files: list[str]) -> dict[str, str]:
     """Returns the commands by name. Their reports go into $NIGHTLY."""
     on_kafka = " ".join(f"tests/kafka/test_kafka_{name}.py" for name in ON_OLDEST_KAFKA.split())
@@ -60,6 +75,6 @@ def all_parts(files: list[str]) -> dict[str, str]:
         "celery-tests": "make celery-tests",
         **faults(),
     }
-    parts |= {file.removesuffix(".py"): f"{PYTEST} -m '{NIGHTLY}' {file}" for file in files}
+    parts |= of_tests(files)
     parts |= {f"failed-before/{at}": command for at, command in enumerate(failed_before(FAILED_BEFORE), 1)}
     return parts

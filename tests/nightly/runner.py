@@ -15,8 +15,8 @@ from pathlib import Path
 from oncekeeper.node.cluster.free_ports import PORTS_VARIABLE, port_range
 
 LINES_OF_A_FAILURE = 30
-JOBS = min(2 * (os.cpu_count() or 1), 8)
-"""Tests of real nodes wait for about half of their time, so two share a core."""
+JOBS = min((os.cpu_count() or 1) + 1, 8)
+"""Tests of real nodes often wait, so one more than there are cores. Any more would only slow each other down."""
 
 
 def state_of(tree: Path) -> str:
