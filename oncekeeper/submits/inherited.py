@@ -46,6 +46,7 @@ started_thread: ContextVar[threading.Thread | None] = variable("oncekeeper_start
 """The thread that a handler or a block has started. Set in that thread, and in all threads that it starts."""
 
 pool_call: ContextVar[PoolCall | None] = ContextVar("oncekeeper_pool_call", default=None)
+"""None outside of a pool, and in a call that is part of no task and no block."""
 open_block: ContextVar[Any] = variable("oncekeeper_together", None)
 """The ``Together`` that was entered last in this context. It may have ended since."""
 workflow: ContextVar[Any] = variable("oncekeeper_workflow", None)
@@ -152,10 +153,12 @@ def _hand_over(method: Callable[..., Any], pool: object, /, *args: Any, **kwargs
         attempt_of(task).only_thread = 0
     values = {each: each.get() for each in _variables}
     # A ThreadPool starts its threads when it is made. If a handler has made it, they must forget that handler.
-    has_nothing = task is None and all(each in (None, ()) for each in values.values())
+    has_nothing = task is None and all(each in (None, (), False) for each in values.values())
     if has_nothing and method.__name__ not in _THREAD_POOL_METHODS:
         return method(pool, *args, **kwargs)
-    values |= {pool_call: PoolCall(task), starter: None, _in_pool: False}
+    call = PoolCall(task)
+    has_owner = call.task is not None or call.block is not None
+    values |= {pool_call: call if has_owner else None, starter: None, _in_pool: False}
     if args:
         args = (partial(_call, task, values, args[0]), *args[1:])
     elif "func" in kwargs:  # as ThreadPool names it

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+from concurrent.futures import ThreadPoolExecutor
+from multiprocessing.pool import ThreadPool
 from types import SimpleNamespace
 from typing import Any
 
@@ -27,7 +29,9 @@ from oncekeeper.log.memory import MemoryLog
 from oncekeeper.log.partitioning import PER_TASKS_MAX, partition_of_key
 from oncekeeper.node.operations import reschedule
 from oncekeeper.schedules import every
-from oncekeeper.submits.unique import FirstIds
+from oncekeeper.submits import inherited
+from oncekeeper.submits.options import Options
+from oncekeeper.submits.unique import FirstIds, takes_first_id
 from tests.support.log_suite import everything, keyed
 
 
@@ -287,3 +291,13 @@ def test_delayed_unique_tasks_are_merged_only_if_they_are_due_together(
         oncekeeper_cluster.advance(apart_s)
     oncekeeper_cluster.advance(2 * delay_s)
     assert calls == [1] * runs
+
+
+@pytest.mark.parametrize("kind", [ThreadPoolExecutor, ThreadPool])
+def test_a_unique_submit_in_a_pool_that_no_handler_or_block_uses_may_get_the_first_id(kind: Any) -> None:
+    @App("pages").task(per="page", unique="unfinished")
+    def refresh(page: int) -> None: ...
+
+    inherited.pass_on()  # as the first block of a program does
+    with kind(1) as pool:
+        assert list(pool.map(lambda per: takes_first_id(per, Options()), [refresh.handler.per])) == [True]
