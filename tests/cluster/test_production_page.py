@@ -42,7 +42,9 @@ def test_the_set_up_runs_tasks_survives_a_restore_and_sends_alerts(tmp_path: Pat
         )
         (home / ".venv").symlink_to(sys.prefix)
         (home / "shop").mkdir()
-        (home / "shop/tasks.py").write_text(f"{app}@app.task(retries=0)\ndef fail(): raise KeyError")
+        (home / "shop/tasks.py").write_text(
+            f"from oncekeeper import GiveUp\n{app}@app.task\ndef fail(): raise GiveUp()"
+        )
         (home / "backup.sh").write_text(script.replace("rsync", "true"))
         terminal.start(f"python -c '{RECEIVER}' > received")
 
