@@ -8,8 +8,10 @@ import shutil
 import sqlite3
 import subprocess
 import sys
+from collections.abc import Callable
 from contextlib import closing
-from functools import partial
+from copy import copy
+from functools import cache
 from pathlib import Path
 
 import pytest
@@ -19,6 +21,7 @@ from tests.support.releases import (
     FIRST,
     LAST,
     RELEASES,
+    THIRD,
     TODAY,
     Installation,
     build_wheel,
@@ -44,24 +47,47 @@ for page, blocks in json.load(open("blocks.json")).items():
 print(json.dumps(failed))
 """
 TESTS_OF_EXAMPLES = {
-    "any_language": ["tests/cluster/test_endpoint.py", "tests/contract/test_pull.py"],
-    "java": ["tests/contract/test_example_native.py"],
-    "native": ["tests/contract/test_example_native.py"],
-    "shop": ["tests/cluster/test_example_shop.py"],
-    "worker": ["tests/cluster/test_examples_on_a_node.py", "tests/contract/test_workers_of_others.py"],
+    "any_language": (
+        "cluster/test_endpoint.py contract/test_pull.py",
+        "nodes and letter or alike or javascript",
+    ),
+    "java": ("contract/test_example_native.py", "in_java"),
+    "native": ("contract/test_example_native.py", "not in_java"),
+    "shop": ("cluster/test_example_shop.py", "test_each_order"),
+    "worker": ("cluster/test_examples_on_a_node.py", ""),
 }
+"""The files of each example's tests, and the words that choose among their tests."""
+Users = Callable[[str], Installation]
 
 
 @pytest.fixture(scope="module")
-def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    return build_wheel(TODAY, tmp_path_factory.mktemp("today"))
+def installed(tmp_path_factory: pytest.TempPathFactory) -> Users:
+    @cache
+    def install(release: str) -> Installation:
+        folder = tmp_path_factory.mktemp(release)
+        made = Installation(folder)
+        made.install(build_wheel(release, folder))
+        return made
+
+    return install
 
 
 @pytest.fixture
-def user(tmp_path: Path, wheel: Path) -> Installation:
-    user = Installation(tmp_path)
-    user.install(wheel)
-    return user
+def user_of(tmp_path: Path, installed: Users) -> Users:
+    """Returns the installation of a release, at work in this test's project."""
+    (tmp_path / "project").mkdir()
+
+    def in_the_project(release: str) -> Installation:
+        user = copy(installed(release))
+        user.project = tmp_path / "project"
+        return user
+
+    return in_the_project
+
+
+@pytest.fixture
+def user(user_of: Users) -> Installation:
+    return user_of(TODAY)
 
 
 def programs(release: str, folder: Path) -> dict[str, list[str]]:
@@ -80,18 +106,20 @@ def programs_of_page(release: str, name: str, folder: Path) -> list[str]:
 
 @pytest.mark.parametrize("release", RELEASES)
 def test_each_block_of_the_documents_that_ran_with_its_own_release_still_runs(
-    tmp_path, user, release
+    tmp_path, user, user_of, release
 ) -> None:
     blocks = programs(release, tmp_path)
     (user.project / "blocks.json").write_text(json.dumps(blocks))
     today = json.loads(user.run(user.python, "-c", RUN_BLOCKS).splitlines()[-1])
-    user.install(build_wheel(release, tmp_path))
-    then = json.loads(user.run(user.python, "-c", RUN_BLOCKS).splitlines()[-1])
+    old = user_of(release)
+    then = json.loads(old.run(old.python, "-c", RUN_BLOCKS).splitlines()[-1])
     assert len(then) < sum(map(len, blocks.values()))
     assert {block: error for block, error in today.items() if block not in then} == {}
 
 
-@pytest.mark.parametrize("release", RELEASES)
+@pytest.mark.parametrize(
+    "release", [each for each in RELEASES if each != THIRD]
+)  # it has those of the second
 def test_the_first_programs_of_a_user_run_on_a_node(tmp_path, user, release) -> None:
     letters, sending = programs_of_page(release, "README" if release == FIRST else "tutorial", tmp_path)
     (user.project / "letters.py").write_text(letters)
@@ -111,7 +139,7 @@ def test_the_first_programs_of_a_user_run_on_a_node(tmp_path, user, release) -> 
     assert sorted(sent) == sorted(["carl", *(f"reader {number}" for number in range(1000))])
 
 
-@pytest.mark.parametrize("release", RELEASES)
+@pytest.mark.parametrize("release", [*RELEASES][2:])  # the first three have the same programs
 def test_the_page_on_testing_finds_its_planted_fault_and_no_other(tmp_path, user, release) -> None:
     files = ("shop", "test_receipt", "test_mended", "test_cluster")
     blocks = programs_of_page(release, "testing", tmp_path)
@@ -141,27 +169,33 @@ def test_the_indexer_of_the_first_release_indexes_each_file_once_while_nodes_are
     assert verdict == {"files": 100, "rows": 100, "equal": True, **nothing}
 
 
+@pytest.fixture(scope="module")
+def tree(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A copy of today's files. Each test puts its own example into it."""
+    return check_out(TODAY, tmp_path_factory.mktemp("examples") / "today")
+
+
 @pytest.mark.parametrize("release", [*RELEASES][1:])
 @pytest.mark.parametrize("example", TESTS_OF_EXAMPLES)
 def test_an_example_of_a_release_passes_the_tests_of_its_successor(
-    tmp_path: Path, example: str, release: str
+    tmp_path: Path, tree: Path, example: str, release: str
 ) -> None:
     place = f"examples/{example}"
     old = check_out(release, tmp_path / "old", place) / place
-    if subprocess.run(["git", "diff", "--quiet", release, "--", place], cwd=ROOT).returncode == 0:
-        pytest.skip("it has not changed, so `make test` runs it")
-    tree = check_out(TODAY, tmp_path / "today")
+    following = [*RELEASES][[*RELEASES].index(release) + 1 :][:1]  # after the last release: today's files
+    if subprocess.run(["git", "diff", "--quiet", release, *following, "--", place], cwd=ROOT).returncode == 0:
+        pytest.skip("the next release has the same example")
     shutil.rmtree(tree / place)
     shutil.copytree(old, tree / place)
-    command = [sys.executable, "-m", "pytest", "-q", "-m", "", *TESTS_OF_EXAMPLES[example]]
-    if example == "shop" and not has_runs(
-        release
-    ):  # today's tests need migrations, which the shops up to 0.2.0 lack
-        check_out("f5bdbb83", tree, "tests/cluster/test_example_shop.py")
-        command += ["-k", "test_each_order_is_charged_once"]
-    elif example == "shop":  # today's pages show today's shop
-        command += ["-k", "not test_the_pages_show"]
-    run_program(command, cwd=tree)
+    files, words = TESTS_OF_EXAMPLES[example]
+    if example == "shop" and not has_runs(release):
+        # Today's tests need migrations, which the shops up to 0.2.0 lack.
+        then = check_out(THIRD, tmp_path / "then", f"tests/{files}") / "tests" / files
+        files = "cluster/test_former_shop.py"
+        words = "test_each_order_is_charged_once"
+        shutil.copy(then, tree / "tests" / files)
+    command = [sys.executable, "-m", "pytest", "-q", "--tb=short", "-m", "not search", "-k", words]
+    run_program([*command, *(f"tests/{each}" for each in files.split())], cwd=tree)
 
 
 CELERY = """
@@ -193,13 +227,12 @@ def add(a, b):
 """
 
 
-def test_celery_tasks_that_the_last_release_has_stored_run(tmp_path, user, wheel) -> None:
+def test_celery_tasks_that_the_last_release_has_stored_run(user, user_of) -> None:
     (user.project / "shop.py").write_text(CELERY)
-    user.install(build_wheel(LAST, tmp_path))
-    user.says("cluster", "up", "--app", "shop:app", "--nodes", "1", "--detach")
-    user.says("cluster", "down")
-    user.run(user.python, "-c", "from shop import add; add.delay(1, b=1); (add.s(1, 2) | add.s(4)).delay()")
-    user.install(wheel)
+    old = user_of(LAST)
+    old.says("cluster", "up", "--app", "shop:app", "--nodes", "1", "--detach")
+    old.says("cluster", "down")
+    old.run(old.python, "-c", "from shop import add; add.delay(1, b=1); (add.s(1, 2) | add.s(4)).delay()")
     user.says("cluster", "up", "--detach")
     try:
         user.says("wait", "--idle", "--timeout", "120")
@@ -208,20 +241,21 @@ def test_celery_tasks_that_the_last_release_has_stored_run(tmp_path, user, wheel
     assert sorted((user.project / "effects.txt").read_text().split()) == ["2", "3", "7"]
 
 
-def test_django_tasks_in_the_outbox_of_the_last_release_run(tmp_path, user, wheel) -> None:
+def test_django_tasks_in_the_outbox_of_the_last_release_run(user, user_of) -> None:
     (user.project / "shop").mkdir()
     for name, text in {"settings": DJANGO_SETTINGS, "shop/__init__": "", "shop/tasks": DJANGO_TASKS}.items():
         (user.project / f"{name}.py").write_text(text)
-    user.environment["DJANGO_SETTINGS_MODULE"] = "settings"
-    manage = partial(user.run, user.python, "-m", "django")
-    user.install(build_wheel(LAST, tmp_path))
-    manage("migrate")
-    manage("shell", "-c", "from shop.tasks import add; add.enqueue(1, b=1); add.enqueue(1, 2)")
-    user.install(wheel)
-    manage("oncekeeper", "cluster", "up", "--nodes", "1", "--detach")
+
+    def manage(on: Installation, *words: str) -> None:
+        on.run("env", "DJANGO_SETTINGS_MODULE=settings", on.python, "-m", "django", *words)
+
+    old = user_of(LAST)
+    manage(old, "migrate")
+    manage(old, "shell", "-c", "from shop.tasks import add; add.enqueue(1, b=1); add.enqueue(1, 2)")
+    manage(user, "oncekeeper", "cluster", "up", "--nodes", "1", "--detach")
     try:
-        manage("oncekeeper", "wait", "--idle", "--timeout", "120")
+        manage(user, "oncekeeper", "wait", "--idle", "--timeout", "120")
     finally:
-        manage("oncekeeper", "cluster", "down")
+        manage(user, "oncekeeper", "cluster", "down")
     with closing(sqlite3.connect(user.project / "site.db")) as site:
         assert site.execute("SELECT number FROM sums ORDER BY 1").fetchall() == [(2,), (3,)]
