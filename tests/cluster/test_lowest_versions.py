@@ -14,28 +14,41 @@ from packaging.version import Version
 
 from oncekeeper.host.libraries import SQLITE_LOWEST
 from tests.support.programs import ROOT, run_program, tool
-from tests.support.releases import TODAY, Installation, build_wheel
+from tests.support.releases import LAST, TODAY, Installation, build_wheel
+from tests.support.searches import first
 
 pytestmark = [pytest.mark.nightly, pytest.mark.timeout(1800)]
 
 MAIN_PATHS = {
-    "commands": "unit/cli/test_cli.py unit/cli/test_cli_for_people.py unit/cli/test_cli_deploy.py",
-    "values": "unit/oncekeeper/conversion unit/oncekeeper/message unit/oncekeeper/encryption",
-    "library": "unit/oncekeeper/test_app.py unit/oncekeeper/test_schedule_times.py unit/oncekeeper/test_tracing.py",
-    "test kit": "unit/chaos/test_pytest_plugin.py unit/chaos/test_pytest_plugin_crashes.py",
-    "sqlite": "contract/test_history.py contract/test_history_sums.py contract/test_delayed_embedded.py "
-    "contract/test_delays_index.py contract/test_http_search.py",
-    "sqlalchemy": "contract/test_checks_sql.py contract/test_outbox.py",
-    "console": "contract/test_console.py contract/test_console_sign_in.py",
-    "java": "contract/test_workers_java.py",
-    "celery": "unit/oncekeeper/test_celery_beat.py unit/oncekeeper/test_celery_transport.py cluster/test_celery.py",
-    "celery worker": "cluster/test_celery_worker.py cluster/test_celery_differential.py",
-    "django": "contract/test_django.py cluster/test_django_tasks.py",
+    "library": "unit/oncekeeper/conversion unit/oncekeeper/message unit/oncekeeper/encryption "
+    "unit/oncekeeper/test_app.py unit/oncekeeper/test_schedule_times.py unit/oncekeeper/test_tracing.py "
+    "unit/cli/test_cli.py unit/cli/test_cli_for_people.py unit/cli/test_cli_deploy.py "
+    "unit/chaos/test_pytest_plugin.py",
+    "adapters": "contract/test_history.py contract/test_history_sums.py contract/test_delays_index.py "
+    "contract/test_http_search.py contract/test_checks_sql.py contract/test_console_sign_in.py "
+    "contract/test_workers_java.py",
+    "celery": "unit/oncekeeper/test_celery_beat.py unit/oncekeeper/test_celery_transport.py "
+    "cluster/test_celery_worker.py",
+    "django": "contract/test_django.py",
     # Each of these has real nodes with tasks in every state, and a remote worker.
-    "embedded log": "cluster/test_old_data.py",
     "postgresql": "cluster/test_postgres_old_data.py",
     "kafka": "kafka/test_kafka_old_data.py",
 }
+FURTHER_PATHS = {
+    "crash points": "unit/chaos/test_pytest_plugin_crashes.py",
+    "more adapters": "contract/test_delayed_embedded.py contract/test_outbox.py contract/test_console.py",
+    "hosted celery": "cluster/test_celery.py",
+    "django on nodes": "contract/test_django_writes.py cluster/test_django_nodes.py",
+    "django.tasks": "cluster/test_django_tasks.py",
+    "embedded log": "cluster/test_old_data.py",
+}
+PATHS = MAIN_PATHS | FURTHER_PATHS
+OF_THE_NIGHTLY = {
+    "django.tasks": "backport",
+    "postgresql": f"test_the_tasks and {LAST}",
+    "kafka": f"test_the_tasks and {LAST}",
+}
+"""These paths have only nightly tests, so the words choose among them. The others run those of `make test`."""
 OF_THE_LIBRARY = (
     "names_what_is_wrong and frob",  # the wording is that of newer versions of typer
     "imports_none_of_what_it_does_not_need",  # older ones always import rich
@@ -90,12 +103,12 @@ def test_each_command_shows_its_help_and_refuses_a_wrong_flag(user: Installation
     user.run(user.python, "-c", EACH_HELP)
 
 
-@pytest.mark.parametrize("path", MAIN_PATHS)
+@pytest.mark.parametrize("path", first(len(MAIN_PATHS), PATHS))
 def test_a_main_path_passes_its_tests(user: Installation, path: str) -> None:
-    files = [f"tests/{each}" for each in MAIN_PATHS[path].split()]
+    files = [f"tests/{each}" for each in PATHS[path].split()]
     environment = {name: value for name, value in os.environ.items() if not name.startswith("PYTEST_")}
-    wanted = " and ".join(f"not ({each})" for each in OF_THE_LIBRARY)
-    command = [user.python, "-m", "pytest", "-q", "--tb=short", "-k", wanted, *files]
-    if path == "django":
-        command += ["-m", ""]  # all its tests on real nodes are nightly ones
-    run_program(command, cwd=ROOT, env=environment)
+    if path in OF_THE_NIGHTLY:
+        chosen = ["-m", "nightly", "-k", OF_THE_NIGHTLY[path]]
+    else:
+        chosen = ["-k", " and ".join(f"not ({each})" for each in OF_THE_LIBRARY)]
+    run_program([user.python, "-m", "pytest", "-q", "--tb=short", *chosen, *files], cwd=ROOT, env=environment)
