@@ -72,6 +72,12 @@ def packages(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
     return {"wheel": copy / "out" / names[0], "sdist": copy / "out" / names[1]}
 
 
+@pytest.fixture(scope="module")
+def with_wheel(packages: dict[str, Path], tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The Python of an environment that has the wheel."""
+    return _empty_environment(tmp_path_factory.mktemp("wheel") / "env", packages["wheel"])
+
+
 @pytest.mark.nightly
 def test_the_wheel_has_one_top_level_package_and_no_file_twice(packages: dict[str, Path]) -> None:
     names = [name for name in zipfile.ZipFile(packages["wheel"]).namelist() if ".dist-info/" not in name]
@@ -84,16 +90,23 @@ def test_the_wheel_has_one_top_level_package_and_no_file_twice(packages: dict[st
 
 
 @pytest.mark.nightly
-@pytest.mark.parametrize(
-    "kind", ["wheel", *(pytest.param(kind, marks=pytest.mark.nightly) for kind in ("sdist", "checkout"))]
-)
-def test_a_project_with_modules_of_the_same_names_runs_with_its_own(
+@pytest.mark.parametrize("kind", ["sdist", "git"])
+def test_pip_makes_the_same_wheel_from_each_kind_of_source(
     tmp_path: Path, packages: dict[str, Path], kind: str
 ) -> None:
+    source = packages["sdist"] if kind == "sdist" else _repository(tmp_path / "repository")
+    offline = ["--no-index", "--no-deps", "--no-build-isolation", "--no-cache-dir", "--quiet"]
+    _run([sys.executable, "-m", "pip", "wheel", *offline, source], tmp_path)
+    assert _checksums(tmp_path / packages["wheel"].name) == _checksums(packages["wheel"])
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("kind", ["wheel", "checkout"])
+def test_a_project_with_modules_of_the_same_names_runs_with_its_own(
+    tmp_path: Path, with_wheel: Path, kind: str
+) -> None:
     """``checkout``: as `make` installs it, editable, where the folders of the repository could be found, too."""
-    python = (
-        Path(sys.executable) if kind == "checkout" else _empty_environment(tmp_path / "env", packages[kind])
-    )
+    python = Path(sys.executable) if kind == "checkout" else with_wheel
     project = tmp_path / "project"
     for file in ("chaos/mine.py", "dedup.py", "node.py", "raft/mine.py", "tests/__init__.py"):
         (project / file).parent.mkdir(parents=True, exist_ok=True)
@@ -112,8 +125,7 @@ def test_a_project_with_modules_of_the_same_names_runs_with_its_own(
 
 
 @pytest.mark.nightly
-def test_the_modules_that_running_programs_of_an_earlier_build_need_are_still_there(tmp_path, packages):
-    python = _empty_environment(tmp_path / "env", packages["wheel"])
+def test_the_modules_that_running_programs_of_an_earlier_build_need_are_still_there(tmp_path, with_wheel):
     program = """
 from oncekeeper.api import ApiClient
 from oncekeeper.includes import forgotten, import_trace
@@ -124,12 +136,11 @@ from oncekeeper.node.workers.reaper import fork_worker
 from oncekeeper.times import duration_ms
 print(*(each.__module__.removeprefix("oncekeeper.") for each in (command, work, try_code, fork_worker)))
 """
-    assert _run([python, "-c", program], tmp_path) == "cli worker.main node.code.trial worker.reaper\n"
+    assert _run([with_wheel, "-c", program], tmp_path) == "cli worker.main node.code.trial worker.reaper\n"
 
 
 @pytest.mark.nightly
-def test_the_modules_of_the_first_release_work_with_a_warning(tmp_path, packages):
-    python = _empty_environment(tmp_path / "env", packages["wheel"])
+def test_the_modules_of_the_first_release_work_with_a_warning(tmp_path, with_wheel):
     program = """
 import warnings
 with warnings.catch_warnings(record=True) as said:
@@ -143,11 +154,11 @@ import oncekeeper.chaos.testing as today
 print(CrashPoints is today.CrashPoints, lines.read.__module__, load_app.__module__)
 print(*(str(each.message).split()[0] for each in said if each.filename == "<string>"))
 """
-    assert _run([python, "-c", program], tmp_path).splitlines() == [
+    assert _run([with_wheel, "-c", program], tmp_path).splitlines() == [
         "True oncekeeper.chaos.recording.file oncekeeper.loading",
         "chaos.testing chaos.lines chaos.checkers node.cli oncekeeper.app.load_app",
     ]
-    assert "--config" in _run([python, "-m", "node", "--help"], tmp_path)
+    assert "--config" in _run([with_wheel, "-m", "node", "--help"], tmp_path)
 
 
 def test_make_puts_our_package_and_nothing_else_on_the_import_path(tmp_path: Path) -> None:
@@ -160,6 +171,22 @@ print([name for name in {("oncekeeper", *LINKED)} if PathFinder.find_spec(name)]
 print(child_environment().get("PYTHONPATH"))
 """
     assert _run([sys.executable, "-c", look], tmp_path) == "['oncekeeper']\nNone\n"
+
+
+def _repository(folder: Path) -> str:
+    """Commits today's files to a new repository, and returns what a user names to pip."""
+    shutil.copytree(ROOT, folder, symlinks=True, ignore=NOT_COPIED)
+    git = ["git", "-c", "user.name=Ana", "-c", "user.email=ana@example.org"]
+    for words in ("init --quiet", "add --all", "commit -qm All"):
+        _run([*git, *words.split()], folder)
+    return f"git+{folder.as_uri()}"
+
+
+def _checksums(wheel: Path) -> dict[str, int]:
+    with zipfile.ZipFile(wheel) as archive:
+        return {
+            each.filename: each.CRC for each in archive.infolist() if not each.filename.endswith("/RECORD")
+        }
 
 
 def _empty_environment(home: Path, package: Path) -> Path:
@@ -177,8 +204,7 @@ def _empty_environment(home: Path, package: Path) -> Path:
 def _files_of(*wanted: str) -> Iterator[Path]:
     """Yields the top-level files and folders of these distributions and of all that they require."""
     seen: set[str] = set()
-    # Setuptools builds the source distribution.
-    ahead = [Requirement(each) for each in (*wanted, "setuptools")]
+    ahead = [Requirement(each) for each in wanted]
     while ahead:
         requirement = ahead.pop()
         if requirement.name in seen or (
