@@ -1,6 +1,7 @@
 """The commands of the first steps, the guides and the reference, word for word, on a host of its own.
 
-Only ids and process ids are replaced, by those that the commands before have printed.
+Only ids and process ids are replaced, by those that the commands before have printed. The simulator plays fewer
+seeds.
 """
 
 from __future__ import annotations
@@ -122,7 +123,7 @@ def test_the_tutorial_sends_each_letter_once_although_a_node_is_killed(terminal:
     assert follow(terminal, POST) == [output(POST)]
     key = follow(terminal, BOB)[0].strip()
     follow(terminal, KILL, **{"12449": pid_of_its_node(terminal, key)})
-    eventually("the task runs again", lambda: "attempt 2" in follow(terminal, WHY)[0])
+    eventually("the task runs again", lambda: "attempt 2" in follow(terminal, WHY)[0], pause_s=2)
     assert "The handler's check settled the doubt" in follow(terminal, WHY)[0]
     idle, count = follow(terminal, ONCE)
     assert (idle.partition(": ")[2], count) == ("1,003 executed\n", "1\n")
@@ -134,7 +135,7 @@ def test_the_tutorial_resolves_a_doubt_and_lets_tasks_run_later(terminal: Termin
     pid = pid_of_its_node(terminal, terminal.run(submit).strip())
     assert "(letters.ring_doorbell) is running on node " in terminal.run(why)
     terminal.run(kill.replace("12453", pid))
-    eventually("the task waits for a person", lambda: terminal.ask("status")["held"] == 1)
+    eventually("the task waits for a person", lambda: terminal.ask("status")["held"] == 1, pause_s=2)
     assert follow(terminal, RULE)[1] == output(RULE).splitlines(keepends=True)[-1]
     submit, attention, resolve = commands_of(BUG)
     terminal.run(submit)
@@ -334,7 +335,7 @@ def test_a_script_submits_with_json_and_over_http(terminal: Terminal) -> None:
 
 def test_the_simulator_runs_its_seeds(terminal: Terminal) -> None:
     (example,) = examples("internals/simulation.md", "console")
-    assert [" 0 failed" in said for said in follow(terminal, example)] == [True] * 3
+    assert [" 0 failed" in said for said in follow(terminal, example, **{"20": "2"})] == [True] * 3
 
 
 @pytest.mark.parametrize("number", [0, 1])

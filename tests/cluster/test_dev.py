@@ -108,18 +108,7 @@ def test_tasks_that_are_merged_or_wait_behind_a_dead_letter_have_a_line(dev: Dev
 
 
 @pytest.mark.nightly
-def test_a_change_ends_a_start_that_hangs(dev: Dev) -> None:
-    dev.said("is ready")
-    hangs = dev.folder / "hangs"
-    dev.edit("app = App", f"import time; open({str(hangs)!r}, 'w'); time.sleep(600); app = App")
-    eventually("the new code is imported", hangs.exists)
-    dev.edit("return a + b", "return a * b")
-    dev.said("is ready", 2)
-    assert dev.add() == 2
-
-
-@pytest.mark.nightly
-def test_a_node_that_died_starts_again(dev: Dev) -> None:
+def test_a_node_that_died_starts_again_and_a_change_ends_a_start_that_hangs(dev: Dev) -> None:
     dev.said("is ready")
     (node,) = oncekeeper(dev.folder, "nodes")["nodes"]
     os.kill(node["pid"], signal.SIGKILL)
@@ -127,43 +116,39 @@ def test_a_node_that_died_starts_again(dev: Dev) -> None:
     dev.said("is ready", 2)
     assert dev.add() == 3
 
-
-@pytest.mark.nightly
-def test_an_impatient_person_leaves_nothing_that_hinders_the_next_dev(tmp_path: Path) -> None:
-    write_app(tmp_path)
-    for _ in range(2):
-        dev = Dev(tmp_path)
-        dev.said("is ready")
-        for _ in range(10):
-            dev.process.send_signal(signal.SIGINT)
-            time.sleep(0.02)
-        dev.process.wait(60)
-        assert not (tmp_path / "oncekeeper-data").exists()
+    hangs = dev.folder / "hangs"
+    dev.edit("app = App", f"import time; open({str(hangs)!r}, 'w'); time.sleep(600); app = App")
+    eventually("the new code is imported", hangs.exists)
+    dev.edit("return a + b", "return a * b")
+    dev.said("is ready", 3)
+    assert dev.add() == 2
 
 
 @pytest.mark.nightly
-def test_a_deletion_that_was_killed_is_finished_by_the_next_dev(tmp_path: Path) -> None:
+def test_no_end_of_a_dev_hinders_the_next_one(tmp_path: Path) -> None:
     write_app(tmp_path)
-    (tmp_path / "oncekeeper-data" / "log").mkdir(parents=True)
-    (tmp_path / "oncekeeper-data" / DEV_MARK).touch()
-    dev = Dev(tmp_path)
-    dev.said("is ready")
-    dev.process.send_signal(signal.SIGTERM)
-    assert dev.process.wait(60) == 0
+    data = tmp_path / "oncekeeper-data"
+    (data / "log").mkdir(parents=True)  # an earlier one was killed while it deleted its data
+    (data / DEV_MARK).touch()
 
-
-@pytest.mark.nightly
-def test_a_killed_dev_leaves_nothing_that_hinders_the_next_one(tmp_path: Path) -> None:
-    write_app(tmp_path)
     killed = Dev(tmp_path)
     killed.said("is ready")
     killed.process.kill()
     killed.process.wait()
-    following = Dev(tmp_path)
-    following.said("is ready")
-    assert following.add() == 3
-    following.process.send_signal(signal.SIGTERM)
-    assert following.process.wait(60) == 0
+
+    interrupted = Dev(tmp_path)
+    interrupted.said("is ready")
+    assert interrupted.add() == 3
+    for _ in range(10):  # by an impatient person
+        interrupted.process.send_signal(signal.SIGINT)
+        time.sleep(0.02)
+    interrupted.process.wait(60)
+    assert not data.exists()
+
+    last = Dev(tmp_path)
+    last.said("is ready")
+    last.process.send_signal(signal.SIGTERM)
+    assert last.process.wait(60) == 0
 
 
 # --- in a terminal ----------------------------------------------------------------------------------------------

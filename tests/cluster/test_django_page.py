@@ -127,7 +127,7 @@ def test_a_project_that_followed_the_former_page_still_packs_its_orders(project:
     (project.folder / "mysite" / "tasks.py").write_text(FORMER_TASKS)
     (project.folder / "orders" / "views.py").write_text(FORMER_VIEWS)
     project.manage("migrate")
-    oncekeeper(project.folder, "cluster", "up", "--app", "mysite.tasks:app", "--detach")
+    oncekeeper(project.folder, "cluster", "up", "--app", "mysite.tasks:app", "--nodes", "1", "--detach")
     try:
         eventually(
             "the table is made",

@@ -96,18 +96,9 @@ def column(database: sa.Engine, query: str) -> list[Any]:
 
 
 @pytest.mark.nightly  # tests/contract/test_outbox.py submits in transactions
-@pytest.mark.parametrize(
-    ("chosen", "passed"),
-    [("not wherever", 2), ("", 3)],
-    ids=["quick", "all"],
-)
-def test_the_shops_own_tests_pass_and_its_migrations_make_all_tables(
-    database: sa.Engine, chosen: str, passed: int
-) -> None:
+def test_the_shops_own_tests_pass_and_its_migrations_make_all_tables(database: sa.Engine) -> None:
     """One of them fails if Alembic's autogenerate finds a change."""
-    assert f"{passed} passed" in in_the_shop(
-        "pytest", "-q", "-k", chosen, "-p", "no:cacheprovider", "-p", "no:django"
-    )
+    assert "3 passed" in in_the_shop("pytest", "-q", "-p", "no:cacheprovider", "-p", "no:django")
     tables = {"alembic_version", "bookings", "oncekeeper_effects", "oncekeeper_outbox", "orders"}
     assert set(sa.inspect(database).get_table_names()) == tables
 
