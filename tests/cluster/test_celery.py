@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 import math
-import sqlite3
 import subprocess
 import sys
 from collections.abc import Iterator
-from contextlib import closing
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
 from pathlib import Path
@@ -21,8 +19,9 @@ from kombu.exceptions import ContentDisallowed
 from oncekeeper import TaskInfo
 from oncekeeper.chaos.harness.waiting import WAIT_S, eventually
 from oncekeeper.dedup.ids import keyed_id
+from tests.support import searches
 from tests.support.celery_tasks import Shop, running_shop, survives_kills_and_revokes
-from tests.support.places import PLACES, both_places
+from tests.support.places import PLACES
 from tests.support.postgres import running_postgres
 from tests.support.real_postgres import log_url
 from tests.support.redis_server import redis_server
@@ -479,7 +478,7 @@ def test_chords_of_other_backends_end_once_if_members_die(tmp_path: Path, backen
 
 
 @pytest.mark.nightly
-@both_places
+@pytest.mark.parametrize("is_remote", searches.first(1, [False, True]))
 def test_threads_run_pickled_tasks_if_the_application_asks_for_both(tmp_path: Path, is_remote: bool):
     settings = {"worker_pool": "threads", "accept_content": ["json", "pickle"]}
     with running_shop(tmp_path, None, is_remote, result_backend=f"file://{tmp_path}", **settings) as shop:
@@ -520,23 +519,7 @@ def test_a_program_with_addresses_and_a_submitters_token_sends_revokes_and_pings
 
 
 @pytest.mark.nightly
-@both_places
-def test_a_task_with_checks_sql_writes_once_and_its_chain_goes_on(tmp_path: Path, is_remote: bool):
-    with closing(sqlite3.connect(tmp_path / "shop.db", isolation_level=None)) as database:
-        database.execute("CREATE TABLE bookings (name)")
-        settings = {"result_backend": f"file://{tmp_path}", "shop_database": f"sqlite:///{tmp_path}/shop.db"}
-        with running_shop(tmp_path, is_remote=is_remote, **settings) as shop:
-            shop.set("trap before a")
-            shop.set("trap after b")
-            steps = [shop.book.s(name=name) for name in "abc"]
-            assert (steps[0] | steps[1] | steps[2] | shop.held.s(name="end")).delay().get(WAIT_S) == "end"
-            shop.command("wait", "--idle", "--timeout", "60")
-        assert database.execute("SELECT name FROM bookings").fetchall() == [("a",), ("b",), ("c",)]
-        assert shop.effects("end") == ["[None]"]
-
-
-@pytest.mark.nightly
-@both_places
+@pytest.mark.parametrize("is_remote", searches.first(1, [True, False]))
 def test_tasks_survive_kills_with_the_log_in_postgresql(tmp_path: Path, is_remote: bool):
     with (
         running_postgres() as port,

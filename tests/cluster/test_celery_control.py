@@ -83,29 +83,39 @@ def test_a_monitor_hears_the_worker_and_its_short_lived_processes(site: Watched)
 
 
 @pytest.mark.nightly
-@pytest.mark.parametrize("pool", ["prefork", "threads", "solo"])
-def test_commands_reach_a_worker_while_nodes_die_and_freeze(tmp_path: Path, pool: str):
+def test_commands_reach_the_workers_of_each_pool_while_nodes_die_and_freeze(tmp_path: Path):
+    pools = ["prefork", "threads", "solo"]
+    names = [f"{pool}@host" for pool in pools]
+
+    def all_reply() -> None:
+        assert site.app.control.inspect(names, timeout=WAIT_S).ping() == {
+            name: {"ok": "pong"} for name in names
+        }
+
     with watched(tmp_path, 3) as site:
-        revoked = site.app.send_task("note", ["revoked"])
-        revoked.revoke()  # before there is a worker that could hear it
-        worker = site.worker("a", "-P", pool, **site.role("worker"))
+        for pool in pools:
+            site.app.send_task("note", ["revoked"], queue=pool).revoke()  # no worker can hear it yet
+        workers = [site.worker(pool, "-P", pool, "-Q", pool, **site.role("worker")) for pool in pools]
         for node in site.cluster.nodes:
             site.cluster.kill(node)
-            site.app.send_task("note", [node])
-            assert ask(site, "ping") == {"ok": "pong"}
+            for pool in pools:
+                site.app.send_task("note", [f"{node}-{pool}"], queue=pool)
+            all_reply()
             site.cluster.up(node)
         site.cluster.pause("n1")
-        assert ask(site, "ping") == {"ok": "pong"}
+        all_reply()
         site.cluster.signal("n1", signal.SIGCONT)
-        eventually("all have run", lambda: len(site.notes()) >= 3, START_S)
-        site.run("control", "-d", A, "-t", str(WAIT_S), "rate_limit", "note", "5/m", **site.role("operate"))
-        assert "note [rate_limit=5/m]" in ask(site, "registered")
+        wanted = sorted(f"{node}-{pool}" for node in site.cluster.nodes for pool in pools)
+        eventually("all have run", lambda: len(site.notes()) >= len(wanted), START_S)
+        to_all = "-d", ",".join(names), "-t", str(WAIT_S)
+        site.run("control", *to_all, "rate_limit", "note", "5/m", **site.role("operate"))
+        assert [name for name in names if "note [rate_limit=5/m]" in ask(site, "registered", name)] == names
         assert "needs operate" in site.run("control", "shutdown", expect=69, **site.role("submit"))
         site.app.control.shutdown()
-        assert worker.wait(WAIT_S) == 0
+        assert [worker.wait(WAIT_S) for worker in workers] == [0, 0, 0]
         assert "No nodes replied" in site.run("status", expect=69)
-        assert sorted(site.notes()) == ["n1", "n2", "n3"]
-        assert "Traceback" not in site.log("a")
+        assert sorted(site.notes()) == wanted
+        assert [pool for pool in pools if "Traceback" in site.log(pool)] == []
 
 
 @pytest.mark.nightly

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import sqlite3
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import closing
 from typing import Any
 
 import pytest
 
-from oncekeeper.chaos.harness.waiting import eventually
+from oncekeeper.chaos.harness.waiting import WAIT_S, eventually
 from tests.support.celery_tasks import (
     INTERRUPTIONS,
     Shop,
@@ -100,15 +100,28 @@ def test_a_bank_that_answers_too_late_charges_once_and_the_chain_goes_on(shop: S
     assert shop.app.backend.get_state(result.parent.id) == "SUCCESS"
 
 
-def test_an_error_after_the_commit_of_checks_sql_is_not_retried_as_a_new_task(shop: Shop):
-    with closing(sqlite3.connect(shop.home / "shop.db")) as database:
+@pytest.fixture
+def bookings(shop: Shop) -> Iterator[Callable[[], list[str]]]:
+    """Makes an empty table for the tasks with checks.sql. Yields a function that reads it."""
+    with closing(sqlite3.connect(shop.home / "shop.db", timeout=WAIT_S, isolation_level=None)) as database:
+        database.execute("DROP TABLE IF EXISTS bookings")
         database.execute("CREATE TABLE bookings (name)")
-        result = shop.book_and_fail.delay("once")
-        eventually("it has ended", result.ready)
-        assert (result.state, database.execute("SELECT * FROM bookings").fetchall()) == (
-            "SUCCESS",
-            [("once",)],
-        )
+        yield lambda: [name for (name,) in database.execute("SELECT name FROM bookings")]
+
+
+def test_a_task_with_checks_sql_writes_once_and_its_chain_goes_on(shop: Shop, bookings):
+    shop.set("trap before a")
+    shop.set("trap after b")
+    steps = [shop.book.s(name=name) for name in "abc"]
+    assert (steps[0] | steps[1] | steps[2] | shop.held.s(name="booked")).delay().get(WAIT_S) == "booked"
+    shop.command("wait", "--idle", "--timeout", "60")
+    assert (bookings(), shop.effects("booked")) == (["a", "b", "c"], ["[None]"])
+
+
+def test_an_error_after_the_commit_of_checks_sql_is_not_retried_as_a_new_task(shop: Shop, bookings):
+    result = shop.book_and_fail.delay("once")
+    eventually("it has ended", result.ready)
+    assert (result.state, bookings()) == ("SUCCESS", ["once"])
 
 
 @pytest.mark.parametrize("task", ["hang", "hang_late"])
