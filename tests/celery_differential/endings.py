@@ -80,7 +80,7 @@ def terminated(signal, **options):
     return case
 
 
-CORE = {
+IN_ANY_POOL = {
     "returns": ends("return", {"a": [1, None]}),
     "raises": ends("raise"),
     "retries": ends("once", "retry"),
@@ -89,8 +89,6 @@ CORE = {
     "chain": chained("return"),
     "sends a child": sends_a_child,
     "reads its request": ends("describe", headers={"tenant": 7}, priority=3, shadow="other", time_limit=500),
-}
-IN_ANY_POOL = CORE | {
     "returns late": ends("return", 1, task="late"),
     "raises late": ends("raise", task="late"),
     "raises unacknowledged": ends("raise", task="unacked"),

@@ -17,14 +17,13 @@ from tests.celery_differential.commands import (
     shuts_down,
     sorts,
 )
-from tests.celery_differential.endings import CORE, IN_A_PROCESS, IN_ANY_POOL, ends
+from tests.celery_differential.endings import IN_A_PROCESS, IN_ANY_POOL, ends
 from tests.celery_differential.observer import Observer
 
 ONE_BY_ONE = "-c 1 --prefetch-multiplier 1"
 MIXED = [(queue, priority) for priority in (3, 2, 0) for queue in (".a", "", ".b")]
 SCENES = {
-    "core": ("-c 1", CORE | {"answers": answers}),
-    "prefork": ("-c 1 -P prefork", IN_ANY_POOL),
+    "prefork": ("-c 1 -P prefork", IN_ANY_POOL | {"answers": answers}),
     "threads": ("-c 1 -P threads", IN_ANY_POOL | {"answers": answers}),
     "solo": ("-P solo", IN_ANY_POOL | {"answers": answers}),
     "kills": ("-c 1", IN_A_PROCESS),
@@ -39,9 +38,9 @@ SCENES = {
     ),
     "order": (
         "-c 1",
-        {how: keeps_order(how) for how in ("to an idle worker", "to a busy worker", "by a task")},
+        {how: keeps_order(how) for how in ("to an idle worker", "to a busy worker", "by a task")}
+        | {"passes tasks that poll": passes_tasks_that_poll},
     ),
-    "polls": ("-c 1", {"passes tasks that poll": passes_tasks_that_poll}),
     "steps": (
         f"{ONE_BY_ONE} -Q steps,steps.a",
         {

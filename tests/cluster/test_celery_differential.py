@@ -21,9 +21,7 @@ from tests.support.places import ALONE, up_and_down
 from tests.support.programs import ROOT, run_program
 from tests.support.redis_server import redis_server
 
-SCENES = (
-    "prefork threads solo kills control limits order polls steps ranks sorted beat warm told cold cold-late"
-)
+SCENES = "prefork threads solo kills control limits order steps ranks sorted beat warm told cold-late"
 FEWER = "what Redis shows, or the beginning of it"
 NOT_PREFETCHED = ("prefetching", {"waiting arrivals in main": FEWER, "waiting task-received": FEWER})
 PURGED = {
@@ -72,7 +70,7 @@ def observe(folder: Path, variables: dict[str, str]) -> dict[str, dict[str, Any]
 
 @pytest.mark.nightly  # tests/cluster/test_celery.py and test_celery_worker.py run Celery on real nodes
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize("scene", ["core", *SCENES.split()])
+@pytest.mark.parametrize("scene", [*SCENES.split(), pytest.param("cold", marks=pytest.mark.search)])
 def test_both_brokers_show_the_same(sides: dict[str, dict[str, str]], tmp_path: Path, scene: str) -> None:
     with ThreadPoolExecutor() as threads:
         redis, ours = threads.map(observe, [tmp_path / side / scene for side in sides], sides.values())

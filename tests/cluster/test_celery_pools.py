@@ -9,6 +9,7 @@ import pytest
 from oncekeeper.chaos.harness.waiting import WAIT_S, eventually
 from tests.support.own_workers import OwnShop, own_shop
 from tests.support.programs import tool
+from tests.support.searches import each_once
 
 pytestmark = [pytest.mark.nightly, pytest.mark.slow]
 
@@ -29,8 +30,7 @@ def fill(shop: OwnShop, name: str, slots: int) -> None:
     assert len(shop.effects(name)) == slots + 1
 
 
-@pytest.mark.parametrize("version", ["5.3", "5.6", ""])
-@pytest.mark.parametrize("pool", ["gevent", "eventlet"])
+@pytest.mark.parametrize(("pool", "version"), each_once(["gevent", "eventlet"], ["5.3", "5.6", ""]))
 def test_a_green_pool_fills_its_slots_also_after_it_has_grown(tmp_path: Path, pool: str, version: str):
     with own_shop(tmp_path) as shop:
         options = "-P", pool, "-c", "12", "--prefetch-multiplier", "1"

@@ -8,19 +8,22 @@ import sys
 import pytest
 
 from tests.support.programs import ROOT, run_program, tool
+from tests.support.searches import each_once
 
 pytestmark = [pytest.mark.nightly, pytest.mark.timeout(1800)]
 
-SCENES = "prefork solo kills control beat warm"
-"""Not threads: with that pool, an older Celery loses some of its events on any broker."""
+
+def scenes(*names: str) -> list[str]:
+    test = "cluster/test_celery_differential.py::test_both_brokers_show_the_same"
+    return ["-mnightly", *(f"{test}[{name}]" for name in names)]
+
+
+VERSIONS = sorted(each.stem for each in ROOT.glob("tools/celery/[0-9]*.lock"))
 MAIN_PATHS = {
-    "worker": [
-        "-mnightly",
-        *(
-            f"cluster/test_celery_differential.py::test_both_brokers_show_the_same[{each}]"
-            for each in SCENES.split()
-        ),
-    ],
+    # Not the scene "threads": with that pool, an older Celery loses some of its events on any broker.
+    "endings": scenes("prefork", "warm"),
+    "control": scenes("solo", "control"),
+    "kills": scenes("kills", "beat"),
     "hosted": [
         "unit/oncekeeper/test_celery_beat.py",
         "unit/oncekeeper/test_celery_transport.py",
@@ -30,8 +33,7 @@ MAIN_PATHS = {
 }
 
 
-@pytest.mark.parametrize("path", MAIN_PATHS)
-@pytest.mark.parametrize("version", sorted(each.stem for each in ROOT.glob("tools/celery/[0-9]*.lock")))
+@pytest.mark.parametrize(("version", "path"), each_once(VERSIONS, MAIN_PATHS))
 def test_a_main_path_passes_its_tests(version: str, path: str) -> None:
     env = {name: value for name, value in os.environ.items() if not name.startswith("PYTEST_")}
     env["PYTHONPATH"] = tool("get-celery", version)

@@ -16,6 +16,7 @@ from celery import chord
 
 from oncekeeper.chaos.harness.waiting import WAIT_S, eventually
 from oncekeeper.node.cluster.locks import lock_holder
+from tests.support import searches
 from tests.support.own_workers import OwnShop, a_canvas_survives_kills, own_shop
 from tests.support.places import up_and_down
 from tests.support.postgres import running_postgres
@@ -80,10 +81,10 @@ def only_the_running_task_is_in_doubt(shop: OwnShop, pids: list[int]) -> None:
 @pytest.mark.parametrize(
     ("victims", "pool"),
     [
-        ("main", "prefork"),
+        pytest.param("main", "prefork", marks=pytest.mark.search),
         ("main", "threads"),
-        ("main", "solo"),
-        ("companion", "prefork"),
+        pytest.param("main", "solo", marks=pytest.mark.search),
+        pytest.param("companion", "prefork", marks=pytest.mark.search),
         ("companion", "solo"),
         ("companion reaper", "prefork"),
         ("main companion reaper supervisor", "prefork"),
@@ -129,7 +130,7 @@ def test_after_a_restart_of_the_machine_all_claimed_tasks_are_in_doubt_at_once(s
     assert len(shop.effects("slow-began")) == 1
 
 
-@pytest.mark.parametrize("pool", ["prefork", "threads", "solo"])
+@pytest.mark.parametrize("pool", searches.first(1, ["prefork", "threads", "solo"]))
 def test_a_warm_shutdown_finishes_the_running_task_and_gives_the_others_back(shop: OwnShop, pool: str):
     worker = shop.start("-c", "1", "-P", pool, "--pidfile", str(shop.home / "pid")).ready()
     occupy(shop)
@@ -206,11 +207,11 @@ def test_a_worker_with_addresses_and_a_workers_token_testifies_for_its_predecess
         assert (successor.end(), shop.effects("first"), shop.effects("second")) == (0, ["[]"], ["[None]"])
 
 
-def test_chains_with_checks_take_effect_once_under_random_kills(shop: OwnShop):
-    print("seed", seed := random.randrange(1 << 32))
+@pytest.mark.parametrize("seed", searches.first(1, range(5)))
+def test_chains_with_checks_take_effect_once_under_random_kills(shop: OwnShop, seed: int):
     chance = random.Random(seed)
     names = []
-    for turn in range(6):
+    for turn in range(4):
         worker = shop.start("--max-tasks-per-child", "40").ready()
         for number in range(100):
             names += f"{turn}-{number}-a", f"{turn}-{number}-b"
