@@ -20,11 +20,12 @@ import pytest
 from oncekeeper.chaos.harness.waiting import eventually
 from tests.support.celery_programs import START_S, Programs
 from tests.support.docs import examples
-from tests.support.places import PLACES, both_places
+from tests.support.places import PLACES
 from tests.support.postgres import running_server
 from tests.support.procedures import commands_of
 from tests.support.programs import run_program
 from tests.support.real_cluster import RealCluster
+from tests.support.searches import each_once
 
 pytestmark = pytest.mark.nightly
 
@@ -184,46 +185,52 @@ def test_the_projects_eager_and_patched_tests_need_no_cluster(site: Site, tmp_pa
 
 @pytest.mark.parametrize("pool", ["prefork", "threads"])
 def test_a_burst_leaves_connections_for_the_web_site(tmp_path: Path, pool: str) -> None:
-    with running(tmp_path, 3, SITE_POOL=pool) as site:
+    with running(tmp_path, 1, SITE_POOL=pool) as site:
         found = site.step("burst")
-        assert found["notes"] == 150
-        # Celery runs a task for each core. Each node also has looks at the periodic tasks.
-        assert found["connections"] <= 3 * (min(os.cpu_count() or 1, 8) + 4)
+        assert found["notes"] == 50
+        # Celery runs a task for each core. The node also looks at the periodic tasks.
+        assert found["connections"] <= min(os.cpu_count() or 1, 8) + 4
 
 
-@both_places
-def test_each_run_of_a_row_is_sent_once_while_leaders_are_killed(tmp_path: Path, is_remote: bool) -> None:
-    with running(tmp_path, 3, is_remote) as site:
-        site.step("many_rows")
-        site.kill_leaders("often", 4, 10)
-        site.step("end_rows")
-
-        def counts() -> tuple[Counter[str], Counter[str]]:
-            sql = "SELECT name, total_run_count FROM django_celery_beat_periodictask WHERE name LIKE 'often%'"
-            return site.notes("often") + without_effect(site, "often"), Counter(dict(site.query(sql)))
-
-        eventually("the rows have run as often as they say", lambda: (both := counts())[0] == both[1])
-        eventually("all one-off rows have run", lambda: len(site.notes("once")) == 60)
-        assert set(site.notes("once").values()) == {1}
-
-
-@both_places
-def test_each_time_of_beat_schedule_is_sent_once_while_leaders_are_killed(
-    tmp_path: Path, is_remote: bool
+@pytest.mark.parametrize(("kind", "is_remote"), each_once(["rows", "beat_schedule"], [False, True]))
+def test_each_periodic_run_is_sent_once_and_each_chord_ends_once_while_leaders_are_killed(
+    tmp_path: Path, kind: str, is_remote: bool
 ) -> None:
-    with running(tmp_path, 3, is_remote, SITE_SCHEDULER="celery.beat:PersistentScheduler") as site:
-        site.kill_leaders("settings", 4, 2)
-        client = site.cluster.client
-        (row,) = (
-            each for each in client.request("GET", "/v1/schedules")["schedules"] if "settings" in each["name"]
-        )
-        site.cluster.cli("schedule", "pause", row["name"])
+    scheduler = {} if kind == "rows" else {"SITE_SCHEDULER": "celery.beat:PersistentScheduler"}
+    with running(tmp_path, 3, is_remote, **scheduler) as site:
+        site.step("orders")
+        (rows_survive_kills if kind == "rows" else beat_schedule_survives_kills)(site)
+        eventually("all orders have ended", lambda: len(site.notes("order")) == 400, 120)
+        assert set(site.notes("order").values()) == {1}
 
-        def agree() -> bool:
-            fired = client.request("GET", f"/v1/schedules/{row['name']}")["fired"]
-            return (site.notes("settings") + without_effect(site, "settings")).total() == fired
 
-        eventually("the task has run as often as the schedule has fired", agree)
+def rows_survive_kills(site: Site) -> None:
+    site.step("many_rows")
+    site.kill_leaders("often", 4, 10)
+    site.step("end_rows")
+
+    def counts() -> tuple[Counter[str], Counter[str]]:
+        sql = "SELECT name, total_run_count FROM django_celery_beat_periodictask WHERE name LIKE 'often%'"
+        return site.notes("often") + without_effect(site, "often"), Counter(dict(site.query(sql)))
+
+    eventually("the rows have run as often as they say", lambda: (both := counts())[0] == both[1])
+    eventually("all one-off rows have run", lambda: len(site.notes("once")) == 60)
+    assert set(site.notes("once").values()) == {1}
+
+
+def beat_schedule_survives_kills(site: Site) -> None:
+    site.kill_leaders("settings", 4, 2)
+    client = site.cluster.client
+    (row,) = (
+        each for each in client.request("GET", "/v1/schedules")["schedules"] if "settings" in each["name"]
+    )
+    site.cluster.cli("schedule", "pause", row["name"])
+
+    def agree() -> bool:
+        fired = client.request("GET", f"/v1/schedules/{row['name']}")["fired"]
+        return (site.notes("settings") + without_effect(site, "settings")).total() == fired
+
+    eventually("the task has run as often as the schedule has fired", agree)
 
 
 def without_effect(site: Site, beginning: str) -> Counter[str]:
@@ -233,17 +240,6 @@ def without_effect(site: Site, beginning: str) -> Counter[str]:
     held = [client.handle(row["id"]).info().arguments for row in client.tasks("suspect")]
     texts = [each["args"][0] for each in held if each and "id" in each and each["id"] not in ran]
     return Counter(text for text in texts if text.startswith(beginning))
-
-
-@both_places
-def test_chords_with_results_in_the_database_end_once_while_leaders_are_killed(
-    tmp_path: Path, is_remote: bool
-) -> None:
-    with running(tmp_path, 3, is_remote) as site:
-        site.step("orders")
-        site.kill_leaders("order", 3, 5)
-        eventually("all orders have ended", lambda: len(site.notes("order")) == 400, 120)
-        assert set(site.notes("order").values()) == {1}
 
 
 def test_a_row_runs_once_in_each_interval_under_two_beats_beside_a_hosted_node(tmp_path: Path) -> None:

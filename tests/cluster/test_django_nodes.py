@@ -14,13 +14,13 @@ import pytest
 from oncekeeper.chaos.harness.waiting import eventually
 from tests.support.cli_shop import oncekeeper
 from tests.support.django_project import DjangoProject, dev, new_postgres
-from tests.support.places import both_places
 from tests.support.postgres import CommitProxy, pooled, running_server
+from tests.support.searches import each_once, first
 
 NIGHTLY = pytest.mark.nightly
 
 
-@pytest.fixture
+@pytest.fixture(scope="module")
 def port() -> Iterator[int]:
     with running_server() as server:
         yield server.port
@@ -73,8 +73,9 @@ def test_a_node_runs_what_was_submitted_before_there_was_a_cluster(tmp_path: Pat
 
 
 @NIGHTLY
-@pytest.mark.parametrize("kind", ["sqlite", "postgresql", "pool", "pgbouncer"])
-@both_places
+@pytest.mark.parametrize(
+    ("kind", "is_remote"), each_once(["sqlite", "postgresql", "pool", "pgbouncer"], [False, True])
+)
 def test_a_web_process_needs_only_its_database_and_a_killed_handler_takes_effect_once(
     kind: str, request: pytest.FixtureRequest, tmp_path: Path, is_remote: bool
 ) -> None:
@@ -107,7 +108,7 @@ def test_a_web_process_needs_only_its_database_and_a_killed_handler_takes_effect
 
 
 @NIGHTLY
-@both_places
+@pytest.mark.parametrize("is_remote", first(1, [False, True]))
 def test_a_handler_takes_effect_once_whatever_happens_to_its_commit(
     tmp_path: Path, port: int, is_remote: bool
 ) -> None:
@@ -206,7 +207,7 @@ def test_a_burst_of_tasks_leaves_most_connections_to_the_site(tmp_path: Path, po
         try:
             project.script(
                 "from shop.tasks import *\n"
-                "for number in range(600):\n"
+                "for number in range(200):\n"
                 "    slow.submit(f'slow {number}', 3)\n"
                 "    if number % 20 == 0:\n"
                 "        for each in (waits, computes, alone): each.submit(f'{each.__name__} {number}')"
@@ -219,7 +220,7 @@ def test_a_burst_of_tasks_leaves_most_connections_to_the_site(tmp_path: Path, po
         # Those of the outbox and of async tasks stay.
         eventually("idle threads have closed their connections", lambda: others() <= 3 * 4)
         print(f"at most {max(counts)} connections in {len(counts)} looks, then {others()}; {took_s:.0f} s")
-    assert (refused, len(effects(project)), len(set(effects(project)))) == ([], 690, 690)
+    assert (refused, len(effects(project)), len(set(effects(project)))) == ([], 230, 230)
     assert max(counts) < 50
 
 

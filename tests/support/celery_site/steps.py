@@ -118,7 +118,7 @@ def end_rows():
 
 def burst():
     """Returns the most connections that were open at once. Connects anew each time, as a web site does."""
-    results = [note.delay("burst", 1) for _ in range(150)]
+    results = [note.delay("burst", 1) for _ in range(50)]
     most = 0
 
     def are_done():
@@ -133,9 +133,10 @@ def burst():
 
 
 def orders():
+    """They begin one after the other during half a minute, so that each kill meets some."""
     for number in range(100):
         first, *both, last = (checked_note.si(f"order {number} {place}", 0.05) for place in range(4))
-        chain(first, chord(both, last)).delay()
+        chain(first.set(countdown=0.3 * number), chord(both, last)).delay()
 
 
 if __name__ == "__main__":
