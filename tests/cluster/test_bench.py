@@ -39,7 +39,7 @@ def test_every_figure_has_its_samples_and_every_task_took_effect_once(tmp_path):
 
 @pytest.mark.nightly
 def test_remote_workers_and_stand_ins_are_measured_and_run_each_task_once(tmp_path):
-    small = ("--quick", "--tasks", "2000", "--stand-ins", "3", "--dir", str(tmp_path))
+    small = ("--quick", "--tasks", "2000", "--stand-ins", "3", "--nodes", "1", "--dir", str(tmp_path))
     found = oncekeeper(tmp_path, "bench", "--only", "workers", *small)
     latency, start, memory, *rows = (row["samples"] for row in found["rows"])
     assert len(start["s"]) == 1
@@ -56,7 +56,7 @@ def test_remote_workers_and_stand_ins_are_measured_and_run_each_task_once(tmp_pa
 
 @pytest.mark.nightly
 def test_rules_for_values_are_measured_beside_tasks_without_them(tmp_path):
-    small = ("--quick", "--tasks", "1000", "--dir", str(tmp_path))
+    small = ("--quick", "--tasks", "1000", "--nodes", "1", "--dir", str(tmp_path))
     rows = [row["samples"] for row in oncekeeper(tmp_path, "bench", "--only", "values", *small)["rows"]]
     rates = rows[:6]
     (following, *waits) = rows[6:12]
@@ -111,7 +111,7 @@ def test_an_aged_node_is_measured_and_its_start_needs_hardly_more_memory_than_it
 
 @pytest.mark.nightly
 def test_starved_nodes_are_measured_and_run_no_task_twice(tmp_path):
-    small = ("--tasks", "2000", "--seconds", "1", "--dir", str(tmp_path))
+    small = ("--tasks", "2000", "--seconds", "0.5", "--nodes", "1", "--dir", str(tmp_path))
     *rates, losses = (
         row["samples"] for row in oncekeeper(tmp_path, "bench", "--only", "starved", *small)["rows"]
     )

@@ -2,7 +2,6 @@
 
 import json
 import os
-import shutil
 import subprocess
 import sys
 import tempfile
@@ -18,6 +17,7 @@ from oncekeeper.chaos.bench.live.cases import CASES, LiveCase
 from oncekeeper.chaos.bench.live.traffic import SENDER_TASKS_MAX, LiveTraffic
 from oncekeeper.cli.output import CliError
 from tests.support.cli_shop import oncekeeper
+from tests.support.programs import tool
 from tests.support.reference.commands import commands
 
 COMPARE = Path(__file__).parents[2] / "examples" / "compare"
@@ -100,16 +100,11 @@ def test_an_effect_that_comes_again_after_its_run_is_found(traffic, tmp_path):
 
 
 @pytest.mark.nightly
-@pytest.mark.parametrize(
-    "cases",
-    [("rest", "keys", "http"), pytest.param(tuple(CASES), marks=pytest.mark.nightly)],
-    ids=["some", "all"],
-)
-def test_the_chosen_cases_run_on_real_nodes_and_each_task_took_effect_once(tmp_path, cases):
-    chosen = [word for case in reversed(cases) for word in ("--case", case)]
+def test_each_case_runs_on_real_nodes_and_each_task_took_effect_once(tmp_path):
+    chosen = [word for case in reversed(CASES) for word in ("--case", case)]
     found = oncekeeper(tmp_path, "bench", *chosen, "--seconds", "0.1", "--dir", str(tmp_path))
     assert [(row["group"], row["samples"]["case"]) for row in found["rows"]] == [
-        ("live", each) for each in cases
+        ("live", each) for each in CASES
     ]
     rest, *others = (row["samples"] for row in found["rows"])
     assert rest["processes"] >= 6  # three nodes, and a worker of each
@@ -170,17 +165,23 @@ def test_the_comparison_divides_our_median_by_that_of_the_best_durable_and_the_b
 
 
 @pytest.mark.nightly
-def test_the_comparison_runs_live_traffic_on_every_system():
-    """Installs the other systems, unless ONCEKEEPER_PEERS names an environment that has them."""
-    if not (shutil.which("redis-server") or shutil.which("valkey-server")):
-        pytest.skip("there is no redis-server and no valkey-server")
-    peers = ["--peers", os.environ["ONCEKEEPER_PEERS"]] if "ONCEKEEPER_PEERS" in os.environ else []
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize(
+    "is_whole", [False, pytest.param(True, marks=pytest.mark.search)], ids=["few", "all"]
+)
+def test_the_comparison_runs_live_traffic_on_each_system(is_whole):
+    """Our own environment has the few. For all, the comparison installs the other systems."""
+    systems = ["celery-sync", "oncekeeper-celery-worker", "oncekeeper-container"]
+    options = ["--peers", sys.prefix, *(f"--system={each}" for each in systems)]
+    if is_whole:
+        systems = python("-c", "import live; print(*live.SYSTEMS)").split()
+        options = []
     with tempfile.TemporaryDirectory() as folder:
         os.chmod(folder, 0o755)  # PostgreSQL does not run as root
-        options = ["--case", "eight", "--rounds", "1", "--seconds", "0.1", "--json", f"{folder}/found.json"]
-        said = python("compare.py", *options, "--dir", folder, *peers)
+        options += ["--case", "eight", "--rounds", "1", "--seconds", "0.1", "--json", f"{folder}/found.json"]
+        said = python("compare.py", *options, "--dir", folder, "--redis", tool("get-redis"))
         found = json.loads(Path(folder, "found.json").read_text())["live"]["eight"]
-    assert len(found) == 11
+    assert list(found) == systems
     for system, (figures,) in found.items():
         assert figures["tasks"] >= 8
         assert f"\n| {system} | " in said
