@@ -53,6 +53,7 @@ def test_no_state_of_disks_and_log_deceives(loss: Disaster) -> None:
 
 
 @pytest.mark.parametrize("seed", [0, *nightly({1, 2}, range(1, 8))])
+@pytest.mark.nightly
 def test_tasks_that_only_waited_just_run_after_a_recovery_from_a_node_that_lagged(seed: int) -> None:
     assert run_survivor(seed) == GenerationOutcome(was_recovered=True)
 
@@ -63,6 +64,7 @@ def test_the_others_run_the_tasks_of_a_node_that_is_cut_from_the_log_alone(seed:
 
 
 @pytest.mark.parametrize("seed", [0, *nightly({1}, range(1, 4))])
+@pytest.mark.nightly
 def test_remote_workers_that_outlive_a_recovery_run_no_task_again(seed: int) -> None:
     assert run_workers(seed) == GenerationOutcome(was_recovered=True)
 

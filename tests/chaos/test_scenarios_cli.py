@@ -97,6 +97,7 @@ APPS = {
 
 
 @pytest.mark.parametrize("name", APPS)
+@pytest.mark.nightly
 def test_an_application_that_cannot_be_run_is_refused(
     tmp_path: Path, name: str, some_toxiproxy: dict[str, str]
 ) -> None:

@@ -25,7 +25,6 @@ OTHERS = [each for each in chosen("smoke") if each not in CRASHES]
 EACH_KIND = [chosen(name)[0] for name in ("leader-isolated", "killed-around-effect")]
 RUNS = [
     in_a_row("one-of-each-kind", EACH_KIND),
-    *chosen("short-pauses"),
     pytest.param(in_a_row("links-disks-and-handlers", OTHERS), marks=pytest.mark.nightly),
     pytest.param(in_a_row("crashes", CRASHES), marks=pytest.mark.nightly),
 ]

@@ -214,6 +214,7 @@ def test_a_run_without_faults_ends_soon_after_its_last_task():
         pytest.param(1, {"members": True}, marks=pytest.mark.nightly),
     ],
 )
+@pytest.mark.nightly
 def test_the_same_seed_is_the_same_run_in_another_process_under_another_hash_seed(seed, options):
     here = run_seed(seed, RunOptions(**options))
     assert here.violations == []  # a violation ends a run early
@@ -289,6 +290,7 @@ def spinning():
         Performer._tick = before
 
 
+@pytest.mark.nightly
 def test_a_step_that_never_ends_is_ended_and_told():
     report = run_seed(2, None, spinning)
     assert report.violations[0].what.startswith("something spins")
@@ -321,6 +323,7 @@ def test_a_failure_names_the_invariant_the_history_of_the_id_and_the_command_tha
     assert "again: oncekeeper simulate --seed 0 --plant fence-does-not-grow" in said
 
 
+@pytest.mark.nightly
 def test_a_run_prints_a_line_a_seed_and_one_json_document_when_asked(capsys):
     assert run(["simulate", "--seeds", "2", "--jobs", "1"]) == 0
     lines = capsys.readouterr().out.splitlines()

@@ -74,6 +74,7 @@ def test_a_task_counts_with_the_part_of_its_run_that_is_measured():
 
 
 @pytest.mark.parametrize("kind", ["ranges", "keyed"])
+@pytest.mark.nightly
 def test_the_executed_set_is_filled_and_looked_up(kind):
     found = measure(kind, 60_000)
     # Of the range ids one in 50,000 stays open.

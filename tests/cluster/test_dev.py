@@ -56,6 +56,7 @@ def dev(tmp_path: Path) -> Iterator[Dev]:
     assert not (tmp_path / "oncekeeper-data").exists()
 
 
+@pytest.mark.nightly
 def test_each_change_of_the_code_takes_effect(dev: Dev) -> None:
     dev.said("handlers: mini.add, mini.fail\nmini:app is ready")
     assert dev.add() == 3

@@ -59,6 +59,7 @@ class PostOffice:
 
 
 @both_places
+@pytest.mark.nightly
 def test_each_letter_is_written_although_the_server_is_killed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_remote: bool
 ) -> None:

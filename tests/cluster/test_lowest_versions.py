@@ -25,8 +25,7 @@ MAIN_PATHS = {
     "unit/cli/test_cli.py unit/cli/test_cli_for_people.py unit/cli/test_cli_deploy.py "
     "unit/chaos/test_pytest_plugin.py",
     "adapters": "contract/test_history.py contract/test_history_sums.py contract/test_delays_index.py "
-    "contract/test_http_search.py contract/test_checks_sql.py contract/test_console_sign_in.py "
-    "contract/test_workers_java.py",
+    "contract/test_http_search.py contract/test_checks_sql.py contract/test_console_sign_in.py",
     "celery": "unit/oncekeeper/test_celery_beat.py unit/oncekeeper/test_celery_transport.py "
     "cluster/test_celery_worker.py",
     "django": "contract/test_django.py",
@@ -39,11 +38,13 @@ FURTHER_PATHS = {
     "more adapters": "contract/test_delayed_embedded.py contract/test_outbox.py contract/test_console.py",
     "hosted celery": "cluster/test_celery.py",
     "django on nodes": "contract/test_django_writes.py cluster/test_django_nodes.py",
+    "java": "contract/test_workers_java.py",
     "django.tasks": "cluster/test_django_tasks.py",
     "embedded log": "cluster/test_old_data.py",
 }
 PATHS = MAIN_PATHS | FURTHER_PATHS
 OF_THE_NIGHTLY = {
+    "java": "java",
     "django.tasks": "backport",
     "postgresql": f"test_the_tasks and {LAST}",
     "kafka": f"test_the_tasks and {LAST}",

@@ -83,6 +83,7 @@ def test_what_runs_at_a_sigterm_is_done(cluster: RealCluster, to_all: bool, time
     assert endings(cluster, ids) == [["done"]] * len(ids)
 
 
+@pytest.mark.nightly
 def test_after_a_sigkill_in_the_drain_a_person_is_asked_only_for_what_still_ran(cluster: RealCluster) -> None:
     ids = begin(cluster)
     *ended, stuck = ids

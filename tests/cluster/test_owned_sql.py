@@ -23,6 +23,7 @@ from tests.support.real_cluster import RealCluster
         pytest.param("postgresql", True, marks=pytest.mark.nightly),
     ],
 )
+@pytest.mark.nightly
 def test_each_task_runs_that_committed_work_has_submitted_and_no_other(
     tmp_path: Path, database: str, has_outbox: bool
 ) -> None:

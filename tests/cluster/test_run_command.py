@@ -216,6 +216,7 @@ def test_what_cannot_work_is_refused_at_the_start(shop: DisklessShop) -> None:
         assert text in shop.command("run", *words.split(), expect=code, **env)["error"]
 
 
+@pytest.mark.nightly
 def test_containers_without_a_partition_use_all_their_threads_for_the_tasks_of_another(
     shop: DisklessShop,
 ) -> None:

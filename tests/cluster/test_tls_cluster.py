@@ -20,6 +20,7 @@ from oncekeeper.raft.messages import Hello, encode
 from tests.support.real_cluster import RealCluster
 
 
+@pytest.mark.nightly
 def test_strangers_at_a_raft_port_are_counted_in_the_nodes_own_words(tmp_path: Path):
     with RealCluster(tmp_path) as cluster:
         cluster.up()

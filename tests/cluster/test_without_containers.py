@@ -164,6 +164,7 @@ def shop(server, tmp_path, capsys):
             yield made
 
 
+@pytest.mark.nightly
 def test_view_commands_and_console_need_no_container(shop):
     assert shop.backlogs() == {None: 1}, "only a container can tell the schedules of the code"
     task = shop.submit("mail", "letter", "mail")
@@ -248,6 +249,7 @@ def test_a_cluster_is_scaled_to_zero_is_steered_there_and_comes_back(shop, monke
     assert (shop.wanted(), shop.backlogs()) == (1, {})
 
 
+@pytest.mark.nightly
 def test_a_guest_does_not_vouch_for_a_database_that_may_have_gone_back(shop):
     shop.command("queue", "pause", "default")
     shop.admin.execute("UPDATE oncekeeper.ledger_rows SET origin = 'another server' WHERE number > 0")
@@ -260,6 +262,7 @@ def test_a_guest_does_not_vouch_for_a_database_that_may_have_gone_back(shop):
     )
 
 
+@pytest.mark.nightly
 def test_each_loss_is_shown_for_a_day_with_the_times_that_were_noted_first(shop):
     now_ms = wall_ms()
     with closing(Connection(parse_url(open_cluster(shop.url, create=False).log.url))) as connection:

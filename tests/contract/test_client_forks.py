@@ -137,6 +137,7 @@ def test_threads_of_forked_workers_never_share_an_id(
     )
 
 
+@pytest.mark.nightly
 def test_a_program_may_fork_while_its_threads_submit(directory: Path, tmp_path: Path) -> None:
     app = App("shop", cluster=str(directory))
     told = Acknowledged(tmp_path / "told")

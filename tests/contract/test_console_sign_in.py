@@ -199,6 +199,7 @@ async def test_people_can_sign_in_while_the_disk_is_full_but_not_by_a_link_that_
         assert await me(browser) == ("ann", True)
 
 
+@pytest.mark.nightly
 async def test_after_a_crash_of_the_console_an_unused_link_still_works_and_a_used_one_does_not(
     tmp_path: Path,
 ) -> None:

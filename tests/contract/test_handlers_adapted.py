@@ -160,5 +160,6 @@ def test_a_coroutine_is_cancelled_at_its_time_to_run(workers: Workers, name: str
 
 
 @pytest.mark.parametrize("name", CHECKED)
+@pytest.mark.nightly
 def test_after_a_timeout_the_check_decides_in_a_context_of_its_own(workers: Workers, name: str) -> None:
     assert [workers.run(name, deed)[0] for deed in ("effect", "nothing")] == [Ended.DONE, Ended.RAISED]

@@ -158,6 +158,7 @@ async def some_tasks(node: FakeNode, call: Caller) -> None:
     node.members = (0, node.members[1].with_member(Member("n2", votes=False)))
 
 
+@pytest.mark.nightly
 async def test_every_request_that_the_document_allows_is_answered_as_it_says(
     node: FakeNode, call: Caller
 ) -> None:

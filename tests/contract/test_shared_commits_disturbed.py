@@ -322,6 +322,7 @@ atexit.register(app.client._routes.lock.release)
 
 
 @pytest.mark.parametrize("patches_threads", [True, False])
+@pytest.mark.nightly
 def test_threads_and_greenlets_of_gevent_use_the_writer(shop, writer, patches_threads):
     patch = f"import gevent.monkey; gevent.monkey.patch_all(thread={patches_threads})"
     using = """

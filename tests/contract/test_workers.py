@@ -367,6 +367,7 @@ async def test_an_application_that_cannot_be_imported_is_an_error_and_no_loop(
         await pools.start()
 
 
+@pytest.mark.nightly
 async def test_workers_that_fail_to_start_later_are_tried_again_ever_more_slowly(tmp_path: Path) -> None:
     source = tmp_path / "fragile.py"
     good = "from oncekeeper import App\nimport os\napp = App('f')\n@app.task\ndef die() -> None:\n    os._exit(1)\n"

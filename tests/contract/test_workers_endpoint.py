@@ -230,6 +230,7 @@ async def test_an_endpoint_gets_the_trace_context_of_the_submit(tmp_path, monkey
     assert [{name: each[name] for name in context} for each in seen] == [context]
 
 
+@pytest.mark.nightly
 async def test_a_task_that_gunicorn_cuts_short_after_its_effect_is_in_doubt(tmp_path, monkeypatch):
     (tmp_path / "site_.py").write_text(
         "import os, signal, time\n"
@@ -288,6 +289,7 @@ async def test_what_cannot_be_sent_fails_before_its_time_is_over(
 
 
 @pytest.mark.parametrize("no_proxy", ["", "127.0.0.1"])
+@pytest.mark.nightly
 async def test_the_environments_proxy_is_used_only_by_endpoints_that_ask_for_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, no_proxy: str
 ) -> None:

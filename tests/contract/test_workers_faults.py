@@ -172,6 +172,7 @@ async def test_a_thread_is_interrupted_at_its_time_and_only_its_own_task(tmp_pat
         assert [end.ended for end in await it.ends(neighbours, 3)] == [DONE] * 3
 
 
+@pytest.mark.nightly
 async def test_a_thread_that_keeps_the_interpreter_does_not_hold_up_others_for_their_whole_time(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -208,6 +209,7 @@ async def test_a_coroutine_that_blocks_the_event_loop_does_not_hold_up_others_fo
         assert await it.states("bad.nap_async", body(pause_s=0)) == [DONE]
 
 
+@pytest.mark.nightly
 async def test_an_isolated_task_has_a_process_and_a_bound_of_memory_of_its_own(tmp_path: Path) -> None:
     async with bench(tmp_path / "work", app="tests.support.isolated_app:app") as it:
         meeting = str(tmp_path / "meeting")
@@ -262,6 +264,7 @@ async def test_what_outran_its_time_costs_no_neighbour_however_long_that_one_may
         assert [end.ended for end in await it.ends(long, 3)] == [DONE] * 3
 
 
+@pytest.mark.nightly
 async def test_a_worker_that_grows_finishes_what_runs_before_it_is_replaced(tmp_path: Path) -> None:
     async with bench(tmp_path, memory_bytes_max=400 << 20) as it:
         grown = next(worker for worker in it.pools.stats().workers if worker.kind == "io")

@@ -5,6 +5,8 @@ from __future__ import annotations
 import sys
 from pathlib import Path
 
+import pytest
+
 from oncekeeper.worker.messages import Ended, Mode, Part
 from tests.support.foreign_code import c_library, java_classes
 from tests.support.programs import run_program
@@ -86,6 +88,7 @@ def told(part: Part) -> tuple[Ended, str, tuple[bytes, ...] | None]:
     return part.ended, part.error, part.results
 
 
+@pytest.mark.nightly
 async def test_tasks_end_as_the_java_class_says(tmp_path: Path) -> None:
     (tmp_path / "shop.py").write_text(APPLICATION)
     (tmp_path / "Works.java").write_text(WORKS)
@@ -119,6 +122,7 @@ async def test_tasks_end_as_the_java_class_says(tmp_path: Path) -> None:
             assert await it.states("shop.act", body(how=how), mode=Mode.CHECK) == [expected]
 
 
+@pytest.mark.nightly
 def test_code_that_cannot_run_tasks_is_refused_by_name(tmp_path: Path) -> None:
     (tmp_path / "Plain.java").write_text("public class Plain {}")
     (tmp_path / "Broken.java").write_text("public abstract class Broken implements oncekeeper.Handler {}")

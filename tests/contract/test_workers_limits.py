@@ -132,6 +132,7 @@ async def test_a_task_gets_the_memory_that_its_handler_declares_above_the_settin
         assert (end.ended, end.results) == (Ended.DONE, (b"200",))
 
 
+@pytest.mark.nightly
 async def test_a_task_that_is_out_of_time_waits_for_what_it_has_started_and_not_for_a_long_neighbour(
     tmp_path: Path,
 ) -> None:

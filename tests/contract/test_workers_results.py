@@ -149,6 +149,7 @@ async def test_after_a_kill_at_the_write_only_tasks_with_a_stored_result_are_don
 
 
 @pytest.mark.parametrize("kind", ["io", "cpu", pytest.param("async", marks=pytest.mark.nightly)])
+@pytest.mark.nightly
 async def test_tasks_wait_for_a_log_that_is_away_beyond_their_time_to_run(kind: str) -> None:
     here("away").touch()
     async with bench(here("work"), app=APP) as it:
@@ -177,6 +178,7 @@ async def test_a_handler_that_asks_for_earlier_results_waits_for_a_log_that_is_a
 
 
 @pytest.mark.parametrize("kind", ["io", "cpu"])
+@pytest.mark.nightly
 async def test_a_result_does_not_wait_for_a_slow_task_behind_it(kind: str) -> None:
     async with bench(here("work"), app=APP) as it:
         # The first tasks of a process are not quick.

@@ -25,6 +25,7 @@ from tests.support.real_kafka import KafkaCluster
 from tests.support.searches import first
 
 
+@pytest.mark.nightly
 async def test_a_second_read_gets_its_tasks_from_the_broker_and_a_loss_stops_the_partition(
     kafka, prefix, tmp_path: Path, monkeypatch
 ) -> None:

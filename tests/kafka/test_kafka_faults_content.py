@@ -58,6 +58,7 @@ def test_messages_of_other_clients_run_once_with_an_id_with_a_key_or_without(clu
     assert cluster.effects_of(ids) == [1] * len(ids)
 
 
+@pytest.mark.nightly
 def test_what_cannot_be_decoded_or_has_no_handler_is_a_dead_letter_and_its_partition_goes_on(
     cluster: KafkaCluster,
 ) -> None:

@@ -227,6 +227,7 @@ def test_tasks_that_were_left_run_once_whatever_dies_meanwhile(seed: int) -> Non
 
 @pytest.mark.usefixtures("each_kind_of_log")
 @pytest.mark.parametrize("name", ["app.free", "app.limited"])
+@pytest.mark.nightly
 def test_tasks_with_a_priority_overtake_a_backlog_that_is_larger_than_the_memory(name: str) -> None:
     world = cluster(concurrency=2)
     late = [task for _ in range(5) for task in world.submit(name, 4, priority=-1)]

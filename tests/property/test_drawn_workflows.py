@@ -234,6 +234,7 @@ QUICK = "a half stored write is not mended", "an alarm rings too early"
 @pytest.mark.parametrize(
     "name", [name if name in QUICK else pytest.param(name, marks=pytest.mark.nightly) for name in PLANTS]
 )
+@pytest.mark.nightly
 def test_a_planted_bug_is_found(name, tmp_path, monkeypatch):
     def finds(seed):
         try:

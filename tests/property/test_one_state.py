@@ -230,6 +230,7 @@ PLANTED = {
 
 
 @pytest.mark.parametrize("view", PLANTED)
+@pytest.mark.nightly
 def test_a_view_that_overlooks_a_reason_is_caught(scene: Scene, view: str) -> None:
     submit_every_kind(scene.cluster)
     with PLANTED[view](), pytest.raises(AssertionError, match=f"^{view}"):

@@ -262,6 +262,7 @@ def test_a_flood_is_read_at_once_and_copied_in_small_steps_until_the_position_ha
     assert (stored_tasks(world), len(world.effects)) == (len(ids) - 1, 1)
 
 
+@pytest.mark.nightly
 def test_a_flood_beyond_its_memory_is_copied_at_once():
     world, node, ids = flooded_like_kafka(ValueSettings(line_tasks=4, overflows_bytes_max=100_000))
     in_memory = sum(piece.count for piece in node.coordinator.in_hand())
@@ -304,6 +305,7 @@ def test_a_debounced_task_that_is_due_waits_for_the_later_ones_in_its_line_until
     assert (world.starts_of(7)[-1], len(world.starts_of(7)) == 1) == (ids[-1], runs_once)
 
 
+@pytest.mark.nightly
 def test_many_values_wait_in_the_store_and_not_in_the_ledger(monkeypatch):
     never_fails(monkeypatch)
     settings = ValueSettings(ready_max=20, admitted_max=10, sweep_rows=16)

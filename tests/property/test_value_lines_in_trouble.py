@@ -103,6 +103,7 @@ def test_a_keyed_task_that_its_former_owner_has_stored_late_is_not_overtaken(mon
 
 
 @pytest.mark.parametrize("is_paused", [True, False])
+@pytest.mark.nightly
 def test_large_tasks_of_many_values_leave_room_for_other_handlers(monkeypatch, is_paused):
     never_fails(monkeypatch)
     rules = {"app.book": ORDERED}

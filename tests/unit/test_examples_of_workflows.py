@@ -112,6 +112,7 @@ def test_the_sagas(page, oncekeeper_cluster, workflow, broken, state, done):
     ("workflow", "broken"),
     [("book_trip", ""), pytest.param("book_any_trip", "book_hotel", marks=pytest.mark.nightly)],
 )
+@pytest.mark.nightly
 def test_the_sagas_survive_crashes_and_cancels(page, oncekeeper_crash_points, workflow, broken, places_max):
     page.airline = page.hotels = SimpleNamespace(cancel=lambda **_: None)
     page.bank.pay_back = lambda reference: None

@@ -61,6 +61,7 @@ def test_the_right_check_of_the_document_passes(examples: pytest.Pytester) -> No
     run(examples, "test_receipt.py").assert_outcomes(passed=1)
 
 
+@pytest.mark.nightly
 def test_a_passing_test_shows_the_advice_on_a_retry_and_does_not_fail_by_it(pytester):
     pytester.makepyfile("""
         from oncekeeper import App

@@ -112,6 +112,7 @@ def buffered(home: str) -> None:
 buffered.check(is_noted)
 
 
+@pytest.mark.nightly
 def test_a_true_check_passes_at_every_place(home: Path) -> None:
     report = crashed(send, home)
     assert not report.lies
@@ -188,6 +189,7 @@ def test_a_crash_after_the_commit_is_a_crash_that_the_check_decides(
         assert connection.exec_driver_sql("SELECT cents FROM payments").all() == [(5,)]
 
 
+@pytest.mark.nightly
 def test_checks_sql_tells_the_truth_before_in_and_after_the_commit(home: Path) -> None:
     file = home / "shop.db"
     engine = sa.create_engine(f"sqlite:///{file}")

@@ -198,6 +198,7 @@ def _apart(cluster: InMemoryCluster, fails: Collection[str] = (), **options: Any
         ({"debounce": "1s"}, ["hand", "schedule"]),
     ],
 )
+@pytest.mark.nightly
 def test_a_firing_that_waits_for_another_task_of_its_value_holds_the_next_ones_back(
     cluster: InMemoryCluster, rule: dict[str, Any], ran: list[str]
 ) -> None:

@@ -69,6 +69,7 @@ def test_each_failed_attempt_is_reported_with_its_task(
     }
 
 
+@pytest.mark.nightly
 def test_threads_of_handlers_run_beside_the_threading_integration(
     reported: list[Any], oncekeeper_cluster: InMemoryCluster
 ) -> None:

@@ -55,6 +55,7 @@ def growing_steps(snapshots: list[bytes]) -> list[str]:
     return [name for name, step in STEPS.items() if lines_of(step, large) > 2 * lines_of(step, small)]
 
 
+@pytest.mark.nightly
 def test_no_step_on_the_event_loop_grows_with_the_ledger(snapshots: list[bytes]) -> None:
     assert growing_steps(snapshots) == []
 

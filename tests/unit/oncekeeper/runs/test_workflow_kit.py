@@ -68,6 +68,7 @@ def test_the_kit_tries_every_crash_point(oncekeeper_crash_points, text):
 
 
 @pytest.mark.parametrize("forgets", [pytest.param(False, marks=pytest.mark.nightly), True])
+@pytest.mark.nightly
 def test_the_kit_cancels_at_every_point_and_finds_what_is_not_undone(oncekeeper_crash_points, forgets):
     shop = Shop()
 

@@ -167,6 +167,7 @@ MOVES = [("out", "A"), ("in", "A"), ("in", "B"), ("out", "B")]
 
 @pytest.mark.parametrize("ending", ["", "fails", "commits"])
 @pytest.mark.parametrize("child", [slice(0, 2), slice(1, 2), slice(1, 3), slice(2, 3), slice(3, 4)], ids=str)
+@pytest.mark.nightly
 def test_tasks_that_undo_each_other_leave_nothing_wherever_a_child_calls_them(cluster, shop, child, ending):
     stock = Counter()
 
