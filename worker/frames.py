@@ -47,6 +47,9 @@ class Spec(msgspec.Struct, frozen=True):
     is_remote: bool = (
         False  # it belongs to a remote worker, so it reaches the task log only through the nodes
     )
+    knows_handler_ended: bool = False
+    """Whether the node can read that frame. During an upgrade, a node of release 0.3.0 starts workers from the new
+    files, and would kill one that sends it."""
     journal: str = ""
     fd: int = -1  # the worker's end of the socket pair
 

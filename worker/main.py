@@ -171,10 +171,13 @@ class CpuWorker:
         with self._lock:
             self._sock.sendall(encode(message))
 
-    def serve(self, handlers: Mapping[str, Calls], context: Context, journal: WorkerJournal) -> None:
+    def serve(
+        self, handlers: Mapping[str, Calls], context: Context, journal: WorkerJournal, spec: Spec
+    ) -> None:
         runner = CpuRunner(handlers, context, journal, lambda report: self.send(ReportFrame((report,))))
         hosts[-1].steward = Assistant(runner.extend, self.send)
-        hosts[-1].on_code_ended = EndedTasks(self.send).add
+        if spec.knows_handler_ended:
+            hosts[-1].on_code_ended = EndedTasks(self.send).add
         frames = Frames()
         while data := self._sock.recv(RECEIVE_BYTES):
             for payload in frames.feed(data):
@@ -295,7 +298,8 @@ def serve_inout(
     hosts[-1].steward = Assistant(
         worker.runner.extend, lambda message: loop.call_soon_threadsafe(worker.send_message, message)
     )
-    hosts[-1].on_code_ended = EndedTasks(worker.send_message).add
+    if spec.knows_handler_ended:
+        hosts[-1].on_code_ended = EndedTasks(worker.send_message).add
     # Somebody who allows only a few threads may have only so many connections, or code that must run alone.
     has_threads = app.threads is None and spec.threads > INLINE_THREADS
     hosts[-1].inline = InlineSteps(hosts[-1], app, handlers, context, worker.runner.run_out, has_threads)
@@ -404,7 +408,7 @@ def main(text: str) -> None:
             else:
                 # The node is gone, or a handler has closed our socket: exit.
                 with contextlib.suppress(OSError):
-                    CpuWorker(sock).serve(handlers, context, journal)
+                    CpuWorker(sock).serve(handlers, context, journal, spec)
         except BaseException as error:  # noqa: BLE001 - a signal handler of the application raised it between two tasks
             leave(error)
         end(app.stop_hooks, loop)

@@ -90,6 +90,7 @@ class WorkerPools:
             program=settings.program,
             node=settings.node,
             is_remote=settings.is_remote,
+            knows_handler_ended=True,
         )
         self._supervisor = WorkerSupervisor(
             spec,

@@ -204,6 +204,8 @@ def test_a_release_is_upgraded_under_load_and_each_task_takes_effect_once(
         shop.finish()
         shop.kill("n2")
         shop.count_effects()
+        logs = shop.data.glob("nodes/*/node.log")
+        assert [log for log in logs if "broke the frame format" in log.read_text()] == []
         if has_rules(release):
             shop.check_order("former")
             shop.check_order("new")
