@@ -131,6 +131,8 @@ chaos: $(STAMP) get-toxiproxy ## the whole fault suite on three real nodes, with
 nightly: ## hours of long tests, with fixed seeds; goes on where it stopped (PARTS='tests/kafka simulate', PARTS=--list)
 	@tools/check-machine $(PYTHON)
 	@$(MAKE) -s -j 4 $(STAMP) $(PROGRAMS) get-compose get-haproxy get-oldest-kafka get-lowest get-sqlite get-pretalx get-mariadb
+	@for each in 'postgres 12' 'postgres 18' 'python 3.14' django 'celery 5.3' 'celery 5.4' 'celery 5.5' 'celery 5.6' 'celery eventlet'; do \
+	  PYTHON=$(PYTHON) tools/get-$$each >/dev/null || exit; done
 	@$(BIN)/python -m tests.nightly $(PARTS)
 
 MINUTES ?= 60

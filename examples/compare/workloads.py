@@ -210,11 +210,12 @@ def _rule_until_idle(run: Run) -> tuple[int, int]:
                 verdict = "--executed" if has_run else "--not-executed"
                 run.oncekeeper("suspect", "rule", row["id"], verdict, "--reason", "looked it up")
                 rulings += 1
-        counts = client.request("GET", "/v1/status")["tasks"]
+        status = client.request("GET", "/v1/status")
+        counts = status["tasks"]
         left = sum(counts[state] for state in ("waiting", "delayed", "running", "suspect", "dead"))
         if counts != before:
             before, moved = counts, time.monotonic()
-        elif not left or time.monotonic() - moved > STALL_S:
+        elif (status["idle"] and not left) or time.monotonic() - moved > STALL_S:
             return rulings, left
         time.sleep(1)
 

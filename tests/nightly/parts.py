@@ -17,7 +17,12 @@ NIGHTLY = "nightly and not search"
 FILES_ON_ONE_BROKER = 4
 ONLY_COMPUTE = "tests/property/", "tests/chaos/test_simulation.py", "tests/chaos/test_generations.py"
 """These may wait long for a processor, and no clock matters to them. So they have no time limit."""
-ON_OLDEST_KAFKA = "contract delayed_contract group opening rights rights_contract rights_delayed"
+ON_OLDEST_KAFKA = "group opening rights rights_contract rights_delayed"
+ON_OTHER_POSTGRES = (
+    f"{PYTEST} -m 'not search' -k 'not direct' tests/contract/test_log_postgresql.py "
+    "tests/contract/test_history.py tests/cluster/test_postgres_guest.py tests/contract/test_database_origin.py"
+    "::test_each_copy_is_noticed_with_the_tasks_that_it_had_and_no_routine_work_is"
+)
 
 
 def files_with_nightly_tests() -> list[str]:
@@ -71,7 +76,10 @@ def all_parts(files: list[str]) -> dict[str, str]:
     on_kafka = " ".join(f"tests/kafka/test_kafka_{name}.py" for name in ON_OLDEST_KAFKA.split())
     parts = {
         "oldest-kafka": f"ONCE_TEST_KAFKA=oldest {PYTEST} -m 'not search' {on_kafka}",
-        "other-postgres": "make postgres-tests",
+        "oldest-postgres": f'ONCEKEEPER_POSTGRES="$(tools/get-postgres 12)" {ON_OTHER_POSTGRES}',
+        "newest-postgres": (
+            f'ONCEKEEPER_TESTS_AS_GUEST=1 ONCEKEEPER_POSTGRES="$(tools/get-postgres 18)" {ON_OTHER_POSTGRES}'
+        ),
         "celery-tests": "make celery-tests",
         **faults(),
     }

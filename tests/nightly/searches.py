@@ -48,6 +48,7 @@ SEARCHES = {
     "faults/postgresql": f"{_CHAOS} all --on postgresql",
     "faults/churn": f"{_CHAOS} containers-churn --on limited --duration 10m",
     "faults/database": f"{_CHAOS} database-faults --on pgbouncer --duration 5m",
+    "other-postgres": "make postgres-tests",
     # It takes no seed: its inputs depend on the clock, and on what it has learnt in earlier rounds.
     "fuzz": "make fuzz",
 }
