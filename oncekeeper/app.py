@@ -42,6 +42,7 @@ from oncekeeper.handle import Handle
 from oncekeeper.handlers import Handler, is_async
 from oncekeeper.host import fork_safety
 from oncekeeper.host.libraries import require
+from oncekeeper.host.own_threads import in_thread
 from oncekeeper.letters import ON_CANCELLED, ON_DEAD, ON_HELD, Letter
 from oncekeeper.message.times import wall_ms
 from oncekeeper.message.validation import check_key, check_options
@@ -58,7 +59,6 @@ if TYPE_CHECKING:
 
     from oncekeeper.runs.workflow import AsyncWorkflow, SyncWorkflow, WorkflowDecorator
     from oncekeeper.sql.outbox import DatabaseOutbox
-    from oncekeeper.task_info import TaskInfo
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -522,18 +522,15 @@ class App:
         return self._told(function, ON_CANCELLED)
 
     def _told(self, function: Callable[[Letter], Any], name: str) -> Callable[[Letter], Any]:
-        def was_cancelled(info: TaskInfo) -> bool:
-            return info.state == "cancelled" and not info.closed
-
         def tell(letter: Letter) -> None:
             with _before_the_effect():
-                is_due = name != ON_CANCELLED or was_cancelled(self.handle(letter.id).info())
+                is_due = name != ON_CANCELLED or self.handle(letter.id)._was_cancelled()
             if is_due:
                 function(letter)
 
         async def tell_async(letter: Letter) -> None:
             with _before_the_effect():
-                is_due = name != ON_CANCELLED or was_cancelled(await self.handle(letter.id).info_async())
+                is_due = name != ON_CANCELLED or await in_thread(self.handle(letter.id)._was_cancelled)
             if is_due:
                 await function(letter)
 
@@ -700,6 +697,8 @@ def _before_the_effect() -> Iterator[None]:
     """If the nodes do not answer within this block, the task is tried again, also with ``strict``."""
     try:
         yield
+    except Retry:
+        raise
     except OncekeeperError as error:
         raise Retry(str(error)) from error
 

@@ -15,6 +15,7 @@ from oncekeeper.errors import InvalidTask, NoCluster, ResultLost
 from oncekeeper.host.own_threads import in_thread
 from oncekeeper.message.flows import with_flows
 from oncekeeper.message.validation import check_number_after
+from oncekeeper.retries import Retry
 from oncekeeper.submits import inherited
 from oncekeeper.submits.owner_here import owned_here
 from oncekeeper.text import hints
@@ -28,6 +29,7 @@ if TYPE_CHECKING:
 D = TypeVar("D")
 R = TypeVar("R")
 R_co = TypeVar("R_co", covariant=True)
+_CATCH_UP_S = 10
 _RAISE: Any = object()
 _RUNS_MAX = 32  # in each part of ``Handles``
 State = Literal["waiting", "delayed", "running", "suspect", "executed", "dead", "cancelled"]
@@ -96,6 +98,20 @@ class Handle(Generic[R_co]):
         if told["state"] in ("executed", "cancelled") and told.get("body") is None:
             told = self._client._task_with_message(self.task_id) or told
         return info_of(told)
+
+    def _ending(self) -> dict[str, Any]:
+        """Returns the answer about the task to a handler that runs because the task has ended.
+
+        Raises Retry if the node that answers may not know of that end yet, as just after its start."""
+        told = self._asked().task(self.task_id)
+        if told.get("stale") and told["state"] not in ("executed", "cancelled"):
+            raise Retry(f"the node may not know yet how task {self.id} has ended", after=_CATCH_UP_S)
+        return told
+
+    def _was_cancelled(self) -> bool:
+        """As ``_ending``. A dead letter that was closed does not count."""
+        told = self._ending()
+        return told["state"] == "cancelled" and not told.get("closed")
 
     async def info_async(self) -> TaskInfo:
         return await in_thread(self.info)

@@ -93,8 +93,7 @@ def declare(app: App, worker: CeleryWorker, runners: Mapping[str, TaskRunner]) -
     def on_cancelled(letter: Letter) -> None:
         if not is_known_here(letter, _RETRIES // 4):
             return
-        info = app.handle(letter.id).info()
-        if info.state == "cancelled" and not info.closed:  # a closed dead letter stays a FAILURE
+        if app.handle(letter.id)._was_cancelled():  # a closed dead letter stays a FAILURE
             runners[letter.handler].cancel(arguments_of(letter), letter.id)
 
     @own("on_dead")
@@ -119,7 +118,7 @@ def declare(app: App, worker: CeleryWorker, runners: Mapping[str, TaskRunner]) -
 
 
 def _was_ruled_executed(app: App, task_id: str) -> bool:
-    task = app.client.task(app.handle(task_id).task_id)
+    task = app.handle(task_id)._ending()
     if task["state"] != "executed" or any(each["ending"] == "done" for each in task["attempts"]):
         return False
     if not any(each["kind"] == "resolved" and each["what"] == "executed" for each in task["events"]):

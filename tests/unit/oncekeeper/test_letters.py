@@ -105,6 +105,24 @@ def test_each_cancelled_task_is_told_once(oncekeeper_cluster: InMemoryCluster) -
     assert told == [Letter(handle.id, "shop.mail", {"to": "ann"}, "cancelled by human:test")]
 
 
+def test_a_cancel_is_told_although_the_first_node_that_is_asked_lags(oncekeeper_cluster, monkeypatch) -> None:
+    _, mail, _ = shop()
+    told: list[Letter] = []
+    mail.app.on_cancelled(told.append)
+    handle = oncekeeper_cluster.submit(mail.options(delay="1h"), "ann")
+    handle.cancel()
+    old_answers = [{"state": "delayed", "stale": True}]
+    asked = type(handle._asked())
+    task = asked.task
+    monkeypatch.setattr(
+        asked, "task", lambda *given: task(*given) | (old_answers.pop() if old_answers else {})
+    )
+    oncekeeper_cluster.run_until_idle()
+    oncekeeper_cluster.advance("1m")
+    oncekeeper_cluster.run_until_idle()
+    assert (old_answers, [letter.id for letter in told]) == ([], [handle.id])
+
+
 def test_a_task_that_runs_in_spite_of_a_cancel_is_not_told(oncekeeper_cluster: InMemoryCluster) -> None:
     _, mail, _ = shop()
     told: list[Letter] = []
