@@ -14,8 +14,10 @@ from __future__ import annotations
 
 import logging
 import math
+import threading
 import time
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
 from typing import Any, Final
 
@@ -23,7 +25,7 @@ from celery import Celery
 from celery.beat import ScheduleEntry
 from celery.schedules import crontab, maybe_schedule
 from django.apps import apps
-from django.db import close_old_connections
+from django.db import close_old_connections, connections
 from kombu.utils.json import dumps, loads
 
 from oncekeeper import App, ApplicationError, GiveUp, KeyConflict, every
@@ -38,6 +40,7 @@ READ_ALL_S: Final = 300  # as in django-celery-beat: QuerySet.update() does not 
 COMPLAIN_S: Final = 3600
 _RUN: Final = "oncekeeper_run"  # among the options, because workers of release 0.2 take no further argument
 _ROWS_A_QUERY: Final = 500
+_CONNECTIONS_MAX: Final = 2  # of the polls in one process
 
 
 class BeatRows:
@@ -63,6 +66,7 @@ class BeatRows:
         self._read: tuple[object, float] = (None, -math.inf)
         """The table's last change when all rows were read, and when that was."""
         self._complained_s = -math.inf
+        self._turns = threading.Semaphore(_CONNECTIONS_MAX)
         # The next poll does the work of one that has failed, or that has waited in a paused queue.
         self._look = app.task(
             name="beat:look",
@@ -103,23 +107,34 @@ class BeatRows:
         if not (self._is_scheduled or is_scheduled_in(self._app.client, "look")):
             return  # the hosted workers have gone, and beat finds in the rows what is due
         wrong: list[str] = []
-        close_old_connections()
         try:
-            self._write_declared(wrong)
-            chosen = self._due_soon() if row is None else [row]
-            due_s = self._due_s  # another thread may begin anew, and must not get what we read before that
-            for at in range(0, len(chosen), _ROWS_A_QUERY):
-                for model in self._rows.enabled().filter(pk__in=chosen[at : at + _ROWS_A_QUERY]):
-                    try:
-                        due_s[model.pk] = self._fire_if_due(model)
-                    except Exception as error:  # noqa: BLE001 - one wrong row must not stop the others
-                        wrong.append(f"periodic task {model.name!r}: {type(error).__name__}: {error}")
+            with self._connection():
+                self._write_declared(wrong)
+                chosen = self._due_soon() if row is None else [row]
+                # Another thread may begin anew, and must not get what we read before that.
+                due_s = self._due_s
+                for at in range(0, len(chosen), _ROWS_A_QUERY):
+                    for model in self._rows.enabled().filter(pk__in=chosen[at : at + _ROWS_A_QUERY]):
+                        try:
+                            due_s[model.pk] = self._fire_if_due(model)
+                        except Exception as error:  # noqa: BLE001 - one wrong row must not stop the others
+                            wrong.append(f"periodic task {model.name!r}: {type(error).__name__}: {error}")
         except Exception as error:  # noqa: BLE001 - the database is away; the next poll tries again
             wrong.append(f"the periodic tasks cannot be read: {type(error).__name__}: {error}")
-        finally:
-            close_old_connections()
         if wrong:
             self._complain("\n".join(wrong))
+
+    @contextmanager
+    def _connection(self) -> Iterator[None]:
+        """Waits for a turn at the database, and closes this thread's connection afterwards.
+
+        A backlog of polls runs on many threads. If each kept a connection, none would be left for the web site."""
+        with self._turns:
+            close_old_connections()
+            try:
+                yield
+            finally:
+                connections.close_all()
 
     def _complain(self, text: str) -> None:
         """Makes the poll a dead letter, so that people see it, but not every five seconds."""
