@@ -139,7 +139,7 @@ WAS_PARKED: Final = "it was a dead letter, or waited for a person, when the clus
 
 
 @dataclass(frozen=True, slots=True)
-class LostTime:
+class UnrecordedTime:
     """The time that the copy does not know. Tasks may have started in it if they were submitted before
     ``until_ms``, were due before ``due_ms``, and are within the reach, if that is known."""
 
@@ -233,17 +233,17 @@ class Recovery:
         await self._start_ids(ids_ms, max(seen.progress, begun.progress).allocated)
         # A program with a fast clock may have pushed the horizon far ahead. That has not made any task due.
         due_ms = min(at_ms, max(noted_ms, now_ms) + LEASE_MS)
-        lost = LostTime(at_ms, due_ms if data is None else data.due_before(due_ms), None, former=data)
+        lost = UnrecordedTime(at_ms, due_ms if data is None else data.due_before(due_ms), None, former=data)
         if has_reach and not self.note.is_exact:
             retries_ms = former.progress.now_ms + LEASE_MS if is_recent else inf
-            lost = LostTime(at_ms, due_ms, begun.reach, retries_ms)
+            lost = UnrecordedTime(at_ms, due_ms, begun.reach, retries_ms)
         await self._recover(lost, now_ms)
         # If the server was restarted meanwhile, its tasks have moved up, and old ones may have seemed new.
         while lost.former is not None:
             data = await self._former_data()
             if data is not None and data.life == lost.former.life:
                 break
-            lost = LostTime(at_ms, lost.due_ms, None, former=data)
+            lost = UnrecordedTime(at_ms, lost.due_ms, None, former=data)
             await self._recover(lost, now_ms)
         done = replace(
             begun,
@@ -277,7 +277,7 @@ class Recovery:
         leapt = record.recovered_ms // 1000 * IDS_A_SECOND - 1
         return is_other and is_later and self.ledger.counts().allocated >= leapt
 
-    async def _recover(self, lost: LostTime, now_ms: int) -> None:
+    async def _recover(self, lost: UnrecordedTime, now_ms: int) -> None:
         if lost.reach is None:  # else the log is no copy, and has deleted the notes of all that it has stored
             async for ids, reason in noted_children(self.ledger, self.log):
                 await self._doubt([ids])
@@ -325,7 +325,7 @@ class Recovery:
                 names,
             )
 
-    async def _doubt_runs(self, lost: LostTime, submits_ms: Iterable[int]) -> None:
+    async def _doubt_runs(self, lost: UnrecordedTime, submits_ms: Iterable[int]) -> None:
         """``submits_ms``: the submit times of tasks in doubt. Each may begin a run again. The time of a firing or
         of an outbox's row may be after the lost time."""
         is_copy = lost.reach is None  # else no history lacks a page
@@ -333,7 +333,7 @@ class Recovery:
             until_ms = lost.until_ms if lost.former is None else lost.former.ids_ms
             await self.proposer.propose((DoubtRuns(max(until_ms, max(submits_ms, default=0) + 1)),))
 
-    async def _store_firings(self, lost: LostTime, batches: Sequence[TaskBatch]) -> None:
+    async def _store_firings(self, lost: UnrecordedTime, batches: Sequence[TaskBatch]) -> None:
         """The tasks that wait in the log already have been judged by their places there."""
         ids = [batch.ids for batch in batches]
         await self._doubt(self._among(ids, is_found=False))
@@ -386,15 +386,15 @@ class Recovery:
 
     # --- tasks that wait ----------------------------------------------------------------------------------------
 
-    async def _doubt_partition(self, partition: int, offset: int, lost: LostTime) -> None:
+    async def _doubt_partition(self, partition: int, offset: int, lost: UnrecordedTime) -> None:
         async for items in self._read(PartitionCursor(partition, offset, PAGE_TASKS, PAGE_BYTES)):
             await self._doubt_begun(((item, lost.begun(item)) for item in items), lost)
 
-    async def _doubt_delayed(self, partitions: Sequence[int], lost: LostTime) -> None:
+    async def _doubt_delayed(self, partitions: Sequence[int], lost: UnrecordedTime) -> None:
         """Puts stored tasks in doubt if they were due in the lost time, or if their queue was paused: it may have
         been resumed in the lost time. For the other stored tasks, see ``_timed_by_rule``."""
         # If a row was due, ignore the ledger's due time for the retry: somebody may have rescheduled the retry.
-        by_rows = LostTime(lost.until_ms, lost.due_ms, lost.reach, former=lost.former)
+        by_rows = UnrecordedTime(lost.until_ms, lost.due_ms, lost.reach, former=lost.former)
         due = StoreCursor(PAGE, partitions, until_ms=lost.due_ms)
         untimed = StoreCursor(PAGE, partitions, after=WaitRow(WHEN_RESUMED_MS, 0, 0))
         for cursor, period in (due, by_rows), (untimed, lost):
@@ -407,7 +407,7 @@ class Recovery:
             self._find(item.batch.ids for item, _ in entries)
             yield [item for item, _ in entries]
 
-    async def _doubt_begun(self, found: Iterable[tuple[Fetched, Ids]], lost: LostTime) -> None:
+    async def _doubt_begun(self, found: Iterable[tuple[Fetched, Ids]], lost: UnrecordedTime) -> None:
         """``found``: entries of the log, each with those of its tasks that may have started."""
         doubtful: list[Ids] = []
         for item, ids in found:
@@ -422,7 +422,7 @@ class Recovery:
                     doubtful.append(part)
         await self._doubt(doubtful)
 
-    def _is_late_retry(self, task: TaskId, lost: LostTime) -> bool:
+    def _is_late_retry(self, task: TaskId, lost: UnrecordedTime) -> bool:
         """Whether the task waits for a retry that was not due before the lost cluster stopped."""
         known = self.ledger.describe(task)
         # The last entries of a deposed leader may never have been committed, and the other nodes may have decided
@@ -461,7 +461,7 @@ class Recovery:
     # --- tasks that have ended ----------------------------------------------------------------------------------
 
     async def _passed(
-        self, partition: int, end: int, lost: LostTime, merges: LostMerges
+        self, partition: int, end: int, lost: UnrecordedTime, merges: LostMerges
     ) -> list[tuple[Ids, Ids]]:
         """Returns the tasks below the committed position that wait for no time, and that have not ended in the
         ledger. They have ended, or were stored elsewhere. Each pair has some of these ids, and those among them
@@ -487,7 +487,7 @@ class Recovery:
                 await self._doubt_begun(((item, self._timed_by_rule(item, lost)) for item in later), lost)
         return found
 
-    def _timed_by_rule(self, item: Fetched, lost: LostTime) -> Ids:
+    def _timed_by_rule(self, item: Fetched, lost: UnrecordedTime) -> Ids:
         """Returns the tasks that may have started although their row is not due. A deploy in the lost time may have
         relaxed their rule (node/coordinator/waiting/value_holders.py)."""
         ids = lost.begun(item)
@@ -544,7 +544,7 @@ class Recovery:
                 count += len(ids)
         return count
 
-    async def _cancel_missing_with_permits(self, partitions: Sequence[int], lost: LostTime) -> None:
+    async def _cancel_missing_with_permits(self, partitions: Sequence[int], lost: UnrecordedTime) -> None:
         def missing() -> list[Ids]:
             return list(_merged(self._among([ids_of(self.ledger.values.permits)], is_found=False)))
 

@@ -52,7 +52,7 @@ from oncekeeper.node.leader import schedule_firer, task_requeuer
 from oncekeeper.node.leader.silent_nodes import SilentNodes
 from oncekeeper.node.operations import reschedule
 from oncekeeper.node.pools.work_dispatcher import WorkDispatcher
-from oncekeeper.node.recovery.recovery import LostTime, Recovery
+from oncekeeper.node.recovery.recovery import Recovery, UnrecordedTime
 from oncekeeper.node.remote.gateway import Gateway
 from oncekeeper.node.session import testimony
 from oncekeeper.node.session.session import SessionKeeper
@@ -377,7 +377,7 @@ PLANTS = (
     Plant(
         "restored-tasks-are-new",
         "after a restore, tasks that wait in the copy are taken for tasks that never ran",
-        returns(LostTime, "begun", NO_IDS),
+        returns(UnrecordedTime, "begun", NO_IDS),
         RESTORED,
     ),
     Plant(
