@@ -24,9 +24,9 @@ from oncekeeper.log.kafka.delay_index import (
     DelayChange,
     DelayIndex,
     IndexDamaged,
-    IndexReads,
     IndexUnusable,
 )
+from oncekeeper.log.kafka.delay_index_reads import DelayIndexReads
 from oncekeeper.log.port import Fetched, Undecodable
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.message.wire import encode_task
@@ -60,7 +60,7 @@ class Index:
             self.writer.open()
         except IndexDamaged as error:
             self.writer.reset(str(error))
-        self.reader = IndexReads(file)
+        self.reader = DelayIndexReads(file)
         self.reader.open()
 
     def apply(self, changes: list[DelayChange], position: int = 0, source: int = 0) -> None:
@@ -182,7 +182,7 @@ def test_the_index_of_another_cluster_or_source_is_begun_anew_and_it_says_so(
     )
     again.close()
     # If only the topic is another one, nobody else may have what waited in the old one.
-    kept = [IndexReads(each) for each in file.parent.glob("*.lost-*")]
+    kept = [DelayIndexReads(each) for each in file.parent.glob("*.lost-*")]
     assert len(kept) == (cluster == "cluster-1")
     for each in kept:
         each.open()
@@ -236,7 +236,7 @@ def test_an_index_whose_file_cannot_be_made_says_where(tmp_path: Path) -> None:
 
 def test_a_reader_makes_no_file(file: Path) -> None:
     with pytest.raises(IndexUnusable, match="unable to open"):
-        IndexReads(file).open()
+        DelayIndexReads(file).open()
     assert not file.exists()
 
 

@@ -22,7 +22,8 @@ from oncekeeper.dedup.ids import Ids
 from oncekeeper.errors import LogUnusable
 from oncekeeper.log.delay_port import Deferral, LogPosition, WaitRow
 from oncekeeper.log.kafka.delay_follower import FollowedReads
-from oncekeeper.log.kafka.delay_index import DelayChange, DelayIndex, IndexReads
+from oncekeeper.log.kafka.delay_index import DelayChange, DelayIndex
+from oncekeeper.log.kafka.delay_index_reads import DelayIndexReads
 from oncekeeper.log.kafka.delay_records import change_of
 from oncekeeper.log.kafka.delays import KafkaDelays
 from oncekeeper.log.kafka.log import KafkaLog
@@ -55,7 +56,7 @@ def log(kafka: Kafka, url: str, tmp_path: Path) -> Iterator[KafkaLog]:
         index.open()
         index.apply({0: (list(changes(last.values())), 0)})
         index.close()
-        reads = IndexReads(tmp_path / "compacted.db")
+        reads = DelayIndexReads(tmp_path / "compacted.db")
         reads.open()
         assert joined(reads.due(range(4), FAR_MS, None, 10**6)) == everything(log)
         reads.close()

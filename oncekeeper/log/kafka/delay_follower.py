@@ -42,9 +42,9 @@ from oncekeeper.log.kafka.delay_index import (
     DelayChange,
     DelayIndex,
     IndexDamaged,
-    IndexReads,
     IndexUnusable,
 )
+from oncekeeper.log.kafka.delay_index_reads import DelayIndexReads
 from oncekeeper.log.kafka.delay_records import change_of
 from oncekeeper.log.kafka.marks import RecordMark, epoch_of, mark_of
 from oncekeeper.log.kafka.names import KafkaAddress, Names
@@ -380,7 +380,7 @@ class FollowedReads:
     """
 
     _follower: DelayFollower
-    _file: IndexReads | None = field(default=None, init=False)
+    _file: DelayIndexReads | None = field(default=None, init=False)
     _life = 0
 
     def close(self) -> None:
@@ -388,7 +388,7 @@ class FollowedReads:
             self._file.close()
             self._file = None
 
-    def ask(self, question: Callable[[IndexReads], T]) -> T:
+    def ask(self, question: Callable[[DelayIndexReads], T]) -> T:
         """Runs ``question`` on the present index file."""
         life = self._follower.life
         if self._file is None or life != self._life:
@@ -396,12 +396,12 @@ class FollowedReads:
             if life == 0:
                 self._follower.check_current()
                 raise LogUnusable("the index of delayed tasks is not open yet")
-            self._file = IndexReads(self._follower.file, ring=self._follower.ring)
+            self._file = DelayIndexReads(self._follower.file, ring=self._follower.ring)
             self._life = life
             self._guarded(lambda file: file.open(), self._file)
         return self._guarded(question, self._file)
 
-    def _guarded(self, question: Callable[[IndexReads], T], file: IndexReads) -> T:
+    def _guarded(self, question: Callable[[DelayIndexReads], T], file: DelayIndexReads) -> T:
         try:
             return question(file)
         except IndexUnusable as error:
@@ -412,7 +412,7 @@ class FollowedReads:
                     self._follower.damaged(f"{self._follower.file}: it is gone" if is_gone else str(error))
             raise
 
-    def _read(self, question: Callable[[IndexReads], T], decides: bool = True) -> T:
+    def _read(self, question: Callable[[DelayIndexReads], T], decides: bool = True) -> T:
         self._be_current(decides)
         return self.ask(question)
 
