@@ -27,7 +27,7 @@ from oncekeeper.worker.forks import end_child, forked
 from oncekeeper.worker.frames import REPORT_BYTES_MAX, Job
 from oncekeeper.worker.handlers import Calls, encode_result, task_fields
 from oncekeeper.worker.held_results import HeldResult, HeldResults
-from oncekeeper.worker.messages import TOO_LATE, WITHHELD, Ended, Mode, Part, Report, Work
+from oncekeeper.worker.messages import NO_LEASE, TOO_LATE, WITHHELD, Ended, Mode, Part, Report, Work
 from oncekeeper.worker.work_journal import SOME_POSITION, State, WorkerJournal, extend_cell
 
 FLUSH_NS = 5_000_000
@@ -256,7 +256,7 @@ class CpuRunner:
                 tally.flush(position, now)
                 flush_at = now + flush_ns
             if now >= lease[0] or now > latest or withheld[0]:
-                why = WITHHELD if withheld[0] else TOO_LATE if now < lease[0] else "the node's lease ran out"
+                why = WITHHELD if withheld[0] else TOO_LATE if now < lease[0] else NO_LEASE
                 catch_up()
                 tally.add(position, count - position, Ended.NOT_STARTED, why)
                 break

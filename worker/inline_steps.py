@@ -26,10 +26,10 @@ from oncekeeper.host.loop_signal import LoopSignal
 from oncekeeper.raised.reading import one_line
 from oncekeeper.runs.attempts import without_effect
 from oncekeeper.runs.history import VALUE_BYTES_MAX
+from oncekeeper.worker.coroutines import HandlerTask
 from oncekeeper.worker.flask_contexts import with_own_app_context
 from oncekeeper.worker.forks import end_child, forked
 from oncekeeper.worker.handlers import Calls
-from oncekeeper.worker.io import HandlerTask
 from oncekeeper.worker.messages import ttr_text
 
 INLINE_THREADS: Final = 4

@@ -1,7 +1,11 @@
 """The I/O worker: runs synchronous handlers and checks on threads, and asynchronous handlers on the event loop.
 
-The event loop reads jobs and sends reports. The threads are in worker/threads.py. A thread that has run the
+This file hands each job to the threads (worker/threads.py) or the coroutines (worker/coroutines.py), adapts how
+many tasks run at once, and reports their ends. The event loop sends the reports. But a thread that has run the
 worker's only batch reports it itself, because waking the event loop would cost more than the report.
+
+The node watches this process through the work journal. There each task has a *state byte*, and each running task a
+*cell* with its start time. The *room* is how many tasks may run on threads at once.
 
 Whatever a handler returns, raises or does to the event loop, the node learns correctly how its task ended. If a
 report cannot be sent, the process exits at once (``leave``), and the node reads the state bytes in the journal
@@ -29,69 +33,31 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from oncekeeper.context import CurrentTask, running_task
-from oncekeeper.errors import InDoubt
+from oncekeeper.context import CurrentTask
 from oncekeeper.host.systems import BOOT_CLOCK, rss_bytes
 from oncekeeper.raised.reading import one_line
 from oncekeeper.text.cutting import cut
+from oncekeeper.worker.coroutines import HandlerCoroutines
 from oncekeeper.worker.ends import Batch, End, reports_of
-from oncekeeper.worker.failures import STATE_BYTES, failure_of, leave
-from oncekeeper.worker.forks import end_child, forked
+from oncekeeper.worker.failures import leave
 from oncekeeper.worker.frames import Job
-from oncekeeper.worker.handlers import Calls, encode_result, task_fields
+from oncekeeper.worker.handlers import Calls
 from oncekeeper.worker.left_behind import LeftBehind
-from oncekeeper.worker.messages import (
-    ERROR_CHARS_MAX,
-    PAIRED,
-    TOO_LATE,
-    WITHHELD,
-    Ended,
-    Mode,
-    Part,
-    Report,
-    ttr_text,
-)
+from oncekeeper.worker.messages import ERROR_CHARS_MAX, NO_LEASE, PAIRED, Ended, Mode, Part, Report, ttr_text
 from oncekeeper.worker.room import Room, SharedMemory
 from oncekeeper.worker.step_reports import StepReports
 from oncekeeper.worker.threads import HandlerThreads
 from oncekeeper.worker.throttle import CROWD, SLOW_S, Throttle
-from oncekeeper.worker.work_journal import (
-    CELL_COUNT,
-    RUN_OUT,
-    THREAD_CELLS,
-    State,
-    WorkerJournal,
-    extend_cell,
-)
+from oncekeeper.worker.work_journal import THREAD_CELLS, State, WorkerJournal
 
 MEASURE_S = 0.05
 CALM_MEASURE_S = 0.25  # while a few threads only wait, measuring would cost more than they do
 CALM_SHARE = 0.05
-PULSE_S = 1.0
-DOUBT_POLL_S = (
-    2.0  # how often to look whether an interrupted task can be reported; usually the process ends first
-)
+PULSE_S = 1.0  # how often a busy worker shows the node that it is alive
+DOUBT_POLL_S = 2.0
+"""How often to look whether an interrupted task can be reported. Usually the process ends first."""
 COLLECT_S = 0.2  # how long after the end of a thread the garbage is collected
 POLL_S = 0.001  # how soon the worker notices a task that keeps others waiting
-_NO_LEASE = "the node's lease ran out"
-
-
-class HandlerTask(asyncio.Task[Any]):
-    """An asyncio task that only its own handler can cancel. Other handlers may try to, for example by cancelling
-    all tasks of the event loop."""
-
-    its: CurrentTask | None = None
-    """The task whose handler it runs; None if it runs none."""
-    ttr_ms = 0
-    """That task's time limit; 0: none."""
-    is_disturbed = False  # another handler tried to cancel it, and may have cancelled what it waits for
-
-    def cancel(self, msg: Any | None = None) -> bool:
-        caller = running_task()
-        if caller is None or caller is self.its:
-            return super().cancel(msg)
-        self.is_disturbed = True
-        return False
 
 
 class IoRunner:
@@ -135,6 +101,9 @@ class IoRunner:
             self._on_doubt,
             self._on_thread_stop,
         )
+        self._coroutines = HandlerCoroutines(
+            loop, context, journal, async_tasks_max, self._ended, self._flush_soon, self._on_doubt
+        )
         self._at_thread_stop = at_thread_stop
         self._step_reports = step_reports
         self._collecting = False
@@ -148,11 +117,6 @@ class IoRunner:
         """The pause between the last measurement and the next."""
         self._computed_s = 0.0  # processor time of this process until then
         self._memory = SharedMemory(rss_bytes(os.getpid()))
-        self._waiting: deque[Batch] = deque()  # with coroutines that have not started
-        self._free_cells = list(range(CELL_COUNT - 1, CELL_COUNT - 1 - async_tasks_max, -1))
-        """The journal's cells that no coroutine uses. Each running task shows its start time in a cell."""
-        self._coroutines: dict[int, asyncio.Task[None]] = {}  # by cell
-        self._cancelled: set[int] = set()  # cells of coroutines that have exceeded their time limit
         self._doubts: list[tuple[CurrentTask, End]] = []  # interrupted, ended, and not reported
         self._batches: set[Batch] = set()
         """The jobs that have tasks which are not reported yet."""
@@ -195,8 +159,7 @@ class IoRunner:
             return
         self._memory.begins(work.handler if work.mode is Mode.RUN else "")
         if work.mode is Mode.RUN and calls.info.is_async:
-            self._waiting.append(batch)
-            self._start_coroutines()
+            self._coroutines.submit(batch)
         else:
             is_waiting = self._threads.submit(batch)
             if is_waiting and not self._is_polling:
@@ -255,7 +218,7 @@ class IoRunner:
             # processor. That delay counts as used time, because more tasks would only make it longer.
             share = (self._computed_s - computed_s + took_s - due_after_s) / took_s
             threads = self._threads.running
-            running = threads + len(self._coroutines)
+            running = threads + self._coroutines.running
             self._room.measured(threads, share, self._memory.measured(running, rss_bytes(os.getpid())))
             if not running and not self._batches and self._room.is_least:
                 self._measured_s = 0.0
@@ -267,15 +230,15 @@ class IoRunner:
             self._loop.call_later(self._measure_after_s, self._measure)
 
     def _give_back_waiting(self) -> None:
-        """Call it without a lease. A task that waits for a thread or a cell would get this process killed at its
-        deadline, and those before it may wait for the task log until then."""
+        """Ends all waiting tasks as not started, because the lease has ended. The running tasks may be waiting for
+        the task log, and free no thread or cell. A task behind them would get this process killed at its deadline.
+        """
         now = time.clock_gettime_ns(BOOT_CLOCK)
-        for batch in (*self._threads.waiting(), *self._waiting):
+        for batch in (*self._threads.waiting(), *self._coroutines.take_waiting()):
             with contextlib.suppress(IndexError):  # a thread may take the last one at any moment
                 while True:
                     position = batch.positions.popleft()
-                    self._ended.append(End(batch, position, now, now, Ended.NOT_STARTED, None, _NO_LEASE))
-        self._waiting.clear()
+                    self._ended.append(End(batch, position, now, now, Ended.NOT_STARTED, None, NO_LEASE))
         self.flush()
 
     def _apply_throttle(self) -> None:
@@ -306,92 +269,24 @@ class IoRunner:
         because it may use the same client objects as they do."""
         return asyncio.run_coroutine_threadsafe(coroutine, self._loop).result()
 
-    # --- coroutines --------------------------------------------------------------------------------------------
-
-    def _start_coroutines(self) -> None:
-        while self._waiting and self._free_cells:
-            batch = self._waiting[0]
-            position = batch.positions.popleft()
-            if not batch.positions:
-                self._waiting.popleft()
-            cell = self._free_cells.pop()
-            coroutine = self._run_coroutine(batch, position, cell)
-            self._coroutines[cell] = HandlerTask(coroutine, loop=self._loop, context=self._context.copy())
-
-    async def _run_coroutine(self, batch: Batch, position: int, cell: int) -> None:
-        try:
-            end = await self._await(batch, position, cell)
-            del self._coroutines[cell]
-            self._free_cells.append(cell)
-            if end is not None:
-                self._ended.append(end)
-            if not self._waking:
-                self._waking = True
-                self._loop.call_soon(self.flush)
-            if self._waiting:
-                self._start_coroutines()
-        except BaseException as error:  # noqa: BLE001 - the end of a task would be lost
-            leave(error)
-
-    async def _await(self, batch: Batch, position: int, cell: int) -> End | None:
-        """Runs a task. Returns None if it was cancelled, and so is in doubt."""
-        begun = self._begin(batch, position, cell)
-        if isinstance(begun, End):
-            return begun
-        task, arguments, started_ns = begun
-        mine = asyncio.current_task()
-        assert isinstance(mine, HandlerTask)
-        mine.its = task
-        mine.ttr_ms = batch.work.ttr_ms
-        try:
-            value = await batch.calls.run(task, arguments)
-        except BaseException as error:  # noqa: BLE001 - SystemExit too, and the handler's own CancelledError
-            if forked:
-                end_child(error)
-            if mine.is_disturbed and issubclass(type(error), asyncio.CancelledError):
-                # Another handler cancelled what this one waited for. So the error does not say that nothing took
-                # effect. The task is in doubt at its time limit, or at once if it has none.
-                if not task.ttr_ms and cell not in self._cancelled:
-                    doubt = InDoubt("another handler cancelled what it waited for")
-                    return self._raised(batch, position, cell, started_ns, doubt)
-                while cell not in self._cancelled:
-                    with contextlib.suppress(asyncio.CancelledError):
-                        await self._loop.create_future()
-            if cell not in self._cancelled:
-                return self._raised(batch, position, cell, started_ns, error)
-        if forked:
-            end_child()
-        if cell not in self._cancelled:
-            return self._returned(batch, position, cell, started_ns, value)
-        # Neither a return nor an error of this handler says whether it took effect. Its state byte stays "started".
-        self._cancelled.discard(cell)
-        self._journal.cells[2 * cell] = 0  # so the node kills the process without waiting for it
-        now = time.clock_gettime_ns(BOOT_CLOCK)
-        self._on_doubt(task, End(batch, position, started_ns, now, Ended.TIMED_OUT))
-        return None
+    # --- time limits -------------------------------------------------------------------------------------------
 
     def cancel(self, cell: int, started_ns: int) -> None:
         """Cancels the coroutine, or interrupts the thread, whose task began in this cell at that time, if it still
         runs."""
         if cell < THREAD_CELLS:
             self._threads.interrupt(cell, started_ns)
-        elif cell in self._coroutines and self._journal.cells[2 * cell] == started_ns:
-            self._cancelled.add(cell)
-            self._coroutines[cell].cancel()
+        else:
+            self._coroutines.cancel(cell, started_ns)
 
     def extend(self, task: CurrentTask, until_ns: int) -> None:
         """Lets a running task run until ``until_ns``. May be called by any thread."""
-        if self._threads.extend(task, until_ns):
-            return
-        for cell, running in list(self._coroutines.items()):
-            if isinstance(running, HandlerTask) and running.its is task:
-                extend_cell(self._journal.cells, cell, running.ttr_ms, until_ns)
+        if not self._threads.extend(task, until_ns):
+            self._coroutines.extend(task, until_ns)
 
     def run_out(self, task: CurrentTask) -> None:
         """Lets the node find that this coroutine has exceeded its time limit."""
-        for cell, running in self._coroutines.items():
-            if isinstance(running, HandlerTask) and running.its is task and cell not in self._cancelled:
-                self._journal.cells[2 * cell] = RUN_OUT
+        self._coroutines.run_out(task)
 
     # --- tasks that were interrupted ---------------------------------------------------------------------------
 
@@ -422,45 +317,7 @@ class IoRunner:
             self._ended.append(replace(end, error=error))
         self.flush()
 
-    # --- one task ----------------------------------------------------------------------------------------------
-
-    def _begin(self, batch: Batch, position: int, cell: int) -> tuple[CurrentTask, object, int] | End:
-        """Checks the lease, marks the start and decodes the body. Returns an End if the task may not start."""
-        work = batch.work
-        now = time.clock_gettime_ns(BOOT_CLOCK)
-        if now >= self._journal.lease[0]:
-            return End(batch, position, now, now, Ended.NOT_STARTED, None, _NO_LEASE)
-        if self._journal.withheld(batch.entry)[0]:
-            return End(batch, position, now, now, Ended.NOT_STARTED, None, WITHHELD)
-        if work.start_by_ms and now > work.start_by_ms * 1_000_000:
-            return End(batch, position, now, now, Ended.NOT_STARTED, None, TOO_LATE)
-        cells = self._journal.cells
-        cells[2 * cell + 1] = batch.entry << 32 | position
-        cells[2 * cell] = now
-        batch.states[position] = State.STARTED
-        try:
-            arguments = batch.calls.decode(work.bodies[position])
-        except BaseException as error:  # noqa: BLE001 - decoding runs the user's code; the task is invalid
-            batch.states[position] = State.FAILED
-            cells[2 * cell] = 0
-            return End(batch, position, now, now, Ended.INVALID, None, one_line(error))
-        return CurrentTask(batch.ids[position], *task_fields(work, position)), arguments, now
-
-    def _returned(self, batch: Batch, position: int, cell: int, started_ns: int, value: Any) -> End:
-        batch.states[position] = State.FINISHED
-        self._journal.cells[2 * cell] = 0
-        now = time.clock_gettime_ns(BOOT_CLOCK)
-        text, dropped = encode_result(batch.calls, value)
-        return End(batch, position, started_ns, now, Ended.DONE, text, dropped)
-
-    def _raised(self, batch: Batch, position: int, cell: int, started_ns: int, error: BaseException) -> End:
-        now = time.clock_gettime_ns(BOOT_CLOCK)
-        ended, line, trace, cause, again_ms = failure_of(
-            error, batch.calls.outcome_of, batch.work.bodies[position]
-        )
-        batch.states[position] = STATE_BYTES[ended]
-        self._journal.cells[2 * cell] = 0
-        return End(batch, position, started_ns, now, ended, None, line, trace, cause, again_ms)
+    # --- jobs that only validate arguments or results ----------------------------------------------------------
 
     def _validated(self, batch: Batch, position: int) -> End:
         body = batch.work.bodies[position]
@@ -472,7 +329,7 @@ class IoRunner:
                 batch.calls.decode(body)
             elif not batch.calls.are_equal(*body.split(PAIRED)):
                 return End(batch, position, 0, 0, Ended.INVALID, None, "the arguments differ")
-        except BaseException as error:  # noqa: BLE001 - as in _begin
+        except BaseException as error:  # noqa: BLE001 - decoding runs the user's code; the task is invalid
             return End(batch, position, 0, 0, Ended.INVALID, None, one_line(error))
         return End(batch, position, 0, 0)
 
@@ -490,6 +347,12 @@ class IoRunner:
             self._waking = True
             with contextlib.suppress(RuntimeError):  # the event loop is closed, because the process is ending
                 self._loop.call_soon_threadsafe(self.flush)
+
+    def _flush_soon(self) -> None:
+        """Like ``_tell``, on the event loop. Coroutines that end in the same round of the loop share a report."""
+        if not self._waking:
+            self._waking = True
+            self._loop.call_soon(self.flush)
 
     @staticmethod
     def _is_still_ours(batch: Batch) -> bool:

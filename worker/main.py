@@ -1,7 +1,9 @@
 """The main program of a worker process. node/pools/process.py starts it.
 
-When it begins, the slot's former process and all its children are gone. It will die with its parent, the reaper
-(worker/reaper.py).
+It loads the application, tells the node its handlers, serves the node (worker/serving.py), and cleans up.
+
+When it begins, the process that it replaces and all children of that process are gone. It will die with its parent,
+the reaper (worker/reaper.py).
 """
 
 from __future__ import annotations
@@ -17,64 +19,36 @@ import socket
 import sys
 import threading
 import time
-from collections.abc import Callable, Mapping, Sequence
-from contextvars import Context
+from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
-from typing import NoReturn, cast
+from typing import NoReturn
 
 import msgspec
 
 from oncekeeper import foreign
 from oncekeeper.app import App
 from oncekeeper.client import Client
-from oncekeeper.context import CurrentTask, CurrentWorker, TaskProgress, workers
+from oncekeeper.context import CurrentWorker, workers
 from oncekeeper.declarations.hooks import Hook
 from oncekeeper.declarations.includes import import_trace
 from oncekeeper.declarations.limits import threads_of
 from oncekeeper.errors import ApplicationError
 from oncekeeper.loading import load_app
 from oncekeeper.raised.reading import one_line
-from oncekeeper.sql.outbox_look import OutboxLook
 from oncekeeper.sql.witness import prepare_marks
 from oncekeeper.submits import inherited
 from oncekeeper.worker.attempt_runner import hosts
-from oncekeeper.worker.cpu import CpuRunner
-from oncekeeper.worker.ended_tasks import EndedTasks
 from oncekeeper.worker.error_checks import with_error_checks
 from oncekeeper.worker.failures import leave, short_trace
 from oncekeeper.worker.flask_contexts import in_own_app_context, with_own_app_context
-from oncekeeper.worker.forks import (
-    Threads,
-    end_child,
-    end_children_of_steps,
-    forked,
-    watch_forks,
-)
-from oncekeeper.worker.frames import (
-    CancelTask,
-    Down,
-    Frames,
-    Job,
-    OutboxSeen,
-    ProcessRules,
-    Progressed,
-    ReportFrame,
-    Spec,
-    Stop,
-    Up,
-    UseThreads,
-    WorkerHello,
-    encode,
-)
-from oncekeeper.worker.handlers import Calls, calls_of_app
-from oncekeeper.worker.inline_steps import INLINE_THREADS, InlineSteps
-from oncekeeper.worker.io import HandlerTask, IoRunner
+from oncekeeper.worker.forks import watch_forks
+from oncekeeper.worker.frames import ProcessRules, Spec, WorkerHello, encode
+from oncekeeper.worker.handlers import calls_of_app
 from oncekeeper.worker.loops import loop_of_thread, share
-from oncekeeper.worker.messages import Report
-from oncekeeper.worker.outlet import Outlet
 from oncekeeper.worker.output import logging_to_node, own_folders, redirect_output
 from oncekeeper.worker.results import KeptResults
+from oncekeeper.worker.serving import CpuWorker, serve_io
 from oncekeeper.worker.setup import (
     as_a_worker,
     call_hook,
@@ -83,18 +57,14 @@ from oncekeeper.worker.setup import (
     task_context,
 )
 from oncekeeper.worker.source_digest import source_digest
-from oncekeeper.worker.step_reports import StepReports
 from oncekeeper.worker.suspension import suspend
 from oncekeeper.worker.work_journal import WorkerJournal
 
 MARKS_S = 5.0
 ADMITTED_POLL_S = 0.05
 STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM)
-RECEIVE_BYTES = 256 * 1024
 NO_APPLICATION = 3  # exit status
 CLEAN_UP_S = 5.0  # how long the application's own functions may take at the end
-PROGRESS_PER_S = 20.0  # how many progress messages a worker may send per second
-PROGRESS_SPARE = 100.0  # how many it may send in a burst
 
 
 def leave_stopping_to_the_node() -> None:
@@ -129,193 +99,6 @@ def die_before_the_node() -> None:
     with contextlib.suppress(OSError, ValueError):  # a sandbox without this file
         score = Path("/proc/self/oom_score_adj")
         score.write_text(str(min(1000, int(score.read_text()) + 500)))
-
-
-class Assistant:
-    """Gives running tasks more time, and sends their progress to the node (``context.Steward``)."""
-
-    def __init__(
-        self, extend: Callable[[CurrentTask, int], None], send: Callable[[Progressed], object]
-    ) -> None:
-        self._extend = extend
-        self._send = send
-        self._spare = PROGRESS_SPARE
-        """How many progress messages may be sent now. It grows back with time, as in a token bucket."""
-        self._told_s = 0.0
-        """When a task last told its progress."""
-
-    def extend(self, task: CurrentTask, until_ns: int) -> None:
-        if not forked:  # a forked child has no access to the work journal
-            self._extend(task, until_ns)
-
-    def progress(self, task: CurrentTask, progress: TaskProgress) -> None:
-        now_s = time.monotonic()
-        self._spare = min(PROGRESS_SPARE, self._spare + (now_s - self._told_s) * PROGRESS_PER_S)
-        self._told_s = now_s
-        # A task may tell its progress in a tight loop. Then most messages are dropped, but never the one that says
-        # that all is done.
-        if not forked and (self._spare >= 1 or 0 < progress.total == progress.done):
-            self._spare -= 1
-            # If the node is gone, the handler must not fail because of it: its effect may have happened.
-            with contextlib.suppress(OSError):
-                self._send(Progressed(task.fence, task.id_text, progress))
-
-
-class CpuWorker:
-    def __init__(self, sock: socket.socket) -> None:
-        self._sock = sock
-        self._lock = threading.Lock()  # a handler's threads may tell progress
-        self._decode = msgspec.msgpack.Decoder(Down).decode
-
-    def send(self, message: Up) -> None:
-        with self._lock:
-            self._sock.sendall(encode(message))
-
-    def serve(
-        self, handlers: Mapping[str, Calls], context: Context, journal: WorkerJournal, spec: Spec
-    ) -> None:
-        runner = CpuRunner(handlers, context, journal, lambda report: self.send(ReportFrame((report,))))
-        hosts[-1].steward = Assistant(runner.extend, self.send)
-        if spec.knows_handler_ended:
-            hosts[-1].on_code_ended = EndedTasks(self.send).add
-        frames = Frames()
-        while data := self._sock.recv(RECEIVE_BYTES):
-            for payload in frames.feed(data):
-                message = self._decode(payload)
-                if isinstance(message, Stop):
-                    return
-                if isinstance(message, Job):
-                    runner.run(message)
-
-
-class IoWorker(asyncio.Protocol):
-    """The I/O worker's side of the socket, on the event loop."""
-
-    def __init__(
-        self,
-        loop: asyncio.AbstractEventLoop,
-        make_runner: Callable[[Callable[[tuple[Report, ...], int], None]], IoRunner],
-        look_at_outbox: Callable[[], OutboxLook] | None = None,
-    ) -> None:
-        self._look_at_outbox = look_at_outbox
-        self.runner = make_runner(self.send)
-        self._closed = loop.create_future()
-        """Done when the node has sent a Stop."""
-        self._lost = loop.create_future()
-        """Done when the socket is closed after that."""
-        self._frames = Frames()
-        self._decode = msgspec.msgpack.Decoder(Down).decode
-        self._outlet: Outlet | None = None
-        """Writes to the node. None until the connection is made."""
-
-    async def serve(self, sock: socket.socket) -> None:
-        """Runs the jobs that the node sends. After a Stop it finishes them,
-        sends the last reports and closes the socket."""
-        self._sock = sock
-        await asyncio.get_running_loop().create_unix_connection(lambda: self, sock=sock)
-        await self._closed
-        await self.runner.drained()
-        if self._outlet is not None:
-            self._outlet.close()
-            await self._lost
-
-    def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        stream = cast(asyncio.Transport, transport)  # uvloop's transport is no subclass of it
-        self._outlet = Outlet(self._closed.get_loop(), self._sock, stream)
-
-    def send(self, reports: tuple[Report, ...], room: int) -> None:
-        self.send_message(ReportFrame(reports, room))
-
-    def send_message(self, message: Up) -> None:
-        """May be called by any thread."""
-        if self._outlet is not None:
-            self._outlet.write(encode(message))
-
-    def data_received(self, data: bytes) -> None:
-        for payload in self._frames.feed(data):
-            message = self._decode(payload)
-            if isinstance(message, Job):
-                self.runner.submit(message)
-            elif isinstance(message, CancelTask):
-                self.runner.cancel(message.cell, message.started_ns)
-            elif isinstance(message, UseThreads):
-                self.runner.use_threads(message.count)
-            elif isinstance(message, Stop):
-                self._close()
-            elif self._look_at_outbox is None:
-                self.send_message(OutboxSeen(None))
-            else:
-                threading.Thread(
-                    target=self._tell_of_outbox, args=(self._look_at_outbox,), daemon=True
-                ).start()
-
-    def _tell_of_outbox(self, look: Callable[[], OutboxLook]) -> None:
-        self._closed.get_loop().call_soon_threadsafe(self.send_message, OutboxSeen(look()))
-
-    def connection_lost(self, exc: Exception | None) -> None:
-        if not self._closed.done():
-            os._exit(1)  # the node is gone, or has closed the connection: no more tasks may start
-        if not self._lost.done():
-            self._lost.set_result(None)
-
-    def _close(self) -> None:
-        if not self._closed.done():
-            self._closed.set_result(None)
-
-
-def serve_inout(
-    loop: asyncio.AbstractEventLoop,
-    sock: socket.socket,
-    handlers: Mapping[str, Calls],
-    context: Context,
-    journal: WorkerJournal,
-    spec: Spec,
-    app: App,
-    look_at_outbox: Callable[[], OutboxLook] | None = None,
-) -> None:
-    """Runs the event loop until the node sends a Stop. It continues
-    when a handler stops the loop or raises out of it."""
-    loop.set_default_executor(Threads())
-    loop.call_soon(end_children_of_steps)
-    step_reports = hosts[-1].step_reports = StepReports(hosts[-1])
-    worker = IoWorker(
-        loop,
-        lambda send: IoRunner(
-            loop,
-            handlers,
-            context,
-            journal,
-            send,
-            spec.threads,
-            spec.async_tasks_max,
-            spec.memory_bytes_max,
-            spec.room,
-            partial(call_thread_stop_hooks, app.thread_stop_hooks),
-            step_reports,
-        ),
-        look_at_outbox,
-    )
-    hosts[-1].steward = Assistant(
-        worker.runner.extend, lambda message: loop.call_soon_threadsafe(worker.send_message, message)
-    )
-    if spec.knows_handler_ended:
-        hosts[-1].on_code_ended = EndedTasks(worker.send_message).add
-    # Somebody who allows only a few threads may have only so many connections, or code that must run alone.
-    has_threads = app.threads is None and spec.threads > INLINE_THREADS
-    hosts[-1].inline = InlineSteps(hosts[-1], app, handlers, context, worker.runner.run_out, has_threads)
-    serving = HandlerTask(worker.serve(sock), loop=loop)
-    serving.add_done_callback(lambda _: loop.stop())
-    while not serving.done():
-        # A handler may call loop.stop(). And asyncio also raises a SystemExit or KeyboardInterrupt of a task out of
-        # run_forever(). In both cases the loop continues where it was. Then it reports ended tasks again, because
-        # a signal handler of the application may have raised while a report was being sent.
-        try:
-            loop.run_forever()
-        except (SystemExit, KeyboardInterrupt) as error:
-            if forked:
-                end_child(error)
-            loop.call_soon(worker.runner.flush)
-    serving.result()
 
 
 def on_breakpoint(*args: object, **options: object) -> None:
@@ -404,7 +187,7 @@ def main(text: str) -> None:
         try:
             if spec.kind == "io":
                 look_at_outbox = app.outbox.survey if app.outbox else None
-                serve_inout(loop, sock, handlers, context, journal, spec, app, look_at_outbox)
+                serve_io(loop, sock, handlers, context, journal, spec, app, look_at_outbox)
             else:
                 # The node is gone, or a handler has closed our socket: exit.
                 with contextlib.suppress(OSError):
@@ -422,8 +205,8 @@ def when_admitted(journal: WorkerJournal, serve: Callable[[], None]) -> None:
 
 
 def prepare_all_marks(app: App) -> None:
-    """Makes the tables of marks before the node claims a task. A database that does not answer delays the start
-    only by MARKS_S."""
+    """Makes the tables in which ``checks.sql`` records the tasks that took effect, before the node claims a task. A
+    database that does not answer delays the start only by MARKS_S."""
 
     def prepare() -> None:
         for handler in handlers:

@@ -205,6 +205,7 @@ def run_keys_of(keys: Sequence[str], starts_runs: bool) -> tuple[str, ...]:
 
 
 PAIRED = b"\0"  # no JSON text has it, so a worker of an older release finds each pair invalid
+NO_LEASE = "the node's lease ran out"
 WITHHELD = "a task in it was cancelled"
 TOO_LATE = "it came too late for the limit under which it was claimed"
 

@@ -34,7 +34,7 @@ from oncekeeper.worker.forks import end_child, forked
 from oncekeeper.worker.handlers import encode_result, task_fields
 from oncekeeper.worker.held_results import HeldResult, HeldResults
 from oncekeeper.worker.held_up import BEHIND_SLOW, BEHIND_SLOW_MS, GROWING_MS
-from oncekeeper.worker.messages import TOO_LATE, WITHHELD, Ended, Mode
+from oncekeeper.worker.messages import NO_LEASE, TOO_LATE, WITHHELD, Ended, Mode
 from oncekeeper.worker.pace import MEASURE_NS_MIN, Pace, thread_times
 from oncekeeper.worker.room import Room
 from oncekeeper.worker.work_journal import THREAD_CELLS, State, WorkerJournal, extend_cell
@@ -448,7 +448,7 @@ class HandlerThreads:
             except IndexError:
                 break
             if now >= lease[0] or now > latest or withheld[0]:
-                why = WITHHELD if withheld[0] else TOO_LATE if now < lease[0] else "the node's lease ran out"
+                why = WITHHELD if withheld[0] else TOO_LATE if now < lease[0] else NO_LEASE
                 end(End(batch, position, now, now, Ended.NOT_STARTED, None, why))
                 continue
             # First the start and then the position: the node may read between the two, and must not take this task

@@ -20,8 +20,8 @@ from oncekeeper.worker import cpu
 from oncekeeper.worker.cpu import CpuRunner
 from oncekeeper.worker.frames import BrokenFrame, Frames, Job, Progressed, Stop, encode
 from oncekeeper.worker.handlers import Calls, encode_result
-from oncekeeper.worker.main import Assistant
 from oncekeeper.worker.messages import Ended, HandlerInfo, Mode, Report, Work
+from oncekeeper.worker.serving import Assistant
 from oncekeeper.worker.work_journal import (
     DATA_AT,
     SOME_POSITION,
