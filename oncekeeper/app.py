@@ -219,9 +219,8 @@ class AsyncTask(Task[P, R]):
         try:
             return await self.handler.function(*args, **kwargs)  # type: ignore[no-any-return]
         finally:
-            inherited.in_plain_call.set(
-                outer
-            )  # ``reset`` would raise if another context closes the coroutine
+            # Not ``reset``, which would raise if another context closes the coroutine.
+            inherited.in_plain_call.set(outer)
 
 
 class Decorator(Protocol):
@@ -262,9 +261,8 @@ class App:
         It may be a function, which each worker calls after ``worker_start``. None: only ``io_threads`` limits them.
         ``processes``: how many tasks with ``isolate`` a node runs at once, instead of its ``isolated_workers``.
         """
-        self._process_rules: dict[
-            str, Any
-        ] = {}  # for adapters: the fields of ProcessRules (worker/frames.py)
+        self._process_rules: dict[str, Any] = {}
+        """For adapters: how nodes treat the worker processes, as the fields of ProcessRules (worker/frames.py)."""
         self._queue_orders: tuple[tuple[str, ...], ...] = ()  # for adapters: as in HandlerInfo
         try:
             check_options(name, "default", 0, None)
@@ -286,6 +284,7 @@ class App:
         self._application = name
         """By this name a cluster in PostgreSQL knows it. Adapters add that of the project."""
         self._may_submit = False
+        """Whether it was checked that the cluster does not belong to another application."""
         self.submit_now = submit_now
         self.handlers: dict[str, Handler] = {}
         self.outbox: DatabaseOutbox | None = None
@@ -522,6 +521,8 @@ class App:
         return self._told(function, ON_CANCELLED)
 
     def _told(self, function: Callable[[Letter], Any], name: str) -> Callable[[Letter], Any]:
+        """Declares the handler ``name``, which passes a Letter to ``function``."""
+
         def tell(letter: Letter) -> None:
             with _before_the_effect():
                 is_due = name != ON_CANCELLED or self.handle(letter.id)._was_cancelled()
@@ -674,7 +675,7 @@ class App:
 
         Raises the same errors as ``submit``.
         """
-        if (call := inherited.workflow.get()) is not None:  # a rehearsal has no client
+        if (call := inherited.workflow.get()) is not None:  # a workflow may be replayed without a cluster
             return call.steps.together()  # type: ignore[no-any-return]
         if self.outbox is not None and self.outbox.transaction_here(submit_now) is not None:
             raise InvalidTask("together", "is not for tasks in the outbox: submit them in one transaction")

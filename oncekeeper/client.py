@@ -122,6 +122,7 @@ class Client(TaskQueries):
 
     _dev: DevFollower[Client] | None = None
     _told_cluster_id: str | None = None
+    """The cluster's id as a node has told it, for a client that has only addresses. None: not asked yet."""
     _runs_while_asked = False
     """Whether the cluster is in memory, where tasks run only while a request waits for them."""
 
@@ -143,6 +144,7 @@ class Client(TaskQueries):
                 raise NoCluster(f"{self.cluster}: {error}") from error
         self._timeout_s = timeout_s
         self._outwaits_nodes = bool(self.cluster.database)
+        """Whether a wait for a result goes on while no node answers. Containers come and go."""
         self._watch = ClusterWatch(self.cluster)
         self._start()
         fork_safety.watch(self)
@@ -211,7 +213,8 @@ class Client(TaskQueries):
             header = chosen.header(handler, queue, per, self.wall_ms, (traceparent, tracestate))
             handle = self._store_one(header, text, chosen)
             if chosen.key is not None and not per and not self._declared_queue(handler):
-                # The handler may have an order. A key has no serial, so the next submit needs a later time.
+                # The handler may be ordered, though no node has told us. Keyed ids do not show which submit came
+                # first, so the next submit needs a later time.
                 time.sleep(0.001)
             return handle
 
@@ -433,7 +436,7 @@ class Client(TaskQueries):
         route = route_outside(self, submit_now) if block is None else block.route
         owned = route.owned
         has_keys = bool(keys)
-        keeper = cast(Client, route.keeper or self)
+        keeper = cast(Client, route.keeper or self)  # the client that stores the tasks in the end
         numbers: Numbers = []
         # Larger groups get no keys, because ``after`` could not name so many.
         keys_max = AFTER_MAX if block is None else block.keys_max
@@ -559,6 +562,7 @@ class Client(TaskQueries):
         return self.has_marks and self.with_log(lambda log: log.costs.has_index)
 
     def _missing_for_marks(self) -> str:
+        """Returns what a person must create before ``has_marks`` can be True, such as a topic; "": nothing."""
         return "" if self._routes.direct() is None else self.with_log(lambda log: log.missing_for_marks())
 
     def _ask_for_cluster_id(self) -> str:

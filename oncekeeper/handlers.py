@@ -105,6 +105,7 @@ class Handler:
         self.function = function
         self.kind = kind or "io"
         self.stays = kind == "io"
+        """Whether it stays with the other I/O handlers, even if it turns out to use much processor time."""
         self.length = length
         if inspect.isgeneratorfunction(called(function)) or inspect.isasyncgenfunction(called(function)):
             raise ValueError("a function with yield cannot be a task: calling it runs nothing of it")
@@ -143,9 +144,8 @@ class Handler:
         if per is not None:
             self.concurrency = self.starts = self.window_ms = 0
         if self.declared_rule is not None:
-            with suppress(
-                InvalidHandler
-            ):  # a hint names a class that is defined later: then ``per`` checks it
+            # A type hint may name a class that is defined later. Then the property ``per`` checks the rule.
+            with suppress(InvalidHandler):
                 rule_for_bodies(self.declared_rule, name, function)
         self.keep_result = keep_result
         self.keep_types = keep_types
@@ -426,7 +426,7 @@ class Handler:
     @property
     def is_checked_after_errors(self) -> bool:
         """Whether workers ask its check when it has raised. A strategy with ``judges_errors`` needs no such call:
-        ``checks.sql``, for example, sees the commit, and its mark prevents a second one."""
+        ``checks.sql``, for example, sees the commit, and its row for the task prevents a second one."""
         if self.strategy is not None:
             return not getattr(self.strategy, "judges_errors", False)
         return self.on_doubt == "check" and self.check_function is not None

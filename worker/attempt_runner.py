@@ -4,6 +4,9 @@ oncekeeper/submits/owned.py says what becomes of a submit. The worker stores the
 submits, together with a row in the log (the mark) that says that the handler has returned. Only then does it
 record the task as finished in the work journal. The mark keeps the handler from running again, so nothing may be
 left to store after the mark.
+
+``attempt.owned`` has the submits that wait for the handler's end. A task with a ``run_key`` is a step of a
+workflow. The *host* is what the worker's process offers to its tasks, such as its way to the log.
 """
 
 from __future__ import annotations
@@ -80,7 +83,7 @@ at_fork(after_in_child=_begin_in_child)
 
 
 class Noted(msgspec.Struct, frozen=True):
-    """What a handler returned, or NO_RESULT, with a note for the task's story (``oncekeeper why``)."""
+    """What a handler returned, or NO_RESULT, with a note that ``oncekeeper why`` shows."""
 
     value: Any
     note: str
@@ -380,7 +383,7 @@ class AttemptRunner:
         if (
             owned.database is not None
             and self._ends_here(task, owned, error)
-            and self._has_mark(task, owned, ask)
+            and self._is_committed(task, owned, ask)
         ):
             note = f"its effect is committed, but it raised after that: {one_line(error)}"
             _log.error("%s", note, exc_info=error)
@@ -412,7 +415,8 @@ class AttemptRunner:
         return (owned.took_effect and not is_wanted) or task.attempt > self._handler.retries
 
     @staticmethod
-    def _has_mark(task: CurrentTask, owned: OwnedTasks, ask: Callable[[], bool | None]) -> bool:
+    def _is_committed(task: CurrentTask, owned: OwnedTasks, ask: Callable[[], bool | None]) -> bool:
+        """Asks ``checks.sql`` whether this attempt or an earlier one has committed the effect."""
         if not owned.took_effect and task.attempt == 1:
             return False
         answer = None
@@ -451,6 +455,8 @@ async def _run_async_step(run: Run, task: CurrentTask, arguments: Any) -> Any:
 
 
 def _mark_for(step: CurrentTask) -> TaskResult | None:
+    """Returns a mark for a step whose end this worker will tell its run at once, before the ledger knows of it.
+    Without the mark, the step could run again after a crash, when later steps have run already."""
     reports = hosts[-1].step_reports
     return None if reports is None or forked else reports.mark_for(step)
 

@@ -8,6 +8,9 @@ How many threads are awake depends on how much of its time the handler waits (``
 handlers that only compute, because only one thread at a time can hold Python's interpreter lock. More threads would
 only take the lock from each other. A task that is suddenly slow is noticed after a millisecond, and then another
 thread is woken (``wake_for_waiting``).
+
+Each thread has a *cell* in the work journal: two numbers that show the node since when it runs which task. A *held*
+result must be stored before its task counts as finished, and waits a moment to share that write with others.
 """
 
 from __future__ import annotations

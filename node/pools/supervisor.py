@@ -1,6 +1,11 @@
 """Keeps a worker process in every slot: starts, kills and replaces them. It knows nothing of queues.
 node/pools/watchdog.py finds the processes that must be replaced.
 
+A *slot* is a work journal, with or without a process. Its *kind* is "io" or "cpu"; or, for processes that are
+started on demand, ISOLATED (``isolate=True``), COMPUTING (I/O handlers that were found to compute) or APART (tasks
+that may have crashed a shared process). A process says *hello* when it has loaded the application. A *retiring*
+process finishes its tasks while its successor starts. A *spare* one was told to end, and gets no successor.
+
 When a process has died, its slot's journal says what became of the tasks that it did not report. If a
 process cannot start, it is tried again after longer and longer pauses, so that a broken application does
 not keep the machine busy.
@@ -53,8 +58,8 @@ _log = logging.getLogger("oncekeeper.node")
 
 @define(eq=False, slots=False)
 class WorkerSupervisor:
-    """``on_reports`` gets the reports of live workers; ``on_dead`` gets those that are made
-    from a dead worker's state bytes."""
+    """``on_reports`` gets the reports of live workers. ``on_dead`` gets those that are made from a dead worker's
+    journal."""
 
     _spec: Spec
     """What each new process is told at its start."""
@@ -269,6 +274,7 @@ class WorkerSupervisor:
         self._lease_ns = until_ns
 
     def end_recall(self, slot: Slot) -> None:
+        """Lets tasks start again in a process that had to give back those which waited in it."""
         slot.is_recalling = False
         slot.journal.set_lease(self._lease_ns, may_start=not slot.retiring)
 

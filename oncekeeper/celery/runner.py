@@ -73,10 +73,13 @@ Recording = Callable[[CurrentTask], AbstractContextManager[object]]
 class _Attempt:
     request: Request
     sends: Sends
+    """Decides when the messages that the task sends are stored."""
     stand_in: Callable[[], Any] | None = None
     """Returns the result in place of the task's code, which has taken effect before. Or it raises."""
     ask: Callable[[], bool | Found | None] | None = None
+    """Calls the user's check for this task."""
     is_requeued: bool = False
+    """Whether Celery has rejected the message, and it was sent again."""
     has_returned: bool = False
     """Whether the task's code has returned. From then on the task has taken effect, whatever Celery reports."""
     reported: object = None
@@ -90,7 +93,7 @@ class TaskRunner:
     declared: Task[..., Any]
     """The handler that calls this runner."""
     is_hosted = True
-    """False in Celery's own worker (worker/celery/pool_side.py)."""
+    """Whether one of our workers runs the task. False in Celery's own worker (worker/celery/pool_side.py)."""
     _prepared_in = 0  # the pid that the tracer knows
 
     def __init__(self, app: App, worker: CeleryWorker, task: Any, usual: CeleryCall | None = None) -> None:
@@ -216,7 +219,8 @@ class TaskRunner:
         raise TimeLimitExceeded(request.time_limits[0] or self.task.time_limit)
 
     def _is_step(self, arguments: CeleryCall) -> bool:
-        """Whether the task's delay was cut, and has not been shortened by a person."""
+        """Whether the task has waited only for a part of its ETA, because one delay lasts at most STEP. False if a
+        person has let it run earlier."""
         due_ms = current_task().due_ms
         since = arguments.since
         return since is not None and due_ms / 1000 >= (since + STEP).timestamp() - 1
@@ -519,6 +523,8 @@ def _refuse_changes(task: Any) -> None:
 
 
 def _held(method: Callable[..., Any]) -> Callable[..., Any]:
+    """Wraps ``retry`` or ``replace``, so that the message which it sends is stored only with the task's end."""
+
     @wraps(method)
     def holding(*args: Any, **kwargs: Any) -> Any:
         sends = sends_here()

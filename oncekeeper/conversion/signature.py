@@ -100,6 +100,7 @@ class Signature:
         self._kinds = {field: msgspec.inspect.type_info(hint) for field, hint in self._hints.items()}
         loose = {field for field, kind in self._kinds.items() if not is_foreign and is_loose(kind)}
         self._tagged = loose if keep_types else set()
+        """The fields whose hints do not name all types. With ``keep_types``, their JSON names these itself."""
         self._could_be_tagged = loose - self._tagged
         self._fields = [each for each in taken if each.kind is not VARIADIC[1]]
         self._names = tuple(each for each in self._listed if not each.startswith("**"))
@@ -120,7 +121,7 @@ class Signature:
         self._is_exact = is_exact(every)
         self._safe = safe_types(every)
         self._plain_fields = {field for field, kind in self._kinds.items() if keeps_plain(kind)}
-        self._warned: set[str] = set()
+        self._warned: set[str] = set()  # the fields for which a change has been warned of
         timed = {field for field, kind in self._kinds.items() if not is_foreign and may_have_times(kind)}
         self._timed = timed | self._tagged
         """The fields whose times may lose their zones. In other fields, a time arrives as a text."""
@@ -419,7 +420,8 @@ class Signature:
         )
 
     def plain_types(self) -> str:
-        """Returns the description of oncekeeper/message/plain_types.py."""
+        """Returns a text that describes the parameters, by which a node can validate a body without a worker
+        (oncekeeper/message/plain_types.py). "": it needs a worker."""
         return describe(self._struct) if self._is_direct else ""
 
     def _by_names(self, values: tuple[Any, ...]) -> dict[str, Any]:

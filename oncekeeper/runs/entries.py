@@ -7,6 +7,17 @@ There are three kinds of entries:
 - A *decision* says what the function has done. A replay must make the same decisions, in the same order.
 - All other entries say what has happened to the run as a whole.
 
+These words mean the same wherever they occur:
+
+    serial    the number of a step, a wait or an end. It is never used twice in a run
+    turn      a task that brings news to the run, lets its function go on, and stores the next *page* of entries
+    child     a step that is a run itself
+    debt      the undo of a step that has taken effect. The run owes it if it fails or is cancelled
+    commit    ``workflows.commit()``: it makes steps final, so that they are never undone
+    shield    a block in which the function gets no cancel
+    clean-up  what the function does in an ``except`` or a ``finally``
+    strand    a plain function as a whole, or one asyncio task of an async one
+
 A page is ``{"v": 1, "entries": […]}``, and may have "notes" (notes.py). A new kind of entry, or a new
 meaning, needs a new FORMAT. A field that earlier releases may ignore does not. Each page names the lowest format
 that has its entries (``format_of``), so during an upgrade the workers of both releases can move most runs on.
@@ -53,13 +64,14 @@ class DoneUndo(msgspec.Struct, frozen=True, omit_defaults=True):
     """An undo that has succeeded, and that the function or a parent must not call once more."""
 
     name: str
-    """Its serial; after that of the child, if it was one of a child's; after "^", if it is the parent's."""
+    """Its serial. If it was one of a child's, the child's serial comes first. If it is the parent's, "^" does."""
     handler: str
     body: Raw
     by_hand: bool = False
     """A child's function has called it, and had no such debt. Otherwise a run has called it for a debt."""
     is_spent: bool = False
-    """It is the parent's, and a call was set off against it, or its step was taken again."""
+    """It is the parent's, and has stood in for one call already, or its step has run again. So a further equal call
+    really runs."""
     is_for_clean_up: bool = False
     """It is the parent's, which has started this child in a clean-up."""
 
@@ -97,8 +109,8 @@ class Finished(_Entry, frozen=True):
     serial: int
     outcome: Conclusion
     mark: int = 0
-    """For a child run: the serial of its Halted or RunEnded. It grows, so it tells a new end from a repeated
-    one."""
+    """For a child run: the serial of its Halted or RunEnded. A child can end again after a retry, and each end may
+    be reported twice. A higher number tells a new end from a repeated report."""
     by_cancel: bool = False
     """The step was cancelled together with the run."""
     is_supplied: bool = False
@@ -281,10 +293,11 @@ class Undoable(_Entry, frozen=True):
 
 
 class Repays(_Entry, frozen=True):
-    """With this step, the function itself calls the undo of an earlier one. ``debt``: see run_step.py."""
+    """With this step, the function itself calls the undo of an earlier one."""
 
     serial: int
     debt: tuple[int, int]
+    """The serial of that earlier step, and the number of one of its undos: a child may have many."""
 
 
 class MayRepayParent(_Entry, frozen=True):
@@ -324,7 +337,7 @@ class Flagged(_Entry, frozen=True):
 
     text: str
     cause: str = ""
-    """A value of concerns.py."""
+    """The title under which such dead letters are grouped (``Concern`` in concerns.py)."""
     steps: tuple[int, ...] = ()
     """The letter is closed if a retry lets all of these take effect."""
 
@@ -473,8 +486,9 @@ class Restarted(_Entry, frozen=True):
     has_got_cancel: bool = False
     undos: tuple[Undo, ...] = ()
     is_declared: bool = False
+    """Whether the history had an UndosDeclared, or undos of a child."""
     done: tuple[DoneUndo, ...] = ()
-    """Both as in ``RunDebts``."""
+    """The undos that have succeeded, and must not be called once more."""
     staying: str = ""
     """Names the steps that commits have made final."""
 

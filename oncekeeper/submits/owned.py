@@ -17,8 +17,10 @@ work that submitted them takes effect, and dropped if it does not:
     any      the worker dies, and a check or a person says "executed"         stored from its note, if it has one
 
 "Stored" and "dropped" are final. Transactions are those of the engine of ``checks.sql``
-(oncekeeper/sql/transactions.py). oncekeeper/submits/owned_records.py says how marks, notes and early records keep
-another attempt from storing the same tasks again.
+(oncekeeper/sql/transactions.py). Three kinds of records in the log keep another attempt from storing the same tasks
+again (owned_records.py). A *mark* says that the handler has returned. A *note* is a copy of held tasks, which does
+not run. An *early record* lists tasks that were stored before the handler's end. "The effect's mark" is none of
+these: it is the row that ``checks.sql`` commits with the effect. *Home* is the cluster that runs this attempt.
 
 A client that has only addresses asks once which cluster they belong to. If it is ours, the worker's own client
 stores its submits. Notes cannot help with tasks for another cluster, because the node that resolves a doubt cannot
@@ -142,10 +144,9 @@ class OwnedTasks:
         self._by_id: dict[TaskId, Submit] | None = None  # made when the handler first asks about a task
         self._by_key: dict[bytes, tuple[Submit, TaskBatch]] = {}  # the tasks that got a key from the program
         self._existing: set[TaskId] = set()  # the tasks in _by_key that were submitted before
-        self._keyed_before: set[bytes] | None = (
-            None  # the keyed children of earlier attempts; None: not read yet
-        )
-        self._notes = 0
+        self._keyed_before: set[bytes] | None = None
+        """The tasks that earlier attempts have submitted with keys; None: not read yet."""
+        self._notes = 0  # how many were written, and so the number of the next
         self._noting: OwnedStore | None = None  # a client of our own cluster
         self._stale_notes: list[int] = []  # of submits that were stored or dropped
         self._lost_commit: list[Submit] | None = None  # the submits in a transaction whose fate is unknown

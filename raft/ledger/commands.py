@@ -18,7 +18,8 @@ A *claim* is the right to run a task, and its *holder* is the session or lease t
 a claim with a result. A *suspect* is a task in doubt, because its holder was lost. *Testimony* is that holder's
 report from its own records, and a *resolution* (``Rule``) is anybody else's decision. With ``per``, a task needs a
 *permit* for its *value*, such as one customer. A *parked* message is stored apart, for a person's retry. A *range
-id* is a number; other ids are hashes of idempotency keys.
+id* is a number; other ids are hashes of idempotency keys. A holder is *absent* if it is silent, and its claims are
+not in doubt yet.
 
 "Version N" says from which version of the ledger's rules on a command or field counts.
 """
@@ -79,9 +80,8 @@ class Fact(IntEnum):
     FAILED = 4  # the handler raised an exception, which means that the task did not take effect
     GAVE_UP = 5  # as FAILED, and the handler said that another try would not help. Version 6
     UNKNOWN = 6  # the journal is lost or proves nothing, so the task may have started. Version 6
-    RAN_ON = (
-        7  # as STARTED, and it still ran long after its deadline, because its machine was frozen. Version 8
-    )
+    # As STARTED, and it still ran long after its deadline, because its machine was frozen. Version 8
+    RAN_ON = 7
 
 
 class Lost(IntEnum):

@@ -148,8 +148,12 @@ class KafkaLog(LogDefaults):
     _results: KeptTopic | None = field(default=None, init=False)
     _runs: RunTopic | None = field(default=None, init=False)
     _no_lists_until: float = field(default=0.0, init=False)
+    """We may not create the topic of results, and do not ask for it again before this time (monotonic clock)."""
     _takes_marks: bool = field(default=False, init=False)
+    """Whether the log was seen to take *marks*: the records which say that a handler has returned, and that what it
+    submitted is stored. That needs the topic of results, and nodes of a release that looks for them."""
     _all_read_large: bool = field(default=False, init=False)
+    """Whether all nodes were seen to run a release that reads bodies of more than SMALL_BODY_BYTES."""
     _others: OtherWriters = field(factory=OtherWriters, init=False)
     has_met_others: bool = field(default=False, init=False)
     """Whether other programs have probably appended during our last append."""
@@ -282,7 +286,8 @@ class KafkaLog(LogDefaults):
         return self._tasks.send(pieces)
 
     def check_large(self, batches: Sequence[TaskBatch]) -> None:
-        """See ``TaskLog.check_large``."""
+        """Raises unless these large tasks also fit into the topics that may get them later, and all nodes can read
+        them."""
         for batch in batches:
             queue = self._topics.of_queue(batch.queue)
             self._tasks.check_size(batch, [queue], AGAIN_BYTES)
@@ -421,10 +426,10 @@ class KafkaLog(LogDefaults):
         return [each.to_renew() for each in self._owned.find(ids) if each.at_ms < before_ms]
 
     def keep_lists(self, lists: Sequence[TaskResult]) -> None:
-        """Stores lists of children, before the children. Raises Unsent or LogUnusable.
+        """Stores the lists of the tasks that handlers submit, before these tasks. Raises Unsent or LogUnusable.
 
-        Tasks must be stored and merged even without the topic of results. Nodes cannot read
-        lists then, so tasks after flows wait."""
+        Tasks must be stored and merged even without the topic of results. Then there are no lists, and a task that
+        waits for another one ``with_children`` goes on waiting."""
         try:
             if self._has_results():
                 self.keep_results(lists)

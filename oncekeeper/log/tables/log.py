@@ -7,11 +7,12 @@
 - A task with a number as its id is found by the first id of its batch. The search is short, because no batch has
   more than BATCH_TASKS_MAX tasks. A keyed task is found in ``keys``.
 - ``aside`` has the parked tasks, ``delayed`` the delayed ones (oncekeeper/log/tables/delays.py).
-- With encryption, ``message`` is sealed (oncekeeper/encryption/keyring.py), also in ``aside``. The columns beside
-it are not.
+- With encryption, ``message`` is *sealed*, that is encrypted (oncekeeper/encryption/keyring.py), also in
+  ``aside``. The columns beside it are not.
 - ``aside`` also has the results that tasks after them need. Their places are below 0, the newest one is the lowest.
-  So a search for parked tasks need not read them, and the tables need no new format. The lists of
-  children (oncekeeper/log/children.py) are among them. Further below are the histories of workflows (run_log.py).
+  So a search for parked tasks need not read them, and the tables need no new format. Among them are the *lists*
+  of the tasks that each handler has submitted (oncekeeper/log/children.py). Further below are the histories of
+  workflows (run_log.py).
 
 The statements are written as SQLite takes them, with ``?`` for each value, and PostgreSQL understands the rest.
 Nothing is cached between two calls, because other processes write to the log, too.
@@ -68,7 +69,7 @@ PARTITIONS_MAX = 4096
 _HEADS = 5000  # rows that ``heads`` reads at once
 _SIFTED = 500  # rows that ``sift`` decodes at once
 _RESULT = "result"
-RUNS_BELOW = -(1 << 62)
+RUNS_BELOW = -(1 << 62)  # in ``aside``, the histories of workflows have places below this
 _OF_RESULTS = f"place < 0 AND place >= {RUNS_BELOW}"
 _RESULT_ROWS = 128  # in one statement; older versions of SQLite take 999 values
 _KEEP_FIRST = (
@@ -207,6 +208,8 @@ class TableLog(LogDefaults):
         return self._pieces(without_copies((piece[:2] for piece in pieces), stored))
 
     def append_once(self, batches: Sequence[TaskBatch], mark: ReturnMark) -> list[Appended] | None:
+        """Stores what a handler has submitted, together with ``mark``, which says that it has returned. Stores no
+        task, and returns None, if another attempt has stored its mark first."""
         row = self._parked_row(ParkedTask(_RESULT, mark.id, mark.text, mark.handler, self._clock_ms()))
         pieces = self._assigned(batches)
         lists = lists_of(batches)
@@ -397,6 +400,8 @@ class TableLog(LogDefaults):
         return located
 
     def sift(self, partition: int, before: int, tasks_max: int, needles: Needles) -> Sifted:
+        """Searches about ``tasks_max`` tasks below the offset ``before``, the newest first. Finds the batches that
+        have a text of each group of ``needles``."""
         low = partition << SHIFT
         first = self._rows(
             "SELECT place, stored_ms FROM batches WHERE place >= ? AND place <= ? ORDER BY place DESC LIMIT 1",
@@ -603,6 +608,7 @@ class TableLog(LogDefaults):
         return ParkedTask(kind, task_id, message, reason, at_ms)
 
     def heads(self) -> Iterator[bytes]:
+        """Yields the first bytes of each message. They name the key that encrypts it, if any."""
         for table in ("batches", "aside"):
             after = 1 - (1 << 63)  # results and runs have places below 0
             while rows := self._rows(
@@ -620,7 +626,8 @@ class TableLog(LogDefaults):
     ) -> list[Item]:
         """Returns the tasks of a row from the offset ``start`` on. Raises KeyMissing."""
         end = base + count
-        # PostgreSQL began a new life here (oncekeeper/log/postgresql/lives.py).
+        # After a restart, PostgreSQL may have lost the newest tasks. So the offsets jump ahead, and an empty row
+        # stands for those that are left out (oncekeeper/log/postgresql/lives.py).
         if not message and not stored_ms:
             return [Gap(partition, start, end - start)]
         try:
