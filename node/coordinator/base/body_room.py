@@ -2,11 +2,11 @@
 
 All other limits of the coordinator count tasks, which is enough while they are small. A batch is *heavy* if its
 tasks have more than LIGHT_BYTES on average. The bytes of heavy batches are counted here, in whatever state their
-tasks are: ready, running, waiting for a retry, or in doubt.
+tasks are: ready, running, waiting for a retry, or in doubt. A *piece* is some neighbouring tasks of one batch.
 
 As with the number of tasks (node/coordinator/backlog.py), a stream (the tasks of one queue and handler) may take
-only as many bytes as are still unused. Its further tasks stay in the log or the store, and the node goes on to the
-tasks of other streams behind them.
+only as many bytes as are still unused. Its further tasks stay on disk, in the log or in its *store* of waiting
+tasks, and the node goes on to the tasks of other streams behind them.
 
 Tasks are added when they come, but not subtracted when they go: tasks leave in many ways, and if the code missed
 one, the sum would grow until the node stops for ever. Instead the node counts again what it has, when the sum is
@@ -23,7 +23,8 @@ from oncekeeper.node.coordinator.base.slices import StreamName, TaskSlice, strea
 
 LIGHT_BYTES = 1024
 PIECES_PER_MS = 100
-"""After a count, the next one waits a millisecond for this many pieces. So counting takes little of the time."""
+"""A count visits every piece in memory. So for each PIECES_PER_MS pieces that it has visited, the next count waits
+one millisecond."""
 
 
 def weight_of(batch: TaskBatch) -> int:
@@ -35,7 +36,7 @@ def weight_of(batch: TaskBatch) -> int:
 
 class BodyRoom:
     def __init__(self, bytes_max: int) -> None:
-        self._bytes_max = bytes_max
+        self._bytes_max = bytes_max  # how many bytes all heavy batches together may take
         self.total = 0
         """The bytes of all heavy batches. Between two counts it may be too high."""
         self._streams: Counter[StreamName] = Counter()
@@ -43,9 +44,9 @@ class BodyRoom:
         self._places: set[tuple[StreamName, int]] = set()
         """The pairs of stream and partition that have heavy tasks in memory."""
         self._count_ms = 0
-        """No count is made before this time."""
+        """The batches are not counted again before this time (monotonic clock)."""
         self.look_ms: int | None = None
-        """When ``poll`` must be called, because it has put off a count."""
+        """When ``poll`` must be called, because it has put off a count. None: it has not."""
 
     def add(self, piece: TaskSlice) -> None:
         """Adds the bytes of the piece's whole batch, because a piece keeps that batch in memory."""
@@ -56,7 +57,7 @@ class BodyRoom:
             self._places.add((stream, piece.partition))
 
     def poll(self, in_hand: Callable[[], Iterable[TaskSlice]], now_ms: int) -> None:
-        """Counts again, if the result may matter. ``in_hand`` yields all pieces that the node has."""
+        """Counts again, if the result may matter. ``in_hand`` yields all pieces that the node has in memory."""
         self.look_ms = None
         if 3 * self.total <= self._bytes_max:  # no stream is held back, even if it has all these bytes
             return

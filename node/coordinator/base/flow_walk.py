@@ -1,8 +1,8 @@
 """Finds the task that keeps a flow from being over (``after=parent.with_children``; pure).
 
 A *flow* is a task with all that it has submitted, and that those have submitted in turn. Its *dependents* wait
-until all of these have ended. A *walk* follows these links, in rounds. A task is *open* until the walk has seen
-that it is executed:
+until all of these have ended. A *walk* follows these links, in rounds. A task is *open* until the *ledger* (the
+cluster's replicated record of tasks) has shown the walk that it is executed:
 
     open --it has ended--> its lists are read (oncekeeper/log/children.py) --> its children are open
 
@@ -11,13 +11,13 @@ The log has *lists* of each task's children. By the time a task ends, all of the
 the ledger, then waits for the outbox, and then reads the lists. A task without a list has no children. "Executed"
 is final, so a walk forgets such a task and never reads its lists again. A walk that is lost begins anew.
 
-A task that was *merged* into another one (``unique``, ``debounce``) also has the children of that *lead*, which ran
-in its place. The ledger names the lead until the log does, so a walk asks the ledger first. The lead is no part of
-the flow: if it fails, so does the merged task. If a recovery has lost the link, each possible lead is a part of the
-flow.
+With ``unique`` or ``debounce``, a task may be *merged* into another one, its *lead*, which runs in its place. The
+merged task then also has the children of its lead. At first only the ledger records which task is the lead, and
+later the log does, so a walk asks the ledger first. The lead itself is no part of the flow: if it fails, so does
+the merged task. If a recovery from a backup has lost that record, each possible lead is a part of the flow.
 
-A failed task stays open, because a person may retry it. With ``if_fails="run"`` its lists are read, too: it may
-have submitted tasks at once before it failed.
+A failed task stays open, because a person may retry it. With ``if_fails="run"`` its lists are read, too: before it
+failed, it may have submitted tasks that did not wait for its success.
 
 A task in a flow may itself wait for that flow, as may the tasks after it. Such tasks are *inner* ones. They do not
 wait for each other, because none of them could ever start. Dependents outside of the flow do wait for them.
@@ -48,7 +48,7 @@ class Flow(NamedTuple):
     """What some dependents wait for."""
 
     after: Ids
-    """The tasks that they name. Only for those that were named ``with_children`` do the children count."""
+    """The tasks that the dependents wait for. Children count only for those that were named ``with_children``."""
     if_fails: str
     """What the dependents do if one of the tasks fails: "wait" (or ""), "cancel" or "run"."""
 
@@ -57,11 +57,12 @@ class FlowState(NamedTuple):
     """What a round has found."""
 
     unended: TaskId | None = None
-    """A task that has neither been executed nor failed, and is no inner one."""
+    """A task that has neither been executed nor failed, and is no inner one. None: there is no such task."""
     failed: Ids = NO_IDS
     """The dead and cancelled tasks, except inner ones."""
     unlisted: TaskId | None = None
-    """A task whose children nobody knows."""
+    """A task whose list of children is missing, so that nobody can tell whether the flow is over. None: there is
+    none."""
     inner: Ids = NO_IDS
     """The inner tasks that have not ended."""
     inner_failed: Ids = NO_IDS
@@ -73,7 +74,8 @@ class FlowState(NamedTuple):
 
 
 Round = Generator[Ids, Children, FlowState]
-"""Yields tasks, perhaps none, and must be sent their children."""
+"""One round of a walk. It yields the tasks whose lists it needs, perhaps none, and the caller sends back their
+children. It returns what it has found."""
 
 
 class FlowWalk:
@@ -83,7 +85,8 @@ class FlowWalk:
         self._parents = _IdSet(parents_in(flow.after))
         """The tasks with which the flow begins."""
         self._seen = _IdSet(NO_IDS)
-        """All tasks that were found so far. Keys can make a task its own descendant, so each is added only once."""
+        """All tasks that were found so far. A task may submit the idempotency key of its own ancestor, which makes
+        a cycle. So each task is added only once."""
         self._inner = _IdSet(NO_IDS)
         """Those of them that wait for this flow themselves."""
         self._open: list[Ids] = []
@@ -95,17 +98,18 @@ class FlowWalk:
         self._failed: list[Ids] = []
         """The other tasks that were dead or cancelled at the last look."""
         self._unlisted: TaskId | None = None
-        """A task whose children nobody knows, if one was met."""
+        """As in FlowState."""
         self._tasks = 0
         """How many tasks were found so far."""
         self._executed = 0
         """How many of them were seen to be executed."""
         self._add(parents_in(flow.after), self._open)
         self._plain = self._parents.others(flow.after)
-        """The tasks before the dependent whose children do not count."""
+        """The tasks in ``flow.after`` that were not named ``with_children``, so that only their own end counts."""
 
     def round(self, ledger: LedgerReads, is_full: bool) -> Round:
-        """Goes on as far as the ledger allows. If the caller gives up a round, it must give up the walk."""
+        """Goes on as far as tasks have ended. A round that is left unfinished loses tasks, so then the caller must
+        drop the whole walk."""
         inner = self._inner_open + self._inner_failed
         failed_before = self._failed
         self._inner_open = []
@@ -199,9 +203,9 @@ class Before(NamedTuple):
     """What the ledger knows of the tasks before a dependent."""
 
     awaited: TaskId | None
-    """One of them that is not executed; None: the dependent may start, or is to be cancelled."""
+    """One of them for which the dependent must wait; None: the dependent may start, or is to be cancelled."""
     failed: TaskId | None
-    """One of them that died or was cancelled."""
+    """One of them that died or was cancelled; None: none did."""
 
     @property
     def key(self) -> int:
@@ -209,13 +213,15 @@ class Before(NamedTuple):
 
 
 def with_lost_leads(ledger: LedgerReads, ids: Ids) -> Ids:
-    """Adds the tasks into which these may have been merged before a recovery (raft/ledger/lost_leads.py)."""
+    """Adds the tasks into which these may have been merged, if a recovery from a backup has lost that record
+    (raft/ledger/lost_leads.py)."""
     leads = ledger.values.lost_leads.of(ids)
     return _union((ids, leads)) if leads else ids
 
 
 def key_of(task_id: TaskId) -> int:
-    """Returns 40 bits of an id. If two awaited tasks share these bits, that only costs a needless look."""
+    """Returns 40 bits of an id, by which dependents are indexed. If two awaited tasks share these bits, the end of
+    one only causes a needless check of the other's dependents."""
     return task_id & ((1 << 40) - 1) if isinstance(task_id, int) else int.from_bytes(task_id[:5], "big")
 
 
@@ -268,7 +274,8 @@ def last_of(ids: Ids) -> TaskId | None:
 
 
 def _in_steps(ids: Ids) -> Iterator[Ids]:
-    """Leaves runs whole, because ``_take`` can cut them at no cost."""
+    """Yields the ids in parts for a stack. Hashed ids (``keys``) are cut into steps. Ranges of numbers (``runs``)
+    stay whole, because ``_take`` can cut them at no cost."""
     yield from (Ids((run,)) for run in ids.runs)
     yield from (Ids((), ids.keys[at : at + STEP_IDS]) for at in range(0, len(ids.keys), STEP_IDS))
 
@@ -302,7 +309,8 @@ def _union(parts: Iterable[Ids]) -> Ids:
 
 
 class _IdSet:
-    """A set of task ids, in which a run of range ids takes one entry."""
+    """A set of task ids. An id is a number or the hash of an idempotency key, and a range of numbers takes one
+    entry."""
 
     def __init__(self, ids: Ids) -> None:
         self._runs: RunMap[bool] = RunMap()

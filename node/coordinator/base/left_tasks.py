@@ -24,14 +24,15 @@ ROWS_MAX = 200_000
 
 @dataclass(slots=True)
 class LeftStream:
-    """From ``first`` on, all tasks of the stream that were read have been left in the log, except delayed ones."""
+    """The tasks that one stream has left in one partition. From the offset ``first`` on, these are all of its tasks
+    that were read, except delayed ones."""
 
     since_ms: int
     """Since when the first of them could run (wall clock), or an earlier time; 0: unknown."""
     tasks: int = 0
     """How many tasks were left."""
     ranges: deque[tuple[int, int]] = field(default_factory=deque)
-    """Ranges of offsets that contain all of these tasks. So a read can skip what lies between them."""
+    """Ranges of offsets (first, end) that contain all of these tasks. So a read can skip what lies between them."""
 
     @property
     def first(self) -> int:
@@ -65,7 +66,8 @@ class LeftTasks:
         stream.tasks += count
 
     def taken(self, name: StreamName, end: int, count: int, since_ms: int) -> None:
-        """Notes that the stream has taken back all its ``count`` tasks below the offset ``end``."""
+        """Notes that the stream's ``count`` left tasks below the offset ``end`` are in memory again. ``since_ms``:
+        the new value for the rest."""
         # The stream goes to the end, so that the streams take turns at being read.
         stream = self.streams[name] = self.streams.pop(name)
         while stream.ranges and stream.ranges[0][1] <= end:
@@ -82,8 +84,8 @@ class LeftTasks:
 class LeftRows:
     """The due tasks that were left in the store: for each stream and partition, in the order of the store.
 
-    But rows that were left after a fetch of their stream come after all that were left before it. Otherwise the
-    first rows would be fetched again and again, if their tasks are retried.
+    But a row that is left again after it was fetched comes after all rows that wait already. Otherwise the first
+    rows would be fetched again and again, if their tasks are retried.
     """
 
     def __init__(self) -> None:
@@ -94,7 +96,8 @@ class LeftRows:
         """Grows with each row that is taken out. So a row that is left later sorts behind those that have waited
         longer."""
         self._epochs: Mapping[int, int] = {}
-        """The partitions that this node owns and reads, each with the number of that ownership."""
+        """The partitions that this node owns and reads. Each has its *epoch*, a number that changes whenever the
+        node gets the partition anew."""
         self._size = 0
         """How many rows there are."""
         self.tasks: Counter[int] = Counter()
@@ -116,7 +119,8 @@ class LeftRows:
         return (name, partition) in self._rows
 
     def leave(self, name: StreamName, row: WaitRow, is_first: bool = False) -> None:
-        """``is_first``: the row has had its turn, but there was no room for all of its tasks."""
+        """Notes a row that stays in the store. ``is_first``: the row was just fetched, but there was no room for
+        all of its tasks, so it stays at the front."""
         if row.partition in self._epochs:
             heapq.heappush(
                 self._rows.setdefault((name, row.partition), []), (0 if is_first else self._round, row)

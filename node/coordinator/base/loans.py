@@ -1,7 +1,8 @@
 """What nodes tell each other to share ready tasks (pure). docs/internals/sharing.md has the argument.
 
 A node *offers* the tasks for which its workers have no *slot* (room for one more task). A node with a free slot
-sends it a *wish*, and gets a *loan*.
+sends it a *wish*, and gets a *loan*. The node that has read the tasks from the log stays their *owner*. Either node
+must still *claim* a task, which is to get the cluster's grant to run it, so a loan cannot make a task run twice.
 """
 
 from __future__ import annotations
@@ -18,9 +19,9 @@ from oncekeeper.message.flows import parents_in, with_flows
 from oncekeeper.node.coordinator.base.slices import TaskSlice
 from oncekeeper.worker.messages import HandlerInfo
 
-LOAN_TASKS_MAX: Final = 256
+LOAN_TASKS_MAX: Final = 256  # in one wish
 LOAN_MS: Final = 300
-"""A task that was lent and not claimed for this long waits at its owner again."""
+"""If the borrower has not claimed a lent task within this time, the owner queues it for its own workers again."""
 ASK_MS: Final = 2_000
 """How long a node waits for the answer to a wish."""
 OLDER_MS: Final = 1_000
@@ -61,7 +62,8 @@ class Offers(msgspec.Struct, frozen=True, array_like=True):
     """All that a node offers."""
 
     number: int
-    """Grows within a session. Offers come in heartbeats and in loans, and these may overtake each other."""
+    """Grows with each Offers of one node's session. They travel in heartbeats and in loans, which may overtake each
+    other, so the receiver keeps the highest."""
     offers: tuple[Offer, ...] = ()
 
 
@@ -89,8 +91,9 @@ class LentTasks(msgspec.Struct, frozen=True):
     """As in Offer."""
     key_places: tuple[int, ...] = ()
     parents: Ids = NO_IDS
-    """With ``key_places``: what ``batch.after`` loses on its way to another node, where it is decoded as plain
-    ``Ids``. That is the order in which its tasks were named, and for which of them the children count, too."""
+    """With ``key_places``: the parts of ``batch.after`` (the tasks that these wait for) that its encoding drops.
+    ``key_places`` restores the order in which those tasks were named. ``parents`` are those whose children are
+    awaited, too."""
 
     @classmethod
     def of(cls, piece: TaskSlice, waited_ms: int) -> LentTasks:

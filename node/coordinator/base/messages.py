@@ -2,7 +2,9 @@
 (pure).
 
 The caller gives it settings and reads of the ledger, then events. The coordinator answers each event with effects,
-which the caller performs. For people it shows a view of each partition.
+which the caller performs. For people it shows a view of each partition. The *ledger* (the cluster's replicated
+record of tasks) grants a *claim*, the right to run a task, to a node's *session* (its registration there) or to a
+remote worker. To *settle* a claim is to tell the ledger how the attempt has ended.
 
 These fields and words mean the same wherever they occur:
 
@@ -76,7 +78,8 @@ class Assigned(msgspec.Struct, frozen=True):
 
 
 class WorkersReady(msgspec.Struct, frozen=True):
-    """How many tasks of each lane can run at once in the processes that have started. Only a container tells it."""
+    """How many tasks of each lane can run at once in the processes that have started. Only a node without a disk
+    sends this event, because it claims no task that would have to wait for a process."""
 
     slots: Mapping[str, int]
 
@@ -89,18 +92,18 @@ class HandlersKnown(msgspec.Struct, frozen=True):
     remote: frozenset[str] = frozenset()
     """Those of the handlers that only remote workers have."""
     without_spare: frozenset[str] = frozenset()
-    """The lanes among ``slots`` in which long tasks may take every slot."""
+    """A pool usually keeps its last slots for short tasks. These are the lanes that do not."""
 
 
 class RemoteWorker(msgspec.Struct, frozen=True):
     lease: int
     name: str
-    queues: frozenset[str]  # empty: all
+    queues: frozenset[str]  # the queues that it serves; empty: all
     code: bytes
     """A digest of its handlers. Workers with equal digests and queues take the same tasks."""
     takes: Mapping[str, str]
     """For each of its handlers: a text that stands for the types of its arguments."""
-    rooms: Mapping[str, int]  # how many tasks of each lane it runs at once; empty: it takes no more
+    rooms: Mapping[str, int]  # how many tasks of each lane it runs at once; empty: it takes no more tasks
     is_near: bool = False
     """Whether the worker is connected to this node, and not to another one."""
 
@@ -113,14 +116,15 @@ class WorkerReached(msgspec.Struct, frozen=True):
 
 
 LoadKey = tuple[int, str, bool]
-"""A lease, a lane, and whether the tasks are long."""
+"""Names a part of a remote worker's load: the worker's lease, a lane, and whether the tasks are long."""
 
 
 class NodeLoad(msgspec.Struct, frozen=True, array_like=True):
     """What one node uses and wants of the remote workers (node/coordinator/scheduling/fleet.py)."""
 
     parts: dict[LoadKey, int] = {}
-    """How much of each worker's slots the node's tasks take, in 40ths of a slot."""
+    """How much of each worker's slots the node's tasks take. The unit is a 40th of the room for one running
+    task."""
     hungry: frozenset[tuple[str, str]] = frozenset()
     """The pairs of lane and queue for whose tasks the node finds no room."""
 
@@ -133,7 +137,8 @@ class OthersUse(msgspec.Struct, frozen=True):
 
 
 class Offered(msgspec.Struct, frozen=True):
-    """A heartbeat of another session has told which ready tasks it offers."""
+    """A heartbeat of another node's session has told which ready tasks that node has no room for, and would
+    lend."""
 
     session: int
     offers: Offers
@@ -147,8 +152,8 @@ class Borrowed(msgspec.Struct, frozen=True):
 
 
 class Unfollowed(msgspec.Struct, frozen=True):
-    """This node will hear no more of some tasks of a Work that a remote worker has or had. Their claim is not ours
-    to settle: the ledger is asked about them again after ``wait_ms``."""
+    """This node will get no report on some tasks of a Work that a remote worker has or had. So it cannot settle
+    their claim, and looks them up in the ledger again after ``wait_ms``."""
 
     number: int
     runs: tuple[tuple[int, int], ...]  # which tasks of the Work: (index of the first, count)
@@ -156,8 +161,8 @@ class Unfollowed(msgspec.Struct, frozen=True):
 
 
 class OthersAsked(msgspec.Struct, frozen=True):
-    """The answer to AskOthers, for each handler. It is None if no node that answered has the handler, and some did
-    not answer."""
+    """The answer to AskOthers: for each handler, whether another node has it. None: no node that answered has it,
+    and some did not answer."""
 
     known: Mapping[str, bool | None]
 
@@ -175,6 +180,7 @@ class WasRead(msgspec.Struct, frozen=True):
     partition: int
     epoch: int
     items: tuple[Item, ...]
+    """The batches of tasks that were read, and any gaps and entries that cannot be decoded."""
     next_offset: int
     exhausted: bool
 
@@ -204,7 +210,7 @@ class TasksEnded(msgspec.Struct, frozen=True):
 
 
 class PermitsFreed(msgspec.Struct, frozen=True):
-    """The values with these keys may have a free permit."""
+    """These values may have a free permit. Each is named by its key, a hash of the value."""
 
     keys: tuple[bytes, ...]
 
@@ -213,7 +219,7 @@ class Answers(msgspec.Struct, frozen=True):
     """The answer to Propose."""
 
     ticket: int
-    answers: tuple[Answer, ...]
+    answers: tuple[Answer, ...]  # one for each command, in their order
 
 
 class Reported(msgspec.Struct, frozen=True):
@@ -259,12 +265,12 @@ class DueFetched(msgspec.Struct, frozen=True):
     fetch: FetchDue
     found: tuple[tuple[WaitRow, Fetched | Undecodable], ...]
     rest: tuple[WaitRow, ...] = ()
-    """Rows that were asked for, too, but did not fit into the answer."""
+    """Rows that were asked for, too, but did not fit into the answer. ``fetch`` names only the others."""
 
 
 class DueEnqueued(msgspec.Struct, frozen=True):
-    """The answer to EnqueueDue. Tasks were appended to ``partitions``. The ``undecodable`` entries were
-    not."""
+    """The answer to EnqueueDue. Tasks were appended to ``partitions``. The ``undecodable`` rows could not be
+    appended, and become dead letters."""
 
     enqueue: EnqueueDue
     partitions: frozenset[int]
@@ -277,19 +283,22 @@ class LookedUp(msgspec.Struct, frozen=True):
     ticket: int
     rows: tuple[WaitRow, ...]
     stored: Mapping[TaskId, bytes | None] = {}
-    """With ``by_id``: those of the tasks that have a row, at whatever place, each with the row's fingerprint."""
+    """With ``LookUp.by_id``: those of the tasks that have a row, at whatever place. Each has the checksum of that
+    row's arguments and options; None if it is unknown."""
     elsewhere: Mapping[TaskId, bytes] = {}
-    """With ``is_wide``: the same for tasks that another partition had first."""
+    """With ``LookUp.is_wide``: the same for tasks whose first submit is in another partition."""
 
 
 class ArgumentsFound(msgspec.Struct, frozen=True):
-    """The answer to FindArguments: what ``unbound_arguments`` (oncekeeper/log/unbound_numbers.py) returns."""
+    """The answer to FindArguments."""
 
     checksums: Mapping[TaskId, set[bytes]]
+    """For each number that was found: the checksums of handler and arguments of the tasks that it was given to
+    (``unbound_arguments`` in oncekeeper/log/unbound_numbers.py)."""
 
 
 class DelaysChanged(msgspec.Struct, frozen=True):
-    """Delayed tasks of these partitions were rescheduled, so what is known of them may be wrong."""
+    """Delayed tasks of these partitions were rescheduled, so the due times in memory may be wrong."""
 
     partitions: frozenset[int]
 
@@ -305,8 +314,8 @@ class Tick(msgspec.Struct, frozen=True):
 
 
 class EconomyChanged(msgspec.Struct, frozen=True):
-    """``saves``: proposals come steadily, and no node waits for a task's end. So settlements may wait a moment, and
-    share a proposal (raft/consensus/economy.py)."""
+    """``saves``: whether settlements may wait a moment, to share a proposal and its disk write. That holds while
+    proposals come steadily, and no node waits for a task's end (raft/consensus/economy.py)."""
 
     saves: bool
 
@@ -338,7 +347,8 @@ class Read(msgspec.Struct, frozen=True):
 
 
 class Propose(msgspec.Struct, frozen=True):
-    """Propose commands to the ledger. While the outcome is unknown, propose them again with the same token."""
+    """Propose commands to the ledger. The answer is Answers. After a timeout the node proposes them again under the
+    same token, so that the ledger applies them only once."""
 
     ticket: int
     commands: tuple[Command, ...]
@@ -354,13 +364,14 @@ class Ready(NamedTuple):
 
 
 class Dispatch(msgspec.Struct, frozen=True):
-    """Hand these tasks to a worker, to run or to check them."""
+    """Hand these tasks to a worker. It runs them, or for tasks in doubt checks whether they took effect."""
 
     work: Work
     ready: Ready | None = None
-    """None: it is unknown, or the tasks ran before, or this only checks them."""
+    """None: that time is unknown, or the tasks ran before, or the worker only checks them."""
     seat: Seat | None = None
-    """The remote worker whose lease holds the claim."""
+    """The remote worker that gets the tasks, and whose lease holds the claim. None: this node's own workers get
+    them."""
     is_adopted: bool = False
     """Whether another node has made the claim. Then the worker is only asked what became of the tasks."""
 
@@ -372,15 +383,15 @@ class StartWorker(msgspec.Struct, frozen=True):
 
 
 class TellLoad(msgspec.Struct, frozen=True):
-    """Tell the other nodes ``Coordinator.take_load()`` soon."""
+    """Soon tell the other nodes what this one uses of the remote workers (``Coordinator.take_load()``)."""
 
 
 class TellOffers(msgspec.Struct, frozen=True):
-    """Send a heartbeat with ``Coordinator.offers()`` now."""
+    """Send a heartbeat now, with the ready tasks that this node would lend (``Coordinator.offers()``)."""
 
 
 class Borrow(msgspec.Struct, frozen=True):
-    """Ask this node for ``Coordinator.lend(wish)``."""
+    """Ask the other ``node`` to lend ready tasks (its ``Coordinator.lend(wish)``). The answer is Borrowed."""
 
     ticket: int
     node: str
@@ -394,7 +405,7 @@ class Park(msgspec.Struct, frozen=True):
     tasks: tuple[ParkedTask, ...]
     handler: str
     has_attempt: bool
-    """Whether the tasks were claimed. Then a later ``Remember`` holds the attempt that says how they ended."""
+    """Whether the tasks were claimed. Then a later ``Remember`` writes their attempt to the history."""
     notices: tuple[TaskBatch, ...] = ()
     """Tasks that tell the application about the parked tasks. They are appended to the log once ``tasks`` are
     stored. After a crash they may be appended again, but their keys make them run only once."""
@@ -414,30 +425,35 @@ class Defer(msgspec.Struct, frozen=True):
 
 
 class MoveDelayed(msgspec.Struct, frozen=True):
-    """Call ``log.delays.move`` for each of (places, new due time, old due time)."""
+    """Give rows of the store another due time. Each move is (the tasks' places in the log, new due time, old due
+    time). The answer is DelayedMoved."""
 
     ticket: int
     moves: tuple[tuple[tuple[LogPosition, ...], int, int], ...]
 
 
 class LookUp(msgspec.Struct, frozen=True):
-    """Ask the store for tasks that are due by their message: they may have been rescheduled."""
+    """Ask the store whether it has rows for these tasks. Their message says that they are due, but a reschedule
+    changes only a row. The answer is LookedUp."""
 
     ticket: int
     read: tuple[Fetched, ...]
     """The tasks, each with its place in the log."""
     by_id: bool = False
-    """Ask instead whether these tasks of one partition have an earlier copy there (second_copies.py)."""
+    """Ask instead whether the store has an earlier submit of the same ids. The tasks are all of one partition
+    (second_copies.py)."""
     is_wide: bool = False
     """With ``by_id``: look in the other partitions, too."""
 
 
 class FindArguments(msgspec.Struct, frozen=True):
-    """Search the log for the tasks to which these numbers belong (node/coordinator/waiting/later_submits.py)."""
+    """A foreign producer has used these numbers as ids, which belong to other tasks. Search the log for those
+    tasks, to compare the arguments (node/coordinator/waiting/later_submits.py). The answer is ArgumentsFound."""
 
     numbers: Ids
     unknown_until_ms: int
-    """Tasks that were claimed before this time (wall clock) may have no fingerprint in the ledger."""
+    """Tasks that were claimed before this time (wall clock) may have no checksum of their arguments in the
+    ledger."""
 
 
 class WalkFlows(msgspec.Struct, frozen=True):
@@ -462,13 +478,14 @@ class Forward(msgspec.Struct, frozen=True):
 
 
 class Remember(msgspec.Struct, frozen=True):
-    """Write these attempts to the history."""
+    """Write these attempts to the history, in which people see what has run."""
 
     attempts: tuple[Attempt, ...]
 
 
 class CheckUnsure(msgspec.Struct, frozen=True):
-    """Tell people that the check of these tasks could not tell, and why. It is asked again."""
+    """Tell people that the handler's check could not find out whether these tasks in doubt took effect, and why.
+    The check will be asked again."""
 
     ids: Ids
     handler: str
@@ -476,7 +493,8 @@ class CheckUnsure(msgspec.Struct, frozen=True):
 
 
 class Release(msgspec.Struct, frozen=True):
-    """The ledger knows how these tasks of a Work ended: the work journal may forget them."""
+    """A worker's journal records the start and end of each task, as evidence after a crash. It may now forget these
+    tasks of a Work, because the ledger knows how they ended, or they never started."""
 
     number: int
     at: int
@@ -500,15 +518,17 @@ class PartitionView(msgspec.Struct, frozen=True):
 
     partition: int
     position: int
-    """All tasks below this offset are settled, parked or in the store."""
+    """All tasks below this offset have ended, wait for a person outside of the partition, or are in the store."""
     frontier: int
     """The offset up to which the partition was read."""
     waiting: int = 0
-    """With the next three: how many of the tasks that were read or fetched are in each state."""
+    """With the next three: how many of the tasks that were read or fetched are in each state. ``suspect``: in
+    doubt."""
     delayed: int = 0
     running: int = 0
     suspect: int = 0
     in_hand: int = 0
-    """How many tasks the node has taken from the store, and the store still counts."""
+    """How many tasks the node has taken from the store into memory. Their rows are still there, so a count of the
+    store includes them, too."""
     in_hand_untimed: int = 0
-    """Those of them that did not wait for a time, but for their queue, their value or other tasks."""
+    """Those of them that did not wait for a time, but for a paused queue, a permit or other tasks."""

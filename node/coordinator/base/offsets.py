@@ -1,4 +1,5 @@
-"""Keeps track of which offsets of a partition are *settled*: their tasks need not be read again (pure).
+"""Keeps track of which offsets of a partition are *settled*: their tasks have ended or are stored elsewhere, and
+need not be read again (pure).
 
 Tasks settle out of order. The *position* is the lowest offset that is not settled."""
 
@@ -19,7 +20,7 @@ class Offsets:
         self.settled_above = 0
         """How many offsets above the position are settled."""
         self._starts: list[int] = []
-        """With ``_ends`` (exclusive): the settled intervals above the position, ascending."""
+        """With ``_ends`` (exclusive): the intervals of settled offsets above the position, ascending."""
         self._ends: list[int] = []
 
     def settle(self, start: int, count: int) -> bool:

@@ -1,8 +1,9 @@
-"""Tells whether a remote worker of release 0.3.0 may get the turns of a workflow (pure).
+"""Tells whether a remote worker of release 0.3.0 may get a workflow's tasks (pure).
 
-Such a worker cannot read a history with a page of format 2 (oncekeeper/runs/entries.py). The ledger's version does
-not tell of it, because remote workers may be upgraded long after the nodes. So while one has a lease, nodes choose
-nothing that needs this format, unless the application asks for it.
+Each run of a workflow records what it has done in a history, and such a worker cannot read histories of format 2
+(oncekeeper/runs/entries.py). Remote workers may be upgraded long after the nodes, so the cluster's version does not
+show whether one is left. Their leases do, which name their release. While an old worker has a lease, nodes choose
+nothing that needs format 2, unless the application asks for it.
 """
 
 from __future__ import annotations

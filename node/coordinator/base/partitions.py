@@ -7,11 +7,13 @@ above an unsettled task would lose the task in a crash. Nor does it move over a 
 because the node had no room for it (left_tasks.py). A *second read* gets such tasks back, for one stream (queue,
 handler and priority) at a time.
 
-Each ownership of a partition is an *epoch*. Tasks that were read under an earlier epoch may still be settled in the
-ledger, but they neither wait here nor move the position, because the partition's next owner reads them again.
+Each ownership of a partition is an *epoch*. Tasks that were read under an earlier epoch may still run to their end,
+but they neither wait here nor move the position, because the partition's next owner reads them again.
 
-A *piece* is some neighbouring tasks of one batch. The *store* is a table of waiting tasks beside the log. A *value*
-is what ``per`` names, such as one customer.
+A *piece* is some neighbouring tasks of one batch. The *store* is a table of waiting tasks beside the log, and tasks
+that need a person are *parked* in another one. The *ledger* (the cluster's replicated record of tasks) says whether
+a task has run. A *value* is what a handler's option ``per`` names, such as one customer; its *rule* limits or
+orders the tasks of each value.
 """
 
 from __future__ import annotations
@@ -32,6 +34,7 @@ from oncekeeper.node.coordinator.base.timed_waits import TimedWaits
 from oncekeeper.raft.ledger.commands import Outcome
 
 _WAITING = {Outcome.HELD: SliceState.HELD, None: SliceState.ELSEWHERE}
+"""The state of a piece that waits, by the ``why`` of ``Partitions.wait``. For other reasons it is TIMED."""
 READ_AGAIN_MIN = 256
 """A second read asks for at least this many tasks, because most of them may belong to other streams."""
 
@@ -42,16 +45,17 @@ class _Partition:
     """Changes each time that this node gets the partition."""
     offsets: Offsets
     """Which offsets are settled. Tasks that were left count as settled here, so that the gaps between them take no
-    memory."""
+    memory. ``position`` still stops at the first of them."""
     next_offset: int
     """Where reading goes on."""
     committed: int
-    """The position that ``moved`` has returned last."""
+    """The position that the node was last told to commit (``Partitions.moved``)."""
     read: PageLoad = PageLoad.NONE
-    """Whether a read is under way. It is OUTDATED if tasks were appended meanwhile, because it may miss them."""
+    """Whether a read is under way. It is OUTDATED if tasks were appended meanwhile, because the read may miss
+    them."""
     reads_little: bool = False
-    """Whether the next read is small, because the last one had many tasks with a rule for their value. Each of
-    these costs more time."""
+    """Whether the next read is small, because many tasks of the last one had a rule of ``per``. Such tasks are
+    handled one by one, so a large read would hold up the event loop."""
     exhausted: bool = False
     """Whether the partition was read to its end, and nobody has told of new tasks since."""
     left: LeftTasks = field(default_factory=LeftTasks)
@@ -60,11 +64,11 @@ class _Partition:
     """During a second read: the stream whose left tasks are being read. None if the read continues at
     ``next_offset``."""
     left_hidden: bool = False
-    """Whether a second read has ended before the first task that was left, because the log did not show it. Another
-    one would do the same, so none is tried until the node hears of new tasks."""
+    """Whether the last second read returned nothing from the first left task on. Repeating that read would give the
+    same answer, so none is tried until the node hears of new tasks."""
     old_end: int = 0
-    """The ledger forgets executed keys after some weeks. Tasks below this offset were stored so long ago that they
-    may have run, although the ledger calls them new."""
+    """The ledger forgets after some weeks that a task with an idempotency key was executed. Tasks below this offset
+    were stored so long ago that they may have run, although the ledger calls them new. 0: no such task was read."""
 
     @property
     def position(self) -> int:
@@ -84,7 +88,7 @@ class Partitions:
         self._owned: dict[int, _Partition] = {}
         """The partitions that this node owns, by number."""
         self._waiting = TimedWaits()
-        """Their pieces that wait in memory for a time."""
+        """The pieces of these partitions that wait in memory for a time."""
         self._queues: Mapping[int, str] = {}
         """The queue of each partition. Empty if the log mixes the queues in its partitions."""
         self._paused: frozenset[str] = frozenset()
@@ -122,7 +126,7 @@ class Partitions:
         }
 
     def all_epochs(self) -> dict[int, int]:
-        """The same with the paused ones."""
+        """Like ``epochs``, but with the paused partitions."""
         return {number: partition.epoch for number, partition in self._owned.items()}
 
     def is_paused(self, number: int) -> bool:
@@ -130,7 +134,8 @@ class Partitions:
         return bool(self._queues) and self._queues.get(number) in self._paused
 
     def pause(self, queues: frozenset[str]) -> bool:
-        """Exactly these queues are paused from now on. Returns whether that may stop or start whole partitions."""
+        """Exactly these queues are paused from now on. Returns whether queues have partitions of their own, so that
+        the reading of whole partitions may stop or start."""
         self._paused = queues
         return bool(self._queues)
 
@@ -151,7 +156,8 @@ class Partitions:
         return partition is not None and partition.epoch == epoch
 
     def settled(self, piece: TaskSlice) -> None:
-        """The ledger has these tasks executed, dead or cancelled, or they were parked: the position may pass."""
+        """Lets the position pass these tasks. Call it when they are executed, dead or cancelled, or are on disk
+        elsewhere."""
         piece.enter(SliceState.PASSED)
         if self.is_ours(piece):
             offsets = self._owned[piece.partition].offsets
@@ -159,7 +165,7 @@ class Partitions:
                 offsets.settle(first, count)
 
     def is_in_hand(self, number: int, offset: int) -> bool:
-        """Whether the task was read, and the position may not pass it yet."""
+        """Whether the task was read and is not settled, so that this node has it in memory."""
         partition = self._owned[number]
         return offset < partition.next_offset and not partition.offsets.has(offset)
 
@@ -184,7 +190,8 @@ class Partitions:
     def distrust_up_to(self, item: Fetched) -> None:
         """Records that the ledger may have forgotten a run of these tasks, and of all earlier ones.
 
-        The ledger reports a keyed task that it has forgotten as new. So the node puts such tasks in doubt."""
+        The ledger reports a task whose idempotency key it has forgotten as new. So the node does not run such a
+        task, but puts it in doubt."""
         partition = self._owned[item.partition]
         partition.old_end = max(partition.old_end, item.end)
 
@@ -201,9 +208,12 @@ class Partitions:
     # --- waiting by time --------------------------------------------------------------------------------------
 
     def wait(self, piece: TaskSlice, until_ms: int, why: Outcome | None, value: bytes = b"") -> None:
-        """Lets the piece wait. ``why``: NEW if it waits only for a due time, a debounce or a limit of its value;
-        None if only another node has its handler; else the ledger's outcome. ``value``: the key of a value of
-        ``per``. If ``take_freed`` is called with it, the wait ends early."""
+        """Lets the piece wait in memory until ``until_ms`` (monotonic clock).
+
+        ``why`` is the ledger's answer about the tasks. HELD: another claim of them is open. EARLY: the ledger
+        grants them only later, as for a retry. NEW: they wait for their due time, a debounce or a limit of their
+        value. None: only another node can run them. ``value``: the key of their value, if ``take_freed`` may end
+        the wait early."""
         piece.enter(_WAITING.get(why, SliceState.TIMED))
         if self.is_ours(piece):
             self._waiting.add(piece, until_ms, why, value)
@@ -291,7 +301,8 @@ class Partitions:
                 break
             if partition.exhausted and not partition.left.streams:
                 continue
-            # Second reads may go up to twice ``window_max``, because tasks in memory may be waiting for left ones.
+            # A second read is allowed up to twice ``window_max``. The tasks that fill the window may be waiting for
+            # tasks that were left, and would otherwise wait for ever.
             in_memory = partition.in_memory() - in_overflows(number)
             is_reading = partition.read is not PageLoad.NONE
             if is_reading or self.is_paused(number) or in_memory >= 2 * self._settings.window_max:
@@ -301,7 +312,8 @@ class Partitions:
             offset = partition.next_offset
             count = room if may_go_on else 0
             again = None
-            # Second reads take turns with reading on, so that a busy stream does not hide the tasks behind it.
+            # Second reads alternate with reads at ``next_offset``, so that a busy stream does not hide the tasks
+            # behind it.
             if (
                 partition.left.streams
                 and not partition.left_hidden
@@ -330,17 +342,17 @@ class Partitions:
         has_grown = partition.read is PageLoad.OUTDATED
         partition.read = PageLoad.NONE
         if partition.reads_again:
-            # If the log does not show them, look again when it has changed.
+            # If the read has not reached the first left task, try again only when the log has changed.
             is_hidden = event.next_offset <= partition.left.streams[partition.reads_again].first
             partition.left_hidden = is_hidden and not has_grown
         else:
-            # A small read may have stopped before a large row.
+            # A small read may have stopped before a large batch, so it does not prove that the end was reached.
             partition.exhausted = event.exhausted and not (has_grown or partition.reads_little)
             partition.next_offset = event.next_offset
         return True
 
     def had_rules(self, number: int, tasks: int) -> None:
-        """So many tasks of the last read had a rule for their value."""
+        """Notes how many tasks of the last read had a rule of ``per``, which decides the size of the next read."""
         self._owned[number].reads_little = 2 * tasks >= self._settings.values.read_max
 
     def read_to(self, number: int) -> int:
@@ -360,11 +372,13 @@ class Partitions:
         in_hand: Mapping[int, int],
         further_ready: Mapping[int, int],
     ) -> list[PartitionView]:
-        """Counts the tasks of each partition. Unsettled ones that are not ready, delayed or suspects are running.
+        """Counts the tasks of each partition. Unsettled ones that are not ready, delayed or in doubt count as
+        running.
 
-        ``kept``: on their way to the store of waiting tasks. ``in_hand``: tasks that came from there; they are
-        counted as ready, delayed and so on like all others, but stand below the position. ``further_ready``: how
-        many tasks wait in the lines of their values, or in the store for room in memory.
+        ``kept``: the tasks on their way to the store. ``in_hand``: by partition, how many tasks in memory came from
+        the store. They are counted as ready, delayed and so on like all others, but the position has passed them.
+        ``further_ready``: by partition, how many tasks wait behind others of their value, or in the store for room
+        in memory.
         """
         early = [piece for piece, why in self._waiting if why in (Outcome.EARLY, Outcome.NEW)]
         elsewhere = [piece for piece, _ in self._waiting if piece.state is SliceState.ELSEWHERE]

@@ -1,5 +1,5 @@
-"""Divides slices by their tasks' *past*: what the ledger remembers of their earlier attempts (dedup/pasts.py;
-pure)."""
+"""Divides pieces (groups of neighbouring tasks) by their tasks' *past*: what the *ledger* (the cluster's replicated
+record of tasks) remembers of their earlier attempts (dedup/pasts.py; pure)."""
 
 from __future__ import annotations
 

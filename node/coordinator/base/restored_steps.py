@@ -1,6 +1,9 @@
 """Finds the steps of workflows that may have run before a restore, although the ledger does not know them (pure).
 
-raft/ledger/run_doubts.py says why there are such steps.
+A *run* is one call of a workflow, and its *steps* are the tasks that it starts. After a restore from a backup, a
+run goes on from an older state, and may start steps that it has started before. The restored *ledger* (the
+cluster's replicated record of tasks) has no trace of these (raft/ledger/run_doubts.py). So the node puts each step
+of such a run in doubt, until a person *trusts* the runs.
 """
 
 from __future__ import annotations
@@ -25,9 +28,11 @@ def restored_steps(
 ) -> list[tuple[int, bool]]:
     """Returns (count, whether these tasks are such steps) for the parts of a claimed piece.
 
-    The answer about a claim stays the same when a person trusts the runs afterwards."""
+    The answer depends on ``fence``, the number of the claim. So it stays the same for this claim when a person
+    trusts the runs afterwards."""
     doubt = ledger.run_doubt
-    # Evidence has decided before any later attempt. A mark prevents a second effect by itself.
+    # A later attempt comes only after the doubt about the first one was decided. A handler with "rerun" may run
+    # twice, and one with ``stops_repeats`` rolls a second effect back by itself.
     if not doubt.covers(fence) or attempt > 1 or info.on_doubt == "rerun" or info.stops_repeats:
         return [(piece.count, False)]
     found = groupby(is_of_older_run(key, doubt.before_ms) for key in piece.keys)

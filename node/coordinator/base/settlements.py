@@ -1,8 +1,10 @@
 """Turns what a worker reported of a claimed task into the settlement that the ledger gets (pure).
 
-A *claim* is the ledger's grant to run a task, and its *fence* is the claim's number. A *settlement* closes it, with
-the result of the attempt. A *piece* is some neighbouring tasks of one batch, and a *Work* the tasks that a worker
-gets in one message. To *park* a task is to store its message for a person."""
+A *claim* is the grant of the *ledger* (the cluster's replicated record of tasks) to run a task, and its *fence* is
+the claim's number. A *settlement* closes it, with the result of the attempt: DONE, RETRY, DEAD (failed for good),
+DOUBT (it may or may not have taken effect) or RELEASED (it never started). A *piece* is some neighbouring tasks of
+one batch, and a *Work* the tasks that a worker gets in one message. To *park* a task is to store its message for a
+person. The *history* records each attempt for people."""
 
 from __future__ import annotations
 
@@ -40,29 +42,34 @@ class Closing:
     fence: int
     session: int
     """The holder of the claim: this node's session, or the lease of a remote worker."""
-    attempt: int
+    attempt: int  # the number of the attempt, from 1
     claimed_ms: int
     """With ``started_ms`` and ``ended_ms``: the times for the history (wall clock); 0: that did not happen."""
     started_ms: int = 0
     ended_ms: int = 0
-    run_us: float = 0  # the mean of the tasks of one report; 0: unknown
+    run_us: float = 0  # how long each task ran: the mean of the worker's report; 0: unknown
     results: tuple[bytes, ...] | None = None
-    """What each task has returned, if that is kept."""
+    """What each task has returned, as JSON. None: nothing is kept."""
     error: str = ""
     """With ``trace`` and ``cause``: what went wrong, for the history."""
     trace: str = ""
     cause: Cause | None = None
-    number: int = 0  # of the Work that had the tasks; 0: none, or the worker's journal may forget it already
+    number: int = 0
+    """The number of the Work that had the tasks. The worker's journal, which records starts and ends, keeps that
+    Work until the ledger has the settlement. 0: there was no Work, or the journal was told to forget it already."""
     number_at: int = 0
     """The index of the first of these tasks in that Work."""
-    start_by_ms: int = 0  # under a rate: until when it must have started (monotonic clock); 0: at any time
+    start_by_ms: int = 0
+    """Under a limit of rate: until when the tasks must have started (monotonic clock); 0: at any time."""
     grace_ms: int = 0
     """How long the tasks may run on after their holder's lease has ended."""
     result: Result = Result.DONE
     """What the ledger is told."""
-    delay_ms: int = 0  # how long a task that is tried again waits; before ended(): what the handler asked for
+    delay_ms: int = 0
+    """With RETRY: how long the tasks wait for their next attempt. With DOUBT: how long an outside program may still
+    run them. Before ``ended`` is called, it has what the worker has reported; 0: no wish."""
     culprit: Culprit = Culprit.ITSELF
-    """If the worker was lost: whether these tasks, or others in their process, may have caused that."""
+    """If the worker was lost: what may have caused that. These tasks, any task in their process, or the node."""
     ran_on: bool = False
     """Whether the tasks still ran long after their deadline, because their machine was frozen."""
     doubt: Lost = Lost.STARTED
@@ -74,7 +81,8 @@ class Closing:
         return self
 
     def doubted(self, doubt: Lost, away_ms: int = 0) -> Closing:
-        """``away_ms``: how long a program elsewhere may still run the tasks."""
+        """Closes the claim as DOUBT. ``away_ms``: how long a program outside of the cluster, which has fetched the
+        tasks, may still run them."""
         self.doubt = doubt
         return self.ended(Result.DOUBT, away_ms)
 
@@ -85,7 +93,8 @@ class Closing:
         return replace(self, piece=self.piece.part(at, count), results=results, number_at=self.number_at + at)
 
     def for_history(self, node: str, late: bool) -> list[Attempt]:
-        """Returns the rows for the history. ``late``: the ledger refused the settlement."""
+        """Returns the rows for the history. ``late``: the ledger refused the settlement, because the claim was lost
+        by then."""
         batch = self.piece.batch
         ending = Ending.LAPSED if late else _ENDINGS[self.result]
         cause = None
@@ -112,7 +121,8 @@ class Closing:
         )
         if not (traceparents := self.piece.traceparents):
             return [whole]
-        # A row has room for one trace.
+        # The tasks have different traces (``traceparent``), and a row of the history has room for one. So each task
+        # gets a row.
         return [
             msgspec.structs.replace(
                 whole,
@@ -157,11 +167,13 @@ class Closings:
         return [closing.piece for closing in self._waiting]
 
     def gather(self) -> Iterator[tuple[int, tuple[Settlement, ...], list[Closing]]]:
-        """Yields one Settle for each session: (session, settlements, closings in the order of the settlements)."""
+        """Takes out all closings, and yields what goes into one command for each holder: (its session or lease, the
+        settlements, the closings in the order of the settlements)."""
         waiting = self._waiting
         self._waiting = []
-        # Closings with the same fence and result share a settlement. Range ids and keyed ids do not share one,
-        # because ``Ids`` puts range ids first, so the answers would not be in the order of the closings.
+        # Closings with the same fence and result share a settlement. But tasks whose ids are numbers share none
+        # with tasks whose ids are hashed keys: ``Ids`` puts numbers first, so the answers would not be in the order
+        # of the closings.
         groups: dict[int, dict[tuple[int, Result, int, Lost, bool], list[Closing]]] = {}
         for closing in waiting:
             alike = (closing.fence, closing.result, closing.delay_ms, closing.doubt, is_keyed(closing.piece))
@@ -177,8 +189,8 @@ class Closings:
 def closings_of(closing: Closing, ended: Ended, info: HandlerInfo, past: Past | None) -> Iterator[Closing]:
     """Yields how to settle a claim whose tasks started and ended like this. DEAD tasks must be parked first.
 
-    ``past``: what the ledger remembers of the tasks' earlier attempts. None if its version remembers nothing: then
-    every lost attempt uses up a retry."""
+    ``past``: what the ledger remembers of the tasks' earlier attempts. None if the ledger's version is too old to
+    remember that: then every lost attempt uses up a retry."""
     match ended:
         case Ended.DONE:
             yield closing.ended(Result.DONE)
@@ -189,7 +201,8 @@ def closings_of(closing: Closing, ended: Ended, info: HandlerInfo, past: Past | 
         case _ if info.on_doubt == "rerun" and (closing.culprit is Culprit.ITSELF or past is None):
             yield from _failed(closing, info, past)
         case _:
-            # Also with "rerun": the ruling that lets the task run again uses up no retry.
+            # The worker was lost or the time limit was hit, so the tasks are in doubt. That also holds with "rerun"
+            # if they were not to blame: the doubt is then resolved as "not executed", which uses up no retry.
             doubt = Lost.SHARED if closing.culprit is Culprit.ANY_TASK else Lost.STARTED
             if closing.ran_on:
                 doubt = Lost.RAN_ON
@@ -208,8 +221,9 @@ def _failed(closing: Closing, info: HandlerInfo, past: Past | None) -> Iterator[
 
 
 def is_unfit(closing: Closing, ended: Ended, info: HandlerInfo) -> bool:
-    """Whether the tasks were refused before their handler was called. An error that a handler raises has a
-    ``cause``. Programs in other languages report no causes, so for them this returns False."""
+    """Whether the worker refused the tasks before it called their handler, because their arguments do not fit its
+    code. An error that a handler raises has a ``cause``, and a refusal has none. Programs in other languages report
+    no causes at all (their ``takes`` is empty, or their kind "pulled"), so for them this returns False."""
     return ended is Ended.INVALID and closing.cause is None and bool(info.takes) and info.kind != "pulled"
 
 
@@ -245,8 +259,10 @@ def make_work(
     info: HandlerInfo,
     ledger: LedgerReads | None = None,
 ) -> Work:
-    """Returns the Work that a worker gets for a piece. Without ``ledger``, the worker may not report the end of a
-    workflow's step to its run."""
+    """Returns the Work that a worker gets for a piece.
+
+    If the tasks are steps of a workflow, the worker itself may tell the workflow's run of their end. That needs new
+    enough nodes and workers, which only ``ledger`` can show. Without it, the worker is not allowed to."""
     traceparents = piece.traceparents
     run_keys = run_keys_of(piece.keys, info.starts_runs) if is_keyed(piece) else ()
     return Work(

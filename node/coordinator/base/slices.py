@@ -10,6 +10,9 @@ because ``slice`` is a built-in of Python.
 
 The *log* has the submitted tasks in partitions, and a task's *body* is its arguments. The *store* is a table of
 waiting tasks beside the log. A partition's *position* is the offset at which its next owner would begin to read.
+The *ledger* (the cluster's replicated record of tasks) grants the *claim* to run a task, and to *settle* is to tell
+it how the attempt has ended. A task's id is a number (a *range id*), or the hash of its idempotency key (a *keyed
+id*).
 """
 
 from __future__ import annotations
@@ -28,9 +31,11 @@ from oncekeeper.raft.ledger.commands import Span
 
 T = TypeVar("T")
 GUEST: Final = -1
-"""The epoch of tasks that this node has borrowed from their owner (node/coordinator/sharing/borrower.py)."""
+"""Stands in ``TaskSlice.epoch`` for tasks that this node has borrowed from the owner of their partition
+(node/coordinator/sharing/borrower.py)."""
 StreamName = tuple[str, str, int | None, bool]
-"""A queue, a handler, the priority with which the tasks were submitted, and whether they are delayed."""
+"""Names a *stream*, a group of tasks that gets its own share of memory: a queue, a handler, the priority with which
+the tasks were submitted (None: the handler's), and whether they are delayed."""
 
 
 def stream_name(batch: TaskBatch) -> StreamName:
@@ -61,10 +66,11 @@ class SliceState(Enum):
 
 
 _S = SliceState
-_LEFT: Final = frozenset({_S.ELSEWHERE, _S.FORWARDING})  # to other nodes
-_LINKED: Final = frozenset({_S.BLOCKED, _S.WALKING, _S.CONFIRMING, _S.IN_LINE})  # it may wait for other tasks
+_LEFT: Final = frozenset({_S.ELSEWHERE, _S.FORWARDING})  # the tasks are left to other nodes
+_LINKED: Final = frozenset({_S.BLOCKED, _S.WALKING, _S.CONFIRMING, _S.IN_LINE})
+"""The tasks wait for other tasks, or the node finds out whether they must."""
 MOVES: Final[Mapping[SliceState, frozenset[SliceState]]] = {
-    # to itself: after a Confirm a suspect that nobody holds is sorted anew
+    # To itself: a task that seemed to be in doubt is sorted anew, once our replica of the ledger is up to date.
     _S.SORTING: _LEFT
     | _LINKED
     | {_S.SORTING, _S.READY, _S.TIMED, _S.HELD, _S.IN_DOUBT, _S.STORING, _S.PARKING, _S.PASSED},
@@ -73,7 +79,8 @@ MOVES: Final[Mapping[SliceState, frozenset[SliceState]]] = {
     _S.CLAIMING: _LEFT
     | _LINKED
     | {_S.READY, _S.STORING, _S.RUNNING, _S.SETTLING, _S.PARKING, _S.HELD, _S.SORTING},
-    # to itself: another worker gets it. To HELD and back: a remote worker has it, and another node may follow it
+    # To itself: a worker gave the tasks back, and another one gets them. To HELD and back: a remote worker has
+    # them, and this node stops or begins to wait for its report.
     _S.RUNNING: frozenset({_S.RUNNING, _S.SETTLING, _S.PARKING, _S.HELD}),
     _S.SETTLING: frozenset({_S.PASSED, _S.TIMED, _S.STORING, _S.SORTING}),
     _S.TIMED: frozenset({_S.SORTING, _S.STORING}),
@@ -106,14 +113,15 @@ class Seat(NamedTuple):
     lane: str
     """The worker's pool in which the tasks run."""
     parts: int
-    """How much of a slot each task takes, in 40ths."""
+    """How much of a *slot*, the room for one running task, each task takes, in 40ths. Short tasks take less than a
+    whole one, so that several can queue for it."""
 
 
 class TaskSlice(msgspec.Struct, eq=False):
     """``count`` tasks of ``batch`` from its index ``at`` on, which stand at ``offset`` of a partition.
 
-    ``epoch`` is the number of this node's ownership of the partition. Tasks of an earlier epoch may still be
-    settled, but move no position. ``row`` is set if the tasks came from the store of waiting tasks
+    ``epoch`` is the number of this node's ownership of the partition. Tasks of an earlier epoch may still run to
+    their end, but move no position. ``row`` is set if the tasks came from the store of waiting tasks
     (oncekeeper/log/delay_port.py). Then the position has passed them already.
     """
 
@@ -131,16 +139,18 @@ class TaskSlice(msgspec.Struct, eq=False):
     state: SliceState = SliceState.SORTING
     """What this node does with the tasks now. Only ``enter`` changes it."""
     ready_ms: int = 0
-    """Since when they could run (wall clock), for people; 0: unknown."""
+    """Since when the tasks could run (wall clock); 0: unknown."""
     weight: int = 0
     """The bytes of the whole batch, because the piece keeps all of it in memory. 0 if its tasks are small: those
     are bounded by their number."""
     sort_key: tuple[int, int] | None = None
-    """Orders the tasks that wait for a claim: the lowest is next (scheduling/urgency.py). The piece keeps it until
-    it runs. None: it has not waited for a claim yet."""
+    """Orders the tasks that wait for a claim, the lowest first: a time that is earlier for urgent tasks, and a
+    number that breaks ties (scheduling/urgency.py). The piece keeps it until it runs. None: it has not waited for a
+    claim yet."""
     is_sure: bool = False
-    """A lagging replica of the ledger may show a task as dead or cancelled that somebody has retried since. Whether
-    ours was confirmed to be up to date since this node last began to decide where the piece waits."""
+    """Whether the node may believe that the tasks, or those that they wait for, are dead or cancelled. A lagging
+    replica of the ledger may show that although somebody has retried them since. So this is True only once our
+    replica was confirmed to be up to date. It is reset whenever the node decides anew where the piece waits."""
     is_apart: bool = False
     """Whether each task needs a process of its own, because it may have killed a shared one. It is set before the
     piece waits for a claim."""
@@ -149,7 +159,8 @@ class TaskSlice(msgspec.Struct, eq=False):
     _ids: Ids | None = None
     """A cache of ``ids``."""
     is_chained: bool = False
-    """Whether its ``after`` names exactly the tasks that stand before it in its partition, as in a chain."""
+    """Whether the tasks wait (``batch.after``) for exactly the batch that stands before them in their partition.
+    Then this node runs those, too."""
     _fingerprints: Sequence[bytes] = ()
     """A cache of ``fingerprints``."""
 
@@ -196,7 +207,8 @@ class TaskSlice(msgspec.Struct, eq=False):
         return ((self.offset, self.count),)
 
     def unjoined(self) -> Sequence[TaskSlice]:
-        """Returns the same tasks in slices of which each has one header and neighbouring offsets."""
+        """Returns the same tasks in slices of which each comes from one batch of the log, and has neighbouring
+        offsets. Only a JoinedSlice has to be split for that."""
         return (self,)
 
     @property
@@ -210,16 +222,18 @@ class TaskSlice(msgspec.Struct, eq=False):
 
     @property
     def fingerprints(self) -> Sequence[bytes]:
-        """The fingerprint of each task (dedup/first_submits.py). The parts of a slice keep them."""
+        """A checksum of each task's handler, arguments and options, which tells two submits of one id apart
+        (dedup/first_submits.py). The parts of a slice inherit what was computed."""
         if not self._fingerprints:
             self._fingerprints = fingerprints_of(self.batch, self.bodies)
         return self._fingerprints
 
     @property
     def is_delayed(self) -> bool:
-        """Whether the store of waiting tasks decides when the tasks are due.
+        """Whether the store may have a row that says when the tasks are due.
 
-        They came from there, or would go there if somebody rescheduled them.
+        That holds if they came from the store. It also holds if their message has a due time, because a reschedule
+        then writes a row and leaves the message as it is.
         """
         return self.row is not None or is_delayed(self.batch)
 
@@ -265,10 +279,10 @@ class JoinedSlice(TaskSlice, kw_only=True):
 
     ``batch`` has their ids, bodies and common options, and is never written anywhere. The offsets are in no order
     and may have gaps; ``offset`` is the lowest. Code that stores a task, or names its place, takes ``unjoined``. A
-    part with one task is a usual slice again, with the header that the task has in the log.
+    part with one task is a usual slice again, with the options (the *header*) that the task has in the log.
 
-    Tasks from the store have a row each, and all these rows have the same due time, or each that of its value.
-    ``row`` is one of them, so it does not tell where the tasks stand.
+    Tasks from the store have a row each, and ``row`` is just one of these. So it tells why the tasks have waited,
+    but not where they stand.
     """
 
     members: list[TaskSlice]
@@ -327,7 +341,8 @@ class JoinedSlice(TaskSlice, kw_only=True):
 
 
 def is_delayed(batch: TaskBatch) -> bool:
-    """Whether the tasks have a due time, and are not the copy that was enqueued when that time came."""
+    """Whether the tasks have a due time that still counts. With ``when_due="enqueue"``, a task is appended to the
+    log again when it is due. That copy is marked ENQUEUED, and does not wait again."""
     return bool(batch.due_ms) and batch.then != ENQUEUED
 
 
@@ -343,14 +358,14 @@ class Mailbox(list[T]):
 
 
 class SpanReader:
-    """Reads an answer of the ledger, piece by piece. It is a list of *spans*, each with the outcome for the next
-    few ids, and runs over the ids of several pieces in order."""
+    """Reads an answer of the ledger, piece by piece. The answer covers the ids of several pieces in order. It is a
+    list of *spans*, each with one outcome for the next ``count`` ids."""
 
     def __init__(self, spans: Iterable[Span]) -> None:
         self._rest = iter(spans)
         """The spans that were not begun yet."""
         self._span: Span | None = None
-        """The span that is being read."""
+        """The span that is being read; None before the first."""
         self._left = 0
         """For how many more ids it holds."""
 

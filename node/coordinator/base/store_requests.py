@@ -1,10 +1,10 @@
 """The messages with which the coordinator gets waiting tasks back from the log's store (pure).
 
 The store is a table beside the log. Its *rows*, each for some neighbouring tasks, are sorted by their due time. The
-tasks that wait for the ledger's *permit* for one value of ``per``, such as one customer, are its *line*. Their rows
-have a short hash of the value in place of a due time. A *sweep* goes through a range of such hashes, to find the
-lines that are not in memory. A *reservation* keeps the place of an ordered task in its line, while the task waits
-for a time or for other tasks.
+tasks that wait for the cluster's *permit* to run under the limits of one value of ``per``, such as one customer,
+are its *line*. Such a line's rows have a short hash of the value in place of a due time. A *sweep* goes through a
+range of such hashes, to find the lines that are not in memory. A *reservation* keeps the place of an ordered task
+in its line, while the task waits for a time or for other tasks.
 
 ``epoch`` is the number of this node's ownership of the partition. An answer for an earlier one is ignored.
 """
@@ -30,7 +30,8 @@ class PageLoad(Enum):
     NONE = auto()
     UNDER_WAY = auto()
     OUTDATED = auto()
-    """They are, but the source may have changed after they were read. So it must be read again."""
+    """Tasks are on their way, but the store or log may have changed after they were read. So it must be read
+    again."""
 
     def after_change(self) -> PageLoad:
         return PageLoad.NONE if self is PageLoad.NONE else PageLoad.OUTDATED
@@ -43,7 +44,7 @@ class LoadDue(msgspec.Struct, frozen=True):
     partition: int
     epoch: int
     until_ms: int
-    after: WaitRow | None
+    after: WaitRow | None  # None: from the first row on
     limit: int
 
 
@@ -66,24 +67,24 @@ class LineWanted(msgspec.Struct, frozen=True, gc=False):
     offset: int  # of the first task that is wanted
     tasks_max: int
     end: int = 0
-    """The offset above all tasks that the line has in memory. Reservations are wanted up to there."""
+    """The offset above all tasks that the line has in memory. The line's reservations are wanted up to there."""
 
 
 class LoadLines(msgspec.Struct, frozen=True):
-    """Fetch the next tasks of these lines. Also the first ones of each hash in ``sweep``, from ``rows_max``
-    rows."""
+    """Fetch the next tasks of these lines, and make one step of a sweep. The answer is LinesLoaded."""
 
     partition: int
     epoch: int
     lines: tuple[LineWanted, ...]
-    rows_max: int
-    sweep: tuple[int, int] | None = None  # the first hash, and the last one
-    read_to: int = ALL  # how far the node has read the partition
-    until_ms: int = 0  # of the reservations for a later time, only the soonest is wanted
+    rows_max: int  # how many rows the step of the sweep reads
+    sweep: tuple[int, int] | None = None  # the first and the last hash of the sweep; None: no sweep
+    read_to: int = ALL  # the offset up to which the node has read the partition from the log
+    until_ms: int = 0
+    """The present time (wall clock). Of the reservations that are due after it, only the soonest is wanted."""
     holders: tuple[tuple[TaskId, int], ...] = ()
-    """Tasks that hold a permit, and that the node does not have in memory. The store looks for them by id. A task
-    that waits there for a time is wanted only if it is due by the time that is given with it, and one of a paused
-    queue is not wanted."""
+    """Tasks that hold a permit, and that the node does not have in memory. The store looks for them by id. Each
+    comes with a time (wall clock): if the task waits in the store for a later time, it is not wanted. Nor is it if
+    it waits for a paused queue."""
 
 
 class LinesLoaded(msgspec.Struct, frozen=True):
@@ -93,20 +94,23 @@ class LinesLoaded(msgspec.Struct, frozen=True):
     found: tuple[tuple[WaitRow, Fetched | Undecodable], ...]
     """The rows of the lines and of the sweep, each with its message."""
     ends: dict[int, int]
-    """For each wanted hash: ``found`` has all of its tasks from the wanted offset up to this one."""
+    """For each hash of ``load.lines``: the offset up to which ``found`` has all tasks that were wanted. ALL: the
+    store has no further ones."""
     swept: dict[int, int]
     """The same for each hash of the sweep, from offset 0."""
     sweep_from: int | None = None
     """The hash with which the sweep goes on. None: it is over."""
     reserved: dict[int, tuple[int, list[Reservation]]] = {}
-    """For each hash that has reservations: an offset, and those below it. A sweep loads none."""
+    """For each hash that has reservations: the offset up to which they were read, and the reservations below it.
+    For a hash of the sweep that offset is 0, which only tells that it has some."""
     is_bare: bool = False
     """Whether the store has nothing for any line of this partition."""
     locked: tuple[WaitRow, ...] = ()
-    """For each line that has one: the first row whose encryption key is missing. ``found`` lacks it, and the rest
-    of its line."""
+    """The first row of each line that cannot be read, because its encryption key is missing. ``found`` lacks that
+    row, and the later ones of its line."""
     log_end: int = ALL
-    """Where the partition ended after the rows were found. Only Kafka's store can have rows beyond that."""
+    """The offset at which the partition ended after the rows were found. A row can lie beyond it only on Kafka, if
+    the topic was created anew. ALL: it was not asked."""
     holders: tuple[tuple[WaitRow, Fetched | Undecodable], ...] = ()
     """The rows of those ``load.holders`` that were found."""
 

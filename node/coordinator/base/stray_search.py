@@ -1,7 +1,8 @@
 """Reads the waiting tasks of some handlers from all partitions, page by page (pure).
 
-This finds *strays*: ordered tasks that may stand in any partition, because they were submitted without their
-rule."""
+This finds *strays*. Tasks that must run in order, such as those of one customer, normally share a partition. A
+stray was submitted without knowing that, so it may stand in any partition. Tasks that wait for long may have moved
+to the *store*, a table beside the log, so a search may read that, too."""
 
 from __future__ import annotations
 
@@ -13,18 +14,22 @@ from msgspec.structs import replace
 from oncekeeper.log.pages import Entry, PageCursor, PartitionCursor, StoreCursor
 from oncekeeper.log.port import PAGE_BYTES, Fetched, TaskLog
 
-PAGE_TASKS = 1_024  # the event loop finds the value of each
-PAGE_ROWS = 16
-STEP_PAGES = 16  # the store may have very many rows of other handlers
+PAGE_TASKS = 1_024
+"""Tasks in one page of a partition. Few, because the event loop decodes the arguments of each."""
+PAGE_ROWS = 16  # rows in one page of the store
+STEP_PAGES = 16
+"""Pages that one step reads at most while it finds nothing. The store may have very many rows of other handlers."""
 
 
 class StraySearch(msgspec.Struct, frozen=True):
-    """An effect: call ``step``, and give the coordinator the result."""
+    """One step of a search, which the coordinator asks its node to perform: call ``step``, and give the coordinator
+    the result."""
 
     queues: Mapping[str, str]
     """The handlers whose tasks are wanted, each with its queue."""
     ends: Mapping[int, int]
-    """How far earlier searches have read the partitions. After the first step: how far this one reads."""
+    """An offset for each partition. Before the first step: where earlier searches have stopped, and this one
+    begins. After it: where this one stops."""
     with_store: bool
     """Whether the store of waiting tasks is read, too."""
     cursors: tuple[PageCursor[list[Entry]], ...] | None = None
@@ -46,12 +51,14 @@ class StraySearch(msgspec.Struct, frozen=True):
         return StraysSearched(replace(self, cursors=cursors), tuple(found))
 
     def skipped(self) -> StraysSearched:
-        """Answers a step that cannot be read, and leaves out the rest of its cursor."""
+        """Gives up a step that cannot be read. The search goes on without the rest of that partition, or of the
+        store."""
         return StraysSearched(replace(self, cursors=(self.cursors or ())[1:]))
 
     def _planned(self, log: TaskLog) -> StraySearch:
-        # A waiting task may move from its partition to the store meanwhile. The committed offset passes it only
-        # after that. So read these offsets first and the store last, and no task is missed.
+        # A waiting task may move from its partition to the store during the search. The committed offset passes the
+        # task only after that move. So read the committed offsets first and the store last: then the task is found
+        # in one of the two places.
         committed = log.committed()
         ends = {
             at: end for at, end in log.ends().items() if log.queue_of(at) in (None, *self.queues.values())
@@ -68,13 +75,15 @@ class StraySearch(msgspec.Struct, frozen=True):
 
 
 class StraysSearched(msgspec.Struct, frozen=True):
-    rest: StraySearch  # it is over if it has no cursors
+    rest: StraySearch
+    """The next step. The search is over if it has no cursors."""
     found: tuple[Entry, ...] = ()
     """The tasks of the wanted handlers that this step has read."""
 
 
 def _timed(item: Fetched, log: TaskLog) -> Iterator[Fetched]:
-    """Another Kafka producer may leave out the time of the submit. Then the time of each record counts."""
+    """Yields the tasks with the time of their submit, by which strays are ordered. Another Kafka producer may leave
+    that time out. Then each task gets the time at which its record was stored."""
     if item.batch.submitted_ms:
         yield item
         return

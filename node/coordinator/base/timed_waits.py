@@ -1,7 +1,7 @@
 """The pieces (groups of neighbouring tasks) that wait in memory until a time (pure).
 
-Some wait for a limit of their *value* of ``per``, such as one customer. Their wait ends early when the ledger says
-that this value has room again."""
+Some wait for a limit of their *value*, which is what a handler's option ``per`` names, such as one customer. Their
+wait ends early when that value has room again (``take_of``)."""
 
 from __future__ import annotations
 
@@ -18,11 +18,12 @@ class TimedWaits:
         self._serials = itertools.count(1)
         """Gives each waiting piece a number."""
         self._pieces: dict[int, tuple[TaskSlice, Outcome | None, bytes]] = {}
-        """By that number: the piece, why it waits, and the key of the value whose permit ends its wait early."""
+        """By that number: the piece, why it waits (as given to ``add``, and only handed back), and the key of the
+        value that may end its wait early (empty: none)."""
         self._times: list[tuple[int, int]] = []
-        """A heap of (when to look again, serial). A piece that is taken out early leaves its entry behind."""
+        """A heap of (until when it waits, its number). A piece that is taken out early leaves its entry behind."""
         self._by_value: dict[bytes, dict[int, None]] = {}
-        """The numbers of the pieces that wait for each value."""
+        """For each value's key: an ordered set of the numbers of the pieces that wait for it."""
 
     def __iter__(self) -> Iterator[tuple[TaskSlice, Outcome | None]]:
         return ((piece, why) for piece, why, _ in self._pieces.values())
