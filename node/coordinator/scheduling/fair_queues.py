@@ -1,7 +1,8 @@
 """The tasks that wait for one pool of workers, and which of them is next (pure).
 
 A *slot* is the room for one running task in the pool, and *slot time* is how long tasks take it up. A *piece* is
-some neighbouring tasks of one batch.
+some neighbouring tasks of one batch. To *claim* tasks is to ask the cluster for the right to run them. A *limit* of
+rate or concurrency may refuse that, and then the piece comes back here.
 
 Between queues: start-time fair queueing (Goyal, Vin and Cheng, SIGCOMM 1996). Each queue has a virtual start time,
 which grows by the slot time that its tasks take, divided by the queue's weight. The queue with the lowest start is
@@ -9,12 +10,12 @@ next. So queues that have tasks waiting share the workers' time by their weights
 has. A queue that was empty begins at the start of the queue that was served last. So it neither saves up time nor
 owes any.
 
-Within a queue: the task with the lowest sort key is next. That key holds its *level*, which comes mainly from its
-priority, and since when it is ready (urgency.py). If Celery's workers ask for it, levels also count between queues,
-and only queues whose first tasks have the same level share the workers.
+Within a queue: the task with the lowest sort key is next. That key combines two things (urgency.py): the task's
+*level*, which comes mainly from its priority, and the time since which it is ready. If Celery's workers ask for it,
+levels also count between queues, and only queues whose first tasks have the same level share the workers.
 
-Usually a task has waited since this node has read it. Under a limit, it has waited since it could have run, because
-the nodes compare their tasks with each other (raft/ledger/limit_queue.py).
+Usually that time is when this node has read the task. Under a limit, it is when the task could first have run,
+because then the nodes compare their tasks with each other (raft/ledger/limit_queue.py).
 
 The tasks of each handler and level wait in a list of their own (``Stream``). If no task of a handler may be claimed
 now, the others go on. A task that higher levels pass for too long is *lifted* to their level. (A ``StreamName``
@@ -54,20 +55,21 @@ class Stream(msgspec.Struct, eq=False):
 
     queue: _Queue
     handler: str
-    level: int
+    level: int  # the level that its tasks have, unless they are lifted
     pieces: deque[TaskSlice] = msgspec.field(default_factory=deque)
     overtaking: Overtaking | None = None
-    """Counts the tasks of higher levels that have passed the first task, so that it does not starve. None if none
-    has."""
+    """Counts the tasks of higher levels that have passed the first task, so that it is lifted in the end. None: no
+    task has passed it."""
 
     @property
     def sort_key(self) -> SortKey:
-        """How urgent the first task is. Nodes can compare this after ``LimitGate.shared_sort_key``."""
+        """How urgent the first task is. It is by this node's clock, so other nodes cannot compare it as it is."""
         return _sort_key_of(self.pieces[0])
 
     def passed(self, by: SortKey, slot_time: float, tasks: object = None) -> None:
-        """Tasks with the sort key ``by`` go before the stream. ``slot_time``: how long they run. ``tasks``: any
-        value that tells them from other tasks with the same key."""
+        """Notes that tasks with the sort key ``by`` go before the stream, and lifts its first task if that has
+        happened for too long. ``slot_time``: how long they run. ``tasks``: any value that identifies them, so that
+        they count only once if a limit refuses them and they pass again."""
         if level_of(by) > level_of(self.sort_key):
             if self.overtaking is None:
                 self.overtaking = Overtaking(ready_ms_of(by), -PASSES * slot_time)
@@ -76,14 +78,14 @@ class Stream(msgspec.Struct, eq=False):
 
 
 class _Taken(msgspec.Struct):
-    """A task earns a turn when more urgent ones pass it again and again. If it is taken for a claim, and a limit
-    refuses that claim, it must not lose what it has earned. This record keeps it meanwhile."""
+    """A piece that was taken for a claim after more urgent tasks had passed it. If a limit refuses the claim, the
+    piece comes back, and must not wait all over again. This record keeps its progress meanwhile."""
 
     place: tuple[int, int]  # partition and offset
     level: int
-    """The level of their stream."""
+    """The level of its stream, without the lift."""
     overtaking: Overtaking
-    """How much they had been passed."""
+    """How much it had been passed."""
 
 
 class _Queue(msgspec.Struct, eq=False):
@@ -97,7 +99,7 @@ class _Queue(msgspec.Struct, eq=False):
 
 
 class StreamCounts:
-    """How many tasks wait, by StreamName and by partition. The lanes of a node share one."""
+    """How many tasks wait, by StreamName and by partition. All pools of a node share one."""
 
     def __init__(self) -> None:
         self._counts: dict[StreamName, dict[int, int]] = {}
@@ -131,15 +133,18 @@ class FairQueues:
         self._counts = StreamCounts() if counts is None else counts
         """How many tasks wait, in this pool and the node's others."""
         self._order = QueueOrder() if order is None else order
-        """Whether levels count between queues, and the ranks of the queues."""
+        """Says whether levels count between queues, and in which order Celery's workers want to empty the
+        queues."""
         self._taken: dict[StreamName, _Taken] = {}
-        """For each stream: the last piece that had been passed before it was taken for a claim, in case it comes
-        back."""
+        """For each StreamName: the last piece that was taken for a claim after others had passed it, in case it
+        comes back."""
         self._queues: dict[str, _Queue] = {}
-        """The queues with waiting tasks, and empty ones whose start is still ahead of the others."""
+        """The queues with waiting tasks, by name. An empty queue stays while its start is above ``_served``, so
+        that it cannot shed the slot time that it has just used."""
         self._served = 0.0  # the start of the queue that was served last
         self._last_cost = 1.0
-        """The slot time of the last task that was taken. It stands in for that of tasks which are given away."""
+        """The slot time of the last task that was taken for this pool. Tasks that another node borrows are assumed
+        to take as long."""
         self._numbers = itertools.count()
         """Orders the pieces that come in the same millisecond."""
 
@@ -153,7 +158,7 @@ class FairQueues:
         """Adds the piece to its stream. A piece that comes back before it ran gets its old place again.
 
         ``since_ms`` is given only under a limit: the time since which the piece is ready, by the clock of
-        ``now_ms``.
+        ``now_ms``. ``handler`` names the stream.
         """
         piece.enter(SliceState.READY)
         taken = self._taken_before(piece)
@@ -220,19 +225,20 @@ class FairQueues:
         return self.give_away(stream, count)
 
     def charge(self, name: str, cost: float) -> None:
-        """Tasks of this queue take so much slot time, divided by its weight. They need not have waited here."""
+        """Moves a queue's start on by ``cost``: the slot time that its tasks take, divided by its weight. The tasks
+        need not have waited here: they may be borrowed from another node."""
         queue = self._queues.get(name)
         if queue is None:
             queue = self._queues[name] = _Queue(name, self._served)
         elif not queue.tasks or self._order.is_strict:
-            # A queue saves up no time while it is empty, or while urgent queues go first.
+            # A queue saves up no time while it is empty, or while queues of a higher level go first.
             queue.start = max(queue.start, self._served)
         self._served = max(self._served, queue.start)
         queue.start += cost
 
     def place_of(self, name: str, sort_key: SortKey) -> tuple[int, float]:
-        """Returns where a queue stands among the queues, if its first task has this sort key. The lowest is served
-        next. The task need not wait here."""
+        """Returns a key that orders the queues, for a queue whose first task has this sort key. The lowest is
+        served next. The task may be one that another node offers."""
         queue = self._queues.get(name)
         start = self._served
         if queue is not None:
@@ -240,7 +246,8 @@ class FairQueues:
         return -between_queues(level_of(sort_key)) if self._order.is_strict else 0, start
 
     def give_away(self, stream: Stream, count: int) -> TaskSlice:
-        """Like ``take``, for tasks that use no slot of this pool, because another node borrows them."""
+        """Takes up to ``count`` tasks of the stream's first piece, without charging their queue. That is right for
+        tasks that another node borrows, because they use no slot of this pool."""
         queue = stream.queue
         sort_key = stream.sort_key
         piece = stream.pieces.popleft()
@@ -252,8 +259,9 @@ class FairQueues:
         if stream.overtaking is not None:
             place = piece.partition, piece.offset
             self._taken[stream_name(piece.batch)] = _Taken(place, stream.level, stream.overtaking)
-            # If the piece got its turn without being lifted, the urgent tasks have left a gap. Then the count of
-            # how often the stream was passed begins anew.
+            # A piece that was lifted has used up its credit, and the next one must earn its own. A piece that was
+            # not lifted got its turn because no urgent task was waiting. Then the stream is not starving, and the
+            # counting ends.
             stream.overtaking = (
                 stream.overtaking.after(slot_time) if level_of(sort_key) > stream.level else None
             )
@@ -268,8 +276,9 @@ class FairQueues:
     def passed(
         self, name: str, by: SortKey, slot_time: float, tasks: object = None, but: Stream | None = None
     ) -> None:
-        """Tasks of this queue have gone first, with the sort key ``by``. They need not have waited here. The
-        streams that they pass because of their level share the credit."""
+        """Notes that tasks of the queue ``name`` have gone first, with the sort key ``by``. They may be borrowed
+        from another node. Each stream of a lower level, except ``but``, gets an equal part of their slot time as
+        credit towards a lift."""
         level = level_of(by)
         below = [
             stream
@@ -339,19 +348,23 @@ def _among_queues(stream: Stream) -> tuple[int, float]:
 
 
 def _goes_ahead(piece: TaskSlice, taken: _Taken | None, since_ms: int | None) -> bool:
+    """Whether the piece gets the slightly higher level of tasks that go ahead of the others in their queue. A piece
+    that has waited here before keeps what it had."""
     if piece.sort_key is not None:
         return goes_ahead(level_of(piece.sort_key) if taken is None else taken.level)
     return _is_due(piece) or (since_ms is None and _has_waited_for_queue(piece))
 
 
 def _is_due(piece: TaskSlice) -> bool:
-    """Whether the tasks have waited for a time, and have not asked for the end of their queue."""
+    """Whether the tasks have waited for a time that has now come. Not if their submitter has asked that they then
+    go to the end of their queue (ENQUEUE)."""
     if piece.batch.then == ENQUEUE:
         return False
     return is_delayed(piece.batch) or (piece.row is not None and piece.row.reason is WaitsFor.TIME)
 
 
 def _has_waited_for_queue(piece: TaskSlice) -> bool:
-    """Whether the tasks come from the store, where they waited for a pause to end or for room. They are older than
-    those in the log, but the time of reading would not show that."""
+    """Whether the tasks come from the log's *store* of waiting tasks, where they waited for a pause to end or for
+    room in memory. They are older than those in the log, but would stand behind them if only the time of reading
+    counted."""
     return piece.row is not None and piece.row.reason is WaitsFor.QUEUE and piece.batch.then != ENQUEUE

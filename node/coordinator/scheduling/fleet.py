@@ -1,8 +1,9 @@
 """Which remote worker has room for the next tasks (pure).
 
-A worker is known by its *lease*, its number in the ledger. It has *lanes* (pools, such as "io"), each with a *slot*
-for every task that can run at once. A *seat* names the worker and lane that get some tasks. A *look* is one round
-in which this node chooses what to claim.
+A remote worker is known by the number of its *lease* in the *ledger* (the cluster's replicated record of tasks). It
+has *lanes* (pools, such as "io"), each with a *slot* for every task that can run at once. A *seat* names the worker
+and lane that get some tasks. To *claim* tasks is to ask the ledger for the right to run them, and a *look* is one
+round in which this node chooses what to claim. A *piece* is some neighbouring tasks of one batch.
 
 Every node claims tasks for every worker, so the nodes share each worker's slots. They tell each other how many
 slots they use, and for which queues they find no room: for those they are *hungry*.
@@ -34,12 +35,13 @@ from oncekeeper.node.coordinator.scheduling.lane import HELD_UP_MS
 SLOT: Final = 40
 """The parts of one slot. So at most this many short tasks are claimed for each slot."""
 SHORT_PARTS_MAX: Final = 32
+"""The most parts that a short task takes. It is below SLOT, by which long tasks are recognised."""
 AHEAD_US: Final = 20_000
-"""A slot gets short tasks for about this much running time."""
+"""A slot gets as many short tasks as run for about this long together."""
 REST_MS: Final = 200
 ROTATE_MS: Final = 1_000
 """The slots that cannot be shared equally go to other nodes after so long."""
-HUNGRY_LOOK_MS: Final = 250
+HUNGRY_LOOK_MS: Final = 250  # how often a hungry node looks for room again
 WORKERS_A_LOOK: Final = 64
 """How many workers get tasks of one lane in one look. A claim for thousands of workers would keep every node busy
 for longer than its session lasts. And all nodes would take the same slots before they hear that the others are
@@ -59,7 +61,8 @@ class _Group(msgspec.Struct, eq=False):
     """For each lane (a pool, such as "io"): the workers whose slots are not all taken by long tasks. The first one
     is next."""
     near: OrderedDict[int, None] = msgspec.field(default_factory=OrderedDict)
-    """The leases of those that are connected to this node."""
+    """An ordered set of the leases of the workers that are connected to this node. The others are reached through
+    another node."""
 
     def serves(self, queue: str) -> bool:
         return not self.queues or queue in self.queues
@@ -79,7 +82,8 @@ class Fleet:
         self.by_queue: Counter[str] = Counter()
         """How many of this node's tasks are at remote workers, by queue."""
         self.has_news = False
-        """Whether ``load`` has changed. Whoever tells the other nodes resets it."""
+        """Whether the result of ``load`` may have changed since the other nodes were told it. The coordinator
+        resets this when it tells them."""
         self._groups: dict[tuple[frozenset[str], bytes], _Group] = {}
         """The same workers, grouped by their queues and the digest of their handlers. The first group is next."""
         self._own: dict[LoadKey, int] = {}
@@ -95,18 +99,20 @@ class Fleet:
         self._seated: defaultdict[str, set[int]] = defaultdict(set)
         """The workers that have got tasks since the last ``begin``, by lane."""
         self._rests_until_ms: dict[int, int] = {}
-        """Until when each worker that has returned tasks gets no more, by lease."""
+        """A worker that has returned tasks without starting them *rests*: it gets no more until this time
+        (monotonic clock). By lease."""
         self._refused: RunMap[frozenset[str]] = RunMap()
-        """During a deploy, remote workers may have a handler with different parameters. For tasks whose arguments a
-        worker has refused: the parameter types that did not fit (``RemoteWorker.takes``), so that a worker with
-        others gets them."""
+        """During a deploy, remote workers may have a handler with different parameters. If a worker refuses a
+        task's arguments, this notes the worker's text for the parameter types (``_Group.takes``) under the task's
+        id. The task then goes to a worker with other types."""
         self._now_ms = 0
         """The time of the last ``begin``."""
 
     # --- workers and other nodes --------------------------------------------------------------------------------
 
     def know(self, lease: int, worker: RemoteWorker | None) -> bool:
-        """Notes a worker, or that it cannot be reached. Returns whether other queues or handlers are served now."""
+        """Notes a worker, or that it cannot be reached (None). Returns whether other queues or handlers are served
+        now."""
         before = set(self._groups)
         if (former := self.workers.pop(lease, None)) is not None:
             group = self._groups[former.queues, former.code]
@@ -148,7 +154,8 @@ class Fleet:
             self._use(key, load.parts.get(key, 0) - before.get(key, 0))
 
     def load(self) -> NodeLoad:
-        """Counts in whole slots. Otherwise each short task would cost the other nodes two messages."""
+        """Returns what to tell the other nodes of this node's use. It is rounded to whole slots. Otherwise the
+        start and the end of each short task would each be news."""
         slots = ((key, (parts + SLOT // 2) // SLOT) for key, parts in self._own.items())
         return NodeLoad({key: SLOT * count for key, count in slots if count}, frozenset(self._hungry))
 
@@ -174,6 +181,8 @@ class Fleet:
             self._list(worker, lane)
 
     def _list(self, worker: RemoteWorker, lane: str) -> None:
+        """Puts the worker into its group's ``open`` for this lane, or takes it out if long tasks fill all its
+        slots."""
         workers = self._groups[worker.queues, worker.code].open.setdefault(lane, OrderedDict())
         if SLOT * worker.rooms.get(lane, 0) > self._used[worker.lease, lane, True]:
             workers[worker.lease] = worker
@@ -204,7 +213,8 @@ class Fleet:
     def seat(
         self, piece: TaskSlice, lane: str, parts: int, reserved: Mapping[str, int]
     ) -> tuple[Seat, int] | None:
-        """Returns a worker for the first tasks of the piece, and how many it gets.
+        """Returns a seat for the first tasks of the piece, and how many get it; None if no worker has room.
+        ``parts``: of a slot, for each task.
 
         ``reserved``: for each queue, the slots that long tasks of other queues must not take."""
         if len(self._seated[lane]) >= WORKERS_A_LOOK:
@@ -273,7 +283,8 @@ class Fleet:
         return min(ours - self._own.get(short, 0), SLOT * slots - self._used[long] - self._used[short])
 
     def rest(self, seat: Seat, now_ms: int, is_held_up: bool) -> None:
-        """The worker has returned tasks without starting them. ``is_held_up``: because of its slow tasks."""
+        """The worker has returned tasks without starting them, so it gets none for a while. ``is_held_up``: they
+        were queued behind slow tasks there, so the rest is longer."""
         if seat.lease in self.workers:
             self._rests_until_ms[seat.lease] = now_ms + (HELD_UP_MS if is_held_up else REST_MS)
 
@@ -284,8 +295,9 @@ class Fleet:
     # --- old and new code side by side --------------------------------------------------------------------------
 
     def refused(self, piece: TaskSlice, takes: str, own_takes: str) -> bool:
-        """A handler with the types ``takes`` has refused the arguments of the tasks. Returns whether a worker has
-        one with other types. ``own_takes``: those in this node's own workers; "" if they cannot run the tasks."""
+        """Notes that a worker whose handler has the parameter types ``takes`` has refused the arguments of the
+        tasks. Returns whether some worker has the handler with types that were not tried yet. ``own_takes``: the
+        types in this node's own workers; "" if those cannot run the tasks."""
         unfit = self._refused.spans(piece.ids)[0][1] or frozenset()
         if not self._types(piece, own_takes) - unfit - {takes}:
             self.forget(piece.ids)
@@ -294,7 +306,8 @@ class Fleet:
         return True
 
     def unfit(self, piece: TaskSlice) -> tuple[int, frozenset[str]]:
-        """Returns the types that have refused the first task of the piece, and for how many tasks that holds."""
+        """Returns (count, types): the first ``count`` tasks of the piece were refused by workers with these
+        parameter types."""
         count, unfit = self._refused.spans(piece.ids)[0] if self._refused else (piece.count, None)
         return count, unfit or frozenset()
 

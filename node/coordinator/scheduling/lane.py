@@ -2,7 +2,9 @@
 
 A *lane* is one pool with the tasks that wait for it. The pool has a *slot* for each task that it can hold at once.
 A *Work* is the tasks that a worker gets in one message. *Isolated* tasks do not run beside others in their process,
-and *pulled* ones are fetched and run by a program outside of the cluster.
+and *pulled* ones are fetched and run by a program outside of the cluster. To *claim* a task is to get the grant of
+the *ledger* (the cluster's replicated record of tasks) to run it. If the node then dies, the task is *in doubt*: it
+may or may not have taken effect.
 
 A node claims only tasks that it is about to start, so that few are in doubt when it dies. "About to" is a span of
 time and not a number of tasks. The target is twice what was finished of a handler in the last ``horizon_ms`` (an
@@ -16,10 +18,11 @@ the rate stops growing, and so does the claim.
 Handlers with ``on_doubt="rerun"`` get a longer horizon, because their tasks in doubt simply run again, and need no
 check.
 
-Long tasks (learned_classes.py) are claimed only for a slot that is free, and never for the last slots of a pool:
-these slots are kept for short tasks, so that they never wait behind long ones. A small pool whose size the
-application has chosen keeps none. While a task does not come back from
-the workers (``Working.stuck`` in node/coordinator/working.py), its handler counts as long, too.
+A handler's tasks count as *short* or *long* by their measured times (learned_classes.py). Long tasks are claimed
+only for a slot that is free, and never for the last slots of a pool: these slots are kept for short tasks, so that
+they never wait behind long ones. A small pool whose size the application has chosen keeps none. While a task is
+*stuck*, which means that it does not come back from the workers in time (node/coordinator/working.py), its handler
+counts as long, too.
 """
 
 from __future__ import annotations
@@ -40,14 +43,19 @@ from oncekeeper.worker.messages import (
 )
 
 RATE_MS = 50.0  # time constant of the exponentially weighted rate
-GROWTH = 2.0  # the factor of two above
-RUN_US_UNKNOWN = 10_000.0  # a first guess, replaced by the first report
-AHEAD_US = 1_000_000  # while tasks take longer than this, long tasks are claimed only for free places
+GROWTH = 2.0  # the factor of two that the module's docstring explains
+RUN_US_UNKNOWN = 10_000.0  # a first guess of a task's running time, until a worker has reported one
+AHEAD_US = 1_000_000
+"""A lane with slots for tasks that are claimed ahead (``Lane._ahead``) leaves these empty while its tasks run
+longer than this."""
 ISOLATED_WORK_US = 10_000  # running time of one Work of isolated tasks
-ISOLATED_TASKS_MAX = 32
+ISOLATED_TASKS_MAX = 32  # in one Work
 HELD_UP_MS = 1_000
-"""Workers that give tasks back because of slow ones get no more until a task ends, or for this long."""
-SHARED_SLOTS_MIN = 8  # a smaller pool cannot afford a slot that stays idle for a handler under a limit
+"""Workers give back tasks that are queued behind slow ones. Then they get no more until a task ends, or for this
+long."""
+SHARED_SLOTS_MIN = 8
+"""From this size on, a pool leaves one idle slot to a handler whose tasks wait while none of them runs
+(``idle_slots``). A smaller pool cannot afford that: a limit may keep that handler from using the slot."""
 
 
 class LaneHandlerStats:
@@ -60,11 +68,14 @@ class LaneHandlerStats:
         """How long one of its recent tasks has run, on average."""
         self._run_us = RecentMean()
         """Computes that mean."""
-        self.outstanding = 0  # claimed, or being claimed, and not back from the workers
+        self.outstanding = 0
+        """How many of its tasks are claimed, or being claimed, and not back from the workers."""
         self.by_queue: Counter[str] = Counter()  # the same, for each queue
-        self.length: str | None = None  # as ``Lane.length`` found it last; None: to be found anew
-        self.stuck = False  # whether some of its tasks have been at the workers for longer than STUCK_MS
-        self._rate = 0.0  # tasks a millisecond, at _rate_ms
+        self.length: str | None = None
+        """A cache of ``Lane.length``: SHORT, LONG, or UNKNOWN if too few tasks were measured. None: it must be
+        computed again."""
+        self.stuck = False  # whether some of its tasks are stuck
+        self._rate = 0.0  # how many tasks were finished per millisecond, as of ``_rate_ms``
         self._rate_ms = 0
         """When ``_rate`` was last updated."""
 
@@ -94,8 +105,12 @@ class Lane:
     _settings: CoordinatorSettings
     _learned: LearnedClasses
     """Knows which handlers are short, and which are long."""
-    _ahead: int = 0  # how many of the slots only hold tasks that are claimed ahead, and run nothing
-    number: int = 0  # names the lane in the ledger, where lanes queue up for a limit of rate or concurrency
+    _ahead: int = 0
+    """How many of the slots run nothing, and only hold a task that is claimed ahead, so that it is ready when a
+    process becomes free."""
+    number: int = 0
+    """Identifies the lane in the ledger. If a limit of rate or concurrency refuses a claim, each lane waits for its
+    own turn there."""
 
     name: str = field(default="", kw_only=True)
     """The kind of the pool, such as "io" or "cpu"."""
@@ -108,7 +123,8 @@ class Lane:
     keeps_spare: bool = field(default=True, init=False)
     """Whether its last slots are kept for short tasks."""
     held_up_until_ms: int = field(default=0, init=False)
-    """Until this time nothing is claimed while tasks run, because the workers have given tasks back."""
+    """Workers have given back tasks that were queued behind slow ones. Until this time (monotonic clock) nothing
+    more is claimed, unless the pool is empty."""
 
     def held_up(self, now_ms: int) -> None:
         self.held_up_until_ms = now_ms + HELD_UP_MS
@@ -127,8 +143,11 @@ class Lane:
         return stats.length
 
     def room(self, name: str, rerun: bool, now_ms: int, reserved: int = 0) -> int:
-        """How many tasks of a handler may be claimed now. ``reserved``: slots that long tasks must not take."""
-        if self.name == pulled_lane(name):  # its slots are what programs have or ask for, and may be 0
+        """How many tasks of the handler ``name`` may be claimed now. ``rerun``: it has ``on_doubt="rerun"``.
+        ``reserved``: slots that long tasks must not take, because other queues have reserved them."""
+        # A pulled handler has a lane to itself. Its slots are the tasks that outside programs run or ask for, and
+        # may be 0.
+        if self.name == pulled_lane(name):
             return min(self._settings.claim_max, self.slots) - self.handler(name).outstanding
         if now_ms < self.held_up_until_ms and self.by_queue:
             return 0
@@ -141,7 +160,7 @@ class Lane:
                 continue
             total += count
             if (stats.length or self.length(other)) == SHORT:
-                # For tasks of other handlers: the slots that are needed to finish them within the horizon.
+                # A short task of another handler counts only as the part of the horizon for which it takes a slot.
                 short += count * (1.0 if other == name else min(1.0, stats.run_us / horizon_us))
             else:
                 long += count
@@ -169,13 +188,15 @@ class Lane:
             by_time = 0  # a small claim costs as many disk writes as a large one: wait for more room
         slots = max(1, self.slots - long)
         by_slots = slots + max(1, slots // 4) - math.ceil(short)
-        # Other handlers may have claimed much work ahead. A task of this one need not wait for that, because the
-        # workers take turns (node/pools/waiting_work.py).
+        # Other handlers may have claimed so much ahead that no room is left. A handler with no task at the workers
+        # may still claim one. That task need not wait behind the others, because the workers take the handlers in
+        # turns (node/pools/waiting_work.py).
         at_least = 0 if stats.outstanding else 1
         return min(self._settings.claim_max - total, max(by_time, by_slots, at_least))
 
     def idle_slots(self, name: str, ready: int, is_claimed_ahead: Callable[[str], bool]) -> int:
-        """Returns in how many of the ``ready`` slots a task of the handler would start at once.
+        """Returns in how many slots a task of the handler would start at once. ``ready``: the slots in processes
+        that have started. ``is_claimed_ahead``: whether a handler's tasks are claimed before a slot is idle.
 
         Short tasks that are claimed ahead do not count as taking a slot. There are so many that no slot would ever
         seem idle, and yet a new task need not wait for them, because the workers take the handlers in turns.
@@ -191,8 +212,8 @@ class Lane:
         idle = ready - long - short
         is_its_only_slot = idle == 1 and not self.handler(name).outstanding
         if ready >= SHARED_SLOTS_MIN and not is_its_only_slot and self._starves_another(name):
-            # Leave one slot to that other handler. Otherwise the handler with the oldest tasks would take each idle
-            # slot, until its whole backlog has run.
+            # Leave one slot to the handler that has none. Otherwise the handler with the oldest tasks would take
+            # each idle slot, until its whole backlog has run.
             return idle - 1
         return idle
 
@@ -201,8 +222,9 @@ class Lane:
         return any(other != name and not self.handler(other).outstanding for other in self.waiting.handlers())
 
     def _would_wait(self, name: str) -> bool:
-        """Whether a task that is claimed ahead may wait for long. Under ``concurrency``, it would meanwhile take up
-        a place in which another node could start a task."""
+        """Whether a task that is claimed ahead may wait for long, because the tasks before it are slow or not
+        measured. It would meanwhile count against a limit of ``concurrency``, and keep another node from starting a
+        task."""
         running = (stats for other, stats in self._handlers.items() if stats.outstanding or other == name)
         return any(stats.run_us > AHEAD_US or stats.run_us == RUN_US_UNKNOWN for stats in running)
 
@@ -232,14 +254,16 @@ class Lane:
     def isolated_chunk(self, info: HandlerInfo) -> int:
         """How many isolated tasks one Work holds. A process runs them one after the other, so they must be known to
         be quick. If one is slow after all, the node takes the others back (node/pools/slot.py)."""
-        # A bound of memory holds for a whole Work. Without ``takes``, the worker is in another language, and may
-        # report a task only when the later ones have ended.
+        # A handler's bound of memory is checked for a whole Work, so it needs a Work for each task. So does a
+        # worker in another language (it tells no types in ``takes``), which may report a task only when the later
+        # ones have ended.
         if info.memory_bytes or not info.takes or self.length(info.name) != SHORT:
             return 1
         return max(1, min(ISOLATED_TASKS_MAX, int(ISOLATED_WORK_US / self.handler(info.name).run_us)))
 
     def kept_for_others(self, reserved: Mapping[str, int], queue: str) -> int:
-        """How many slots are kept free for other queues."""
+        """How many slots must stay free for queues other than ``queue``. ``reserved``: the slots that each queue
+        has reserved."""
         others = (count - self.by_queue[name] for name, count in reserved.items() if name != queue)
         return sum(count for count in others if count > 0)
 
@@ -253,7 +277,7 @@ class Lane:
                 del by_queue[queue]
 
     def give(self, handler: str, other: Lane) -> None:
-        """Gives the handler's tasks that are outstanding to another lane."""
+        """Moves what is known of a handler, with the counts of its claimed tasks, to another lane."""
         stats = other._handlers[handler] = self.handler(handler)
         del self._handlers[handler]
         self.by_queue -= stats.by_queue

@@ -1,21 +1,23 @@
 """The lanes of a node, one for each kind of pool: in which one a task waits, and who gets it (pure).
 
 A *lane* is a pool of workers with the tasks that wait for it. The pool has a *slot* for each task that it can hold
-at once, and lane.py says how much may be claimed for it. A *piece* is some neighbouring tasks of one batch, and a
-*stream* the waiting tasks of one queue, handler and priority. *Pulled* tasks are fetched and run by a program
-outside of the cluster.
+at once. Before a task runs, the node *claims* it in the *ledger* (the cluster's replicated record of tasks), and
+lane.py says how much may be claimed for a pool. The *gate* says how much the cluster's limits of rate and
+concurrency allow. A *piece* is some neighbouring tasks of one batch, and a *stream* the waiting tasks of one queue,
+handler and priority. *Pulled* tasks are fetched and run by a program outside of the cluster.
 
 An I/O handler that turns out to compute moves to the lane COMPUTING, and moves back when it stops computing. All
 its tasks move with it, those that wait and those that run. So their counts stay right.
 
-Tasks that must each run in a process of their own have their own lane, because there are few such
-processes. Otherwise they would take the slots of other tasks while they wait for a process.
+A task that was in a shared process when that crashed may be the cause, so it runs alone in a process from then on.
+Such tasks have the lane APART, because there are few such processes. Otherwise they would take the slots of other
+tasks while they wait for a process.
 
 Tasks for which the node's own pool has no room go to remote workers, if there are any (fleet.py). The rest
 are *crowded*, and are offered to the other nodes (node/coordinator/sharing/offering.py).
 
-A *guest* is a task that this node has borrowed from another one. A *seat* names the remote worker that gets a task.
-Which of the waiting tasks is next: see fair_queues.py.
+A *guest* is a task that this node has borrowed from another one; its ``epoch`` is GUEST. A *seat* names the remote
+worker that gets a task. Which of the waiting tasks is next: see fair_queues.py.
 """
 
 from __future__ import annotations
@@ -48,15 +50,19 @@ from oncekeeper.worker.messages import (
     Report,
 )
 
-UNKNOWN_KIND = "?"  # the lane of handlers that no worker knows: their tasks become dead letters
-UNKNOWN_SLOTS = 64
-LEARNED_LOOK_MS = 50
+UNKNOWN_KIND = "?"
+"""The lane of handlers that no worker knows. Their tasks never run, but become dead letters. The ledger records
+that only for a claimed task, so they wait for a claim like all others."""
+UNKNOWN_SLOTS = 64  # how many slots that lane counts with, which bounds its claims
+LEARNED_LOOK_MS = 50  # how often ``learn`` reads the handlers' classes from the ledger
 CANCELLED_LOOK_MS = 1_000
-"""A look for cancelled tasks goes over all waiting tasks, so all cancellations of this time share one look."""
+"""A search for cancelled tasks goes over all waiting tasks. So it is made at most once in this time, for all
+cancellations together."""
 
 
 def _holds_some(ids: Ids) -> Callable[[TaskSlice], bool]:
-    """Returns a function that tells whether a piece holds some of these ids, which must be merged."""
+    """Returns a function that tells whether a piece holds some of these ids. Their ranges (``runs``) must be
+    sorted, and must not overlap."""
     keys = frozenset(ids.keys)
     runs = ids.runs
 
@@ -86,35 +92,43 @@ class Lanes:
         """The present handlers, and those that the application had before it was changed. Some of their tasks may
         still run."""
         self._unknown_claims: Counter[tuple[str, str]] = Counter()
-        """Claimed tasks of handlers that no worker knows, by handler and queue."""
+        """How many claimed tasks count in the lane UNKNOWN_KIND, by handler and queue. If a deploy brings the
+        handler, its count moves to its real lane."""
         self.learned = LearnedClasses()
-        """Which handlers are short or long, and which compute."""
+        """Each handler's *class*, as learned from measurements: whether its tasks are short or long, and whether
+        they compute."""
         self._learned_look_ms = 0
-        """When ``learn`` next reads that from the ledger."""
+        """When ``learn`` next reads the classes from the ledger (monotonic clock)."""
         self._computing: set[str] = set()
         """The handlers that were moved to the lane COMPUTING."""
         self.ready: dict[str, int] = {}
-        """In a container: how many slots of each lane are in processes that have started. Empty on other nodes."""
+        """For each lane: how many of its slots are in processes that have started. The coordinator fills it only on
+        a node without a disk, which claims for no other slots (``_own_room``)."""
         self.lack_workers: dict[str, None] = {}
-        """The lanes that would claim more if another process had started."""
+        """An ordered set of the lanes that would claim more if they had more ``ready`` slots. The coordinator takes
+        each out, and has a process started for it."""
         self.crowded: dict[Kind, int] = {}
         """The pairs of queue and handler whose ready tasks found no slot when this node last chose what to claim.
-        Other nodes are offered these. Each has the time since which this node has claimed none of them."""
+        Other nodes are offered these. Each has the time (monotonic clock) since which this node has claimed none of
+        its tasks."""
         self._was_crowded: dict[Kind, int] = {}
-        """What ``crowded`` was after the choice before. A pair that is still crowded keeps its time from here,
-        unless one of its tasks is claimed: that removes it."""
+        """What ``crowded`` was one choice earlier. A pair that is still crowded keeps its time from here. When one
+        of its tasks is claimed, the pair is removed from here, so that its time begins anew."""
         self.counts = StreamCounts()
         """How many tasks wait in all lanes, by stream and partition."""
         self._order = QueueOrder()
-        """Whether priorities count between queues."""
+        """Usually queues share a pool by their weights. Celery's workers may ask instead that priorities, and an
+        order of the queues, decide between queues. This object holds that choice for all lanes."""
         self._numbers = itertools.count()
-        """Gives each lane its number in the ledger's queue for limits."""
+        """Gives each lane a number. If a limit refuses a claim, the ledger notes who waits for that limit by node
+        and lane number, so that each lane gets its own turn."""
         self._lanes = {UNKNOWN_KIND: self._lane(UNKNOWN_KIND, UNKNOWN_SLOTS)}
         """The lanes, by name."""
         self._cancelled: list[Ids | None] = []
-        """The tasks that were cancelled since the last look for them. None: perhaps any."""
+        """The tasks that were cancelled since the lanes were last searched for such tasks. An entry None: any task
+        may have been."""
         self._cancelled_look_ms = 0
-        """No such look is made before this time."""
+        """The next such search is not made before this time (monotonic clock)."""
 
     def __iter__(self) -> Iterator[Lane]:
         return iter(self._lanes.values())
@@ -126,6 +140,8 @@ class Lanes:
         )
 
     def size(self, slots: Mapping[str, int], without_spare: Container[str] = ()) -> None:
+        """Sets how many slots each lane has. A pool keeps its last slots for short tasks, unless its lane is in
+        ``without_spare``. If a lane was pausing its claims because its workers were busy, that pause ends."""
         for kind, count in slots.items():
             if kind not in self._lanes:
                 self._lanes[kind] = self._lane(kind, count, COMPUTING_AHEAD if kind == COMPUTING else 0)
@@ -134,18 +150,20 @@ class Lanes:
             self._lanes[kind].keeps_spare = kind not in without_spare
 
     def know(self, handlers: Mapping[str, HandlerInfo]) -> list[TaskSlice]:
-        """Returns the tasks that must be sorted again, because the application was changed while they waited."""
+        """Takes over the handlers of a new or changed application. Takes out and returns all waiting tasks, because
+        the caller must decide anew where they wait."""
         waiting = self.take_out(lambda piece: True)
         for name, info in handlers.items():
             if info.lane not in self._lanes:  # a handler whose tasks are pulled has a lane of its own
-                # Usually it begins without slots. Only the in-memory cluster for tests has some for the kind
-                # "pulled", because it runs such tasks itself.
+                # Such a lane begins without slots, and gets them as outside programs ask for tasks. Only the
+                # in-memory cluster for tests has slots for the kind "pulled", because it runs such tasks itself.
                 of_kind = self._lanes.get(info.kind) if info.kind == "pulled" else None
                 self._lanes[info.lane] = self._lane(info.lane, of_kind.slots if of_kind else 0)
             if (former := self._ever.get(name)) is not None and former.lane != info.lane:
                 self._lane_of(name).give(name, self._lanes[info.lane])
                 self._computing.discard(name)
-        self.handlers = self.learned.handlers = dict(handlers)  # its owner may change it
+        # A copy, because the caller may change its mapping later.
+        self.handlers = self.learned.handlers = dict(handlers)
         self._ever.update(handlers)
         self._order.follow({order for info in handlers.values() for order in info.queue_orders})
         for unknown in [unknown for unknown in self._unknown_claims if unknown[0] in handlers]:
@@ -159,8 +177,8 @@ class Lanes:
         return self.handlers.get(piece.batch.handler)
 
     def rule_of(self, piece: TaskSlice) -> ValueRule | None:
-        """Returns the rule of ``per`` that the tasks obey, if any. It may be the handler's, or come with their
-        message."""
+        """Returns the tasks' rule of ``per``, which limits or orders the tasks of each customer or other value;
+        None if they have none. The handler's rule counts, unless the message carries a stricter one."""
         info = self.handlers.get(piece.batch.handler)
         carried = piece.batch.per
         text = "" if info is None else info.per
@@ -191,7 +209,8 @@ class Lanes:
         return self.of(piece).handler(self._stream(piece))
 
     def _stream(self, piece: TaskSlice) -> str:
-        """All handlers that no worker knows share a stream. There may be thousands, and none of them is run."""
+        """Returns the name under which the piece's handler is queued and counted. All handlers that no worker knows
+        share one name, because there may be thousands, and none of them is run."""
         return piece.batch.handler if piece.batch.handler in self._ever else UNKNOWN_KIND
 
     def is_slow(self, handler: str) -> bool:
@@ -200,7 +219,7 @@ class Lanes:
         return info is not None and (info.kind == "pulled" or self._lane_of(handler).length(handler) == LONG)
 
     def wait_only_below(self, run_us: int) -> bool:
-        """Whether tasks wait here, and all their handlers are measured to run for less than that."""
+        """Whether tasks wait here, and all their handlers were measured to run for less than ``run_us``."""
         each_stats = (
             self._lane_of(name[1]).handler(name[1]) if name[1] in self._ever else None for name in self.counts
         )
@@ -209,7 +228,8 @@ class Lanes:
         )
 
     def open_tasks(self, handler: str, paused: Container[str]) -> int:
-        """Returns how many tasks are claimed or may be, in the lane that a pulled handler has to itself."""
+        """Returns how many tasks of a pulled handler are claimed, or wait for a claim in a queue that is not
+        paused."""
         lane = self._lane_of(handler)
         return lane.handler(handler).outstanding + lane.waiting.tasks(but=paused)
 
@@ -225,8 +245,8 @@ class Lanes:
     ) -> Iterator[TaskSlice]:
         """Takes out and yields what may be claimed now. The caller must call ``claimed`` for it at once.
 
-        It may add handlers to ``enough``. After a piece of such a handler, its lane yields no more. So the handler
-        keeps its place and the free slots for the next call."""
+        The caller may add handlers to ``enough`` while it iterates. After a piece of such a handler, its lane
+        yields no more. So the handler keeps its place and the free slots for the next call."""
         self._was_crowded = self.crowded
         self.crowded = {}
         for lane in self:
@@ -247,6 +267,8 @@ class Lanes:
             if stream is not before or room <= 0 or self._fleet.workers:
                 seat, room = self._room(lane, stream.handler, stream.pieces[0], gate, now_ms)
                 if room <= 0:
+                    # Another node or lane may wait for the same limit. If its tasks are more urgent, count them as
+                    # having overtaken this stream, so that the stream gets a turn in the end.
                     if (rival := gate.rival(queue, handler, lane.number)) is not None:
                         stream.passed(rival, lane.handler(handler).run_us)
                     blocked.add((queue, handler))
@@ -256,7 +278,8 @@ class Lanes:
                 self._was_crowded.pop((queue, handler), None)
             slot_us = lane.handler(handler).run_us
             if lane.name in self.ready and not self._is_rerun(handler):
-                slot_us += 1000 * gate.answer_ms  # its slot is kept idle while it is claimed
+                # On a node without a disk, the slot also stands idle until the ledger has answered the claim.
+                slot_us += 1000 * gate.answer_ms
             taken = lane.waiting.take(stream, room, slot_us, gate.weight(queue))
             taken.seat = seat
             room -= taken.count
@@ -267,7 +290,8 @@ class Lanes:
     def _room(
         self, lane: Lane, handler: str, first: TaskSlice, gate: LimitGate, now_ms: int, only_own: bool = False
     ) -> tuple[Seat | None, int]:
-        """Returns who runs ``first`` and the tasks behind it (None: this node's own pool), and how many of them."""
+        """Returns who runs ``first`` and the tasks behind it (None: this node's own pool), and how many of them may
+        be claimed. ``only_own``: remote workers are not considered."""
         assert first.sort_key is not None
         queue = first.batch.queue
         is_guest = first.epoch == GUEST
@@ -276,6 +300,7 @@ class Lanes:
         if lane.name == UNKNOWN_KIND or self.is_own(first):
             room = self._own_room(lane, handler, now_ms, lane.kept_for_others(gate.reserved, queue))
         if self._fleet.workers and room > 0 and (takes := self.own_takes(first)):
+            # During a deploy, this node's own code may have refused the tasks' arguments already.
             count, unfit = self._fleet.unfit(first)
             room = 0 if takes in unfit else min(room, count)
         if room > 0:
@@ -291,15 +316,16 @@ class Lanes:
         return None, 0
 
     def for_guests(self, handler: str) -> Lane | None:
-        """Returns the lane of a handler whose tasks nodes may lend to each other."""
+        """Returns the handler's lane, if nodes may lend its tasks to each other. None: it is unknown or pulled."""
         info = self.handlers.get(handler)
         return None if info is None or info.kind == "pulled" else self._lane_of(handler)
 
     def seat_guest(self, piece: TaskSlice, gate: LimitGate, now_ms: int, is_urgent: bool) -> TaskSlice | None:
-        """Returns as many of another node's tasks as may be claimed now, with their seat.
+        """Returns as many of another node's tasks as may be claimed now, with their seat; None if none may.
 
-        If nodes reach each other's remote workers (``has_links``), the tasks' owner finds the idle ones itself.
-        Then guests go to a remote worker only if they are more urgent than this node's own tasks."""
+        If each node reaches the remote workers of all others (``has_links``), the lending node finds idle ones by
+        itself. Then guests go to a remote worker only if they are more urgent than this node's own tasks
+        (``is_urgent``)."""
         only_own = self._settings.has_links and not is_urgent
         seat, room = self._room(self.of(piece), piece.batch.handler, piece, gate, now_ms, only_own)
         if room <= 0:
@@ -309,7 +335,8 @@ class Lanes:
         return seated
 
     def first_stream(self, queue: str, handler: str) -> tuple[Lane, Stream] | None:
-        """Returns the stream with the next task of this kind that may be lent."""
+        """Returns the lane and the stream with the most urgent task of this queue and handler, if one waits and may
+        be lent."""
         if (lane := self.for_guests(handler)) is None:
             return None
         streams = [
@@ -318,7 +345,7 @@ class Lanes:
         return (lane, min(streams, key=lambda stream: stream.sort_key)) if streams else None
 
     def crowded_firsts(self, paused: frozenset[str]) -> dict[Kind, tuple[Lane, TaskSlice]]:
-        """Returns the next piece of each kind that is crowded, with its lane."""
+        """Returns the next piece of each crowded pair of queue and handler, with its lane."""
         found: dict[Kind, tuple[Lane, TaskSlice]] = {}
         for lane in self:
             for stream in sorted(lane.waiting.streams(), key=lambda stream: stream.sort_key):
@@ -328,8 +355,11 @@ class Lanes:
         return found
 
     def _own_room(self, lane: Lane, handler: str, now_ms: int, reserved: int = 0) -> int:
-        """A node without a disk claims only for idle slots of processes that have started: when it dies, nothing
-        shows which of its claimed tasks have not begun. That does no harm to tasks that may simply run again."""
+        """Returns how many tasks of the handler may be claimed for this node's own pool.
+
+        When a node without a disk dies, no record shows which of its claimed tasks had not begun, so all of them
+        are in doubt. Therefore it claims only for idle slots of processes that have started. Handlers with
+        ``on_doubt="rerun"`` are exempt, because their tasks in doubt simply run again."""
         is_rerun = self._is_rerun(handler)
         room = lane.room(handler, is_rerun, now_ms, reserved)
         if is_rerun or (ready := self.ready.get(lane.name)) is None:
@@ -349,6 +379,8 @@ class Lanes:
         return sum([piece.count for piece in pieces]) <= self._own_room(lane, handler, now_ms)
 
     def _parts(self, lane: Lane, handler: str) -> int:
+        """Returns how much of a remote worker's slot one task takes, in 40ths. Short tasks take less than a whole
+        slot, so that several can queue for it."""
         return parts_of(lane.handler(handler).run_us, lane.length(handler) == SHORT and lane.name != APART)
 
     def seat_at(self, worker: RemoteWorker, piece: TaskSlice) -> Seat:
@@ -364,7 +396,8 @@ class Lanes:
         return not served or queue in served or not self._fleet.serves(queue)
 
     def own_takes(self, piece: TaskSlice) -> str:
-        """Returns the types of the piece's handler in this node's own workers; "" if these must not get it."""
+        """Returns the digest of the handler's parameter types in this node's own code; "" if this node's own
+        workers must not get the piece."""
         info = self.info(piece)
         return info.takes if info is not None and self.is_own(piece) else ""
 
@@ -389,7 +422,7 @@ class Lanes:
                 del self._unknown_claims[unknown]
 
     def ended(self, piece: TaskSlice, report: Report, now_ms: int) -> None:
-        """Tasks of the piece have left the workers."""
+        """Takes the measurements from a worker's report on tasks of the piece."""
         stats = self.stats(piece)
         handler = piece.batch.handler
         stats.finished(sum(part.count for part in report.parts), now_ms)
@@ -401,6 +434,7 @@ class Lanes:
         if ran and report.busy_us:
             stats.measured(ran, report.busy_us)
             self.learned.ran(handler, ran, report.busy_us)
+            # The new measurement may be enough to class the handler as short or long, so clear the cached answer.
             if stats.length == UNKNOWN:
                 stats.length = None
         if report.sampled:
@@ -413,7 +447,8 @@ class Lanes:
         self._count(piece, -piece.count)
 
     def learn(self, ledger: LedgerReads, now_ms: int) -> list[PutClass]:
-        """Reads at intervals how each handler is classed, and returns what the ledger should change."""
+        """Reads the handlers' classes from the ledger, at intervals. Returns the commands that correct those which
+        this node has measured otherwise."""
         if now_ms < self._learned_look_ms:
             return []
         self._learned_look_ms = now_ms + LEARNED_LOOK_MS
@@ -438,7 +473,8 @@ class Lanes:
             self.push(piece, now_ms)
 
     def stuck(self, handlers: frozenset[str]) -> None:
-        """Exactly these handlers have tasks now that do not end."""
+        """Exactly these handlers now have tasks that do not come back from the workers in time. They count as long
+        meanwhile."""
         for lane in self:
             lane.note_stuck(handlers)
 
@@ -452,8 +488,8 @@ class Lanes:
     def drop_cancelled(self, now_ms: int) -> list[TaskSlice]:
         """Takes out and returns the pieces with cancelled tasks.
 
-        The ledger forgets that a task was cancelled after some weeks, and a queue may be paused for longer. So a
-        cancelled task must not wait here for its claim.
+        The ledger forgets after some weeks that a task was cancelled, and a queue may be paused for longer. A
+        cancelled task that waited here all that time would then be granted, and run.
         """
         if not self._cancelled or now_ms < self._cancelled_look_ms:
             return []

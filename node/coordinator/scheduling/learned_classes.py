@@ -12,8 +12,8 @@ process, each of them mostly waits for the others.
 
 Between the thresholds a handler stays what it was, so that it does not change back and forth (hysteresis).
 
-Every node measures its own tasks. If a node finds that the ledger has the wrong class, it proposes the right one
-(``PutClass``), and all nodes follow the ledger.
+Every node measures its own tasks. The classes that count are in the *ledger* (the cluster's replicated record of
+tasks). If a node finds a wrong one there, it proposes the right one (``PutClass``), and all nodes follow.
 """
 
 from __future__ import annotations
@@ -27,13 +27,14 @@ from oncekeeper.worker.messages import HandlerInfo, HandlerTimes
 LONG_US = 100_000
 SHORT_US = 50_000
 CPU_US = 20_000
-IO_US = 10_000
+IO_US = 10_000  # a CPU handler becomes an I/O handler again below this processor time
 AVERAGED_TASKS = 100
 """The average is over about this many of the last tasks. One task of 10 s among a hundred makes a handler long."""
 SURE_TASKS = 5
 """A node's measurements of a handler count only from this many tasks on."""
 AGAIN_MS = 10_000
-"""How long a node waits before it contradicts the ledger again. The nodes may measure different times."""
+"""How long a node waits before it proposes another change of a handler's class. Nodes may measure different times,
+and would otherwise overrule each other all the time."""
 
 SHORT = "short"
 LONG = "long"
@@ -53,7 +54,7 @@ class Average:
         self.tasks = 0
         """How many tasks were ever measured."""
         self.changed_ms = -AGAIN_MS
-        """When this node last proposed another class because of this time."""
+        """When this node last proposed another class because of this average (monotonic clock)."""
 
     def add(self, count: int, total_us: int) -> None:
         self.tasks += count
@@ -78,7 +79,8 @@ class TaskTimes:
         """The most memory that one task has needed; -1: not measured."""
 
     def length(self, before: str) -> str:
-        """Returns what the measured times say. ``before``: what the handler is now."""
+        """Returns SHORT, LONG or UNKNOWN, by the measured times. ``before``: the present class, which stays if the
+        times decide nothing."""
         if self.run.tasks < SURE_TASKS:
             return before
         if self.run.us > LONG_US:
@@ -132,7 +134,7 @@ class LearnedClasses:
         return known.length if known is not None else self.times(handler).length(UNKNOWN)
 
     def computes(self, handler: str) -> bool:
-        """Whether the handler is declared as one for threads, and has turned out to compute."""
+        """Whether the handler was declared as one that waits for I/O on threads, and has turned out to compute."""
         info = self.handlers.get(handler)
         known = self.known.get(handler)
         return info is not None and is_learned(info) and known is not None and known.kind == CPU
@@ -196,7 +198,8 @@ class LearnedClasses:
             kind = IO if info.kind == IO else CPU
             length = LONG if info.length == LONG else UNKNOWN
             before = self.known.get(handler) or HandlerClass(kind, length)
-            # A declared class also waits for AGAIN_MS, because other nodes may run code that declares another.
+            # A class that the code declares also waits for AGAIN_MS, because during a deploy other nodes may run
+            # code that declares another one.
             if now_ms - times.computed.changed_ms < AGAIN_MS:
                 kind = before.kind
             elif is_learned(info):
@@ -216,6 +219,7 @@ class LearnedClasses:
 
 
 def is_learned(info: HandlerInfo) -> bool:
-    """Whether measurements decide if the handler is an I/O or a CPU handler. Coroutines share one thread, so how
-    long each of them computes is not known."""
+    """Whether measurements decide if the handler is an I/O or a CPU handler. Not if it was declared with
+    ``kind="io"`` (``stays``). Nor for coroutines: they share one thread, so how long each of them computes is not
+    known."""
     return info.kind == IO and not info.is_async and not info.stays

@@ -1,8 +1,10 @@
 """How much the cluster's limits let this node claim now (pure).
 
-The ledger enforces the limits (raft/ledger/limits.py). This node reads its own replica first, so that it rarely
-asks in vain. If nothing is free, it asks once for one task, in order to be refused: that gives it a *ticket*, a
-place in the ledger's *limit queue* of those who wait for the limit. Then it waits for its turn.
+A queue or handler may have a *limit* of rate or concurrency. To *claim* a task is to ask the *ledger* (the
+cluster's replicated record of tasks) for the right to run it, and the ledger enforces the limits then
+(raft/ledger/limits.py). This node reads its own replica first, so that it rarely asks in vain. If nothing is free,
+it asks once for one task, in order to be refused: that gives it a *ticket*, a place in the ledger's *limit queue*
+of those who wait for the limit. Then it waits for its turn.
 
 A *lane* is one of the node's pools of workers, and has a *slot* for each task that it can hold. Each lane asks for
 itself, so that none of them can starve another. A *look* is one round in which the node decides what to claim.
@@ -11,8 +13,8 @@ A *scope* names a limit, such as "queue:mail". A task's *sort key* is a pair: th
 earlier if it is urgent), and a number that breaks ties. The lowest key is next, also among the tickets. Within a
 node that time is by the monotonic clock, and in the ledger by the wall clock.
 
-The application's code may declare limits. They are proposed when the node has a session. Until the ledger has
-answered, the node claims no task that they concern.
+The application's code may *declare* limits. The node proposes them to the ledger once it has a *session*, its
+registration there. Until the ledger has answered, the node claims no task that they concern.
 """
 
 from __future__ import annotations
@@ -37,8 +39,8 @@ LOOK_MS_MIN = 20
 LOOK_MS_MAX = 500
 """With LOOK_MS_MIN: the bounds of the wait for the next look, after a limit has held tasks back."""
 ANSWER_TIME_FACTOR = 4
-"""A claimed task gets this multiple of the ledger's answer time to start, because a busy machine also starts tasks
-slowly."""
+"""Under a rate, a claimed task must start soon, or be given back. It gets this multiple of the ledger's answer time
+for that, because a machine that is slow to answer also starts tasks slowly."""
 FADING = 0.9
 """The remembered longest answer time shrinks by this factor with each new answer."""
 CLOCKS_DIFFER_MS = 1_000
@@ -67,8 +69,8 @@ def declared_limits(handlers: Mapping[str, HandlerInfo]) -> dict[str, Limit]:
 def too_many_reserved(reserved: int, slots: Mapping[str, int]) -> str:
     """Returns an error text if all queues together reserve too many slots; "" if the slots fit.
 
-    ``slots``: of each kind of pool. The pool of threads ("io") is the measure, and one of its slots must stay
-    unreserved."""
+    ``slots``: how many each kind of pool has. Reservations are compared with the pool of threads ("io"), in which
+    one slot must stay unreserved."""
     most = max(0, slots.get("io", 0) - 1)
     if reserved <= most:
         return ""
@@ -85,16 +87,19 @@ class LimitGate:
         """How far the wall clock is ahead of the monotonic one."""
         self._unconfirmed: dict[str, PutLimit] = {}
         """By scope: the commands that set or remove the application's limits, until the ledger has answered."""
-        self._declaring: dict[str, PutLimit] = {}  # those that were proposed, until that answer
+        self._declaring: dict[str, PutLimit] = {}
+        """The ``_unconfirmed`` that is in a proposal now; empty if none is."""
         self._session = 0
-        """This node's session at the last ``begin``."""
+        """This node's session at the last ``begin``; 0: none yet."""
         self._now_ms = 0
         """The time of that call."""
         self._revision = -1
-        """The revision of the ledger's limits from which ``_weights`` and ``reserved`` were read."""
+        """The ledger counts each change of its limits. This was the count when ``_weights`` and ``reserved`` were
+        read; -1: never."""
         self.answer_ms = 0.0  # how long the ledger's slowest recent answers took
         self._weights: dict[str, int] = {}
-        """The share of the workers' time of each queue that has a limit."""
+        """For each queue that has settings in the ledger: its weight, by which queues share the workers' time.
+        Others have 1."""
         self.reserved: dict[str, int] = {}
         """For each queue that reserves slots: how many. Long-running tasks of other queues do not get these."""
         self.look_ms: int | None = None
@@ -143,7 +148,8 @@ class LimitGate:
         return self._counts(f"queue:{queue}") or self._counts(f"handler:{handler}")
 
     def _counts(self, scope: str) -> bool:
-        """Whether the scope has a limit, or will have one when the ledger has answered the declarations."""
+        """Whether the scope has a limit of rate or concurrency, or will have one when the ledger has answered the
+        declarations. A weight alone is none."""
         declared = self._unconfirmed.get(scope)
         limit = self._ledger.limits.by_scope.get(scope) or (declared.limit if declared else None)
         return limit is not None and limit.counts
@@ -152,7 +158,8 @@ class LimitGate:
 
     def set_clocks(self, now_ms: int, wall_ms: int) -> None:
         """Notes how far the wall clock is ahead of the monotonic one. Sort keys are converted by that difference.
-        If it followed each small change, two tasks that were submitted a millisecond apart could swap places."""
+        The difference is updated only after a large jump. If it followed each small change, two tasks that were
+        submitted a millisecond apart could swap places."""
         if abs(wall_ms - now_ms - self._wall_ahead_ms) > CLOCKS_DIFFER_MS:
             self._wall_ahead_ms = wall_ms - now_ms
 
@@ -167,7 +174,7 @@ class LimitGate:
         return min(since_ms, wall_ms + CLOCKS_DIFFER_MS) - self._wall_ahead_ms
 
     def own_ms(self, wall_ms: int) -> int:
-        """Returns a time of the wall clock by the monotonic one."""
+        """Converts a time of the wall clock to this node's monotonic clock."""
         return wall_ms - self._wall_ahead_ms
 
     def shared_sort_key(self, sort_key: SortKey) -> SortKey:
@@ -199,7 +206,8 @@ class LimitGate:
         return self._ledger.limits.of(queue, handler)
 
     def room(self, queue: str, handler: str, lane: int, sort_key: SortKey) -> int:
-        """How many tasks of the handler and queue may be claimed now. ``sort_key``: that of the first one."""
+        """How many tasks of the handler and queue may be claimed now. ``lane``: the number of their lane.
+        ``sort_key``: that of the first task."""
         return self._room(queue, handler, lane, sort_key, queues_up=True)
 
     def free(self, queue: str, handler: str, lane: int, sort_key: SortKey) -> int:
@@ -234,7 +242,8 @@ class LimitGate:
 
     def rival(self, queue: str, handler: str, lane: int) -> SortKey | None:
         """Returns the sort key, by this node's clock, of the first ticket that another node or lane has for one of
-        the same limits; None if there is none. By it the caller sees whether more urgent tasks pass its own."""
+        the same limits; None if there is none. The caller compares it with its own first task, to see whether more
+        urgent tasks are overtaking that one."""
         limits = self._ledger.limits
         if not limits.queue.tickets or not (scopes := limits.of(queue, handler)):
             return None
@@ -247,8 +256,12 @@ class LimitGate:
     def start_within_ms(self, scopes: Scopes, value_window_ms: int = 0) -> int:
         """Returns how long after their claim was sent tasks must have started; 0: at any time.
 
-        ``value_window_ms``: the window of the tasks' rate for each value of ``per``; 0 if they have no such rate.
-        A longer time lowers the rate that tasks can reach, so it is as short as the ledger's answers allow.
+        A task that starts late would crowd the next window of its rate. The ledger allows for this time when it
+        counts starts, so a longer time lowers the rate that tasks can reach. Therefore it is as short as the
+        ledger's answers allow.
+
+        ``value_window_ms``: the window of a rate that holds for each customer or other value of ``per``; 0 if the
+        tasks have no such rate.
         """
         limits = (self._ledger.limits.by_scope.get(scope) for scope in scopes)
         windows = [limit.window_ms for limit in limits if limit is not None and limit.starts]

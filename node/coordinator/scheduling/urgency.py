@@ -7,9 +7,10 @@ the first one that differs decides:
 2. the rank of its queue, if Celery's workers want to empty their queues in an order (``QueueOrder``);
 3. whether it goes ahead of its queue, as a delayed task does when it is due.
 
-Within a level, the task that has been ready for longest is next. The key has that time, less LEVEL_MS for each
-level. So the key of an ordinary task is just its time, as in every release, and the ledger's queue for limits
-(raft/ledger/limit_queue.py) sorts by levels without knowing them.
+Within a level, the task that has been ready for longest is next. The key is a pair: that time, less LEVEL_MS for
+each level, and a number that breaks ties. So the key of a task of level 0 is just its time, as in older releases.
+And where nodes queue up for a limit of rate or concurrency (raft/ledger/limit_queue.py), plain comparison of the
+keys respects the levels.
 
 Levels alone would let a steady stream of urgent tasks starve all others. So tasks that are passed again and again
 get a share of the workers (``Overtaking``). It is counted in *slot time*: how long tasks take up a worker's room.
@@ -25,18 +26,22 @@ import msgspec
 from oncekeeper.raft.ledger.limit_queue import SortKey
 
 LEVEL_MS: Final = 1 << 44
-"""More than twice any time of a clock."""
+"""What one level subtracts from a key. It is more than twice any time of a clock, so level and time can be told
+apart again."""
 AS_NEW: Final[SortKey] = (LEVEL_MS // 4, -1)
-"""Stands for the sort key of a task that is submitted at the moment when it is queued. A retry keeps neither its
-age nor the lead of a delayed task, or tasks that poll would always be first."""
+"""A placeholder for a retry's sort key. When the task is queued, it gets the key of a task that is submitted at
+that moment. If it kept its age, or went ahead like a delayed task, tasks that poll by retrying would always be
+first."""
 RANKS: Final = 64
 """How many ranks of queues there are."""
 PATIENCE_MS: Final = 10_000
-"""How long tasks let others pass them: for each step of priority between them, or for a due time."""
+"""How long more urgent tasks may pass a task before it earns credit towards a turn. This time counts once for each
+step of priority between the two, and once if the others only go ahead because they are due."""
 RANK_STEPS: Final = 10
-"""For patience, an earlier queue counts like so many steps of priority, as one of Celery's priorities does."""
+"""If only the rank of the queues differs, the patience is that for so many steps of priority. One of Celery's
+priorities is as many steps."""
 PASSES: Final = 9
-"""After that, the tasks that pass get this multiple of the slot time of those that they pass."""
+"""Once the patience is over, the urgent tasks get this many times as much slot time as the tasks that they pass."""
 
 
 def level_for(priority: int, rank: int, is_ahead: bool) -> int:
@@ -61,13 +66,15 @@ def goes_ahead(level: int) -> bool:
 
 
 def between_queues(level: int) -> int:
-    """Returns the part of a level that can count between queues. A task goes ahead only of its own queue."""
+    """Returns the level without its lowest bit, which says whether the task goes ahead. That bit counts only within
+    the task's own queue."""
     return level // 2
 
 
 def _patience_ms(level: int, higher: int) -> int:
     low = between_queues(level)
     high = between_queues(higher)
+    # The difference of the two priorities. Each quotient is a priority, negated, without the queue's rank.
     steps = -low // RANKS - -high // RANKS
     return PATIENCE_MS * (steps or (RANK_STEPS if high > low else 1))
 
@@ -75,16 +82,19 @@ def _patience_ms(level: int, higher: int) -> int:
 class Overtaking(msgspec.Struct):
     """Counts the tasks of higher levels that pass a waiting task. When it is owed a turn, it gets their level.
 
-    A burst of urgent tasks passes as a whole. Only when the tasks that pass became ready over a longer time than
-    the patience does the waiting task earn credit. No clock is needed for that, because their keys have the times.
+    A short burst of urgent tasks passes as a whole. The waiting task earns credit only from tasks that became ready
+    at least the patience (``_patience_ms``) after the first one that passed. No clock is needed for that, because
+    their keys have the times.
     """
 
     first_ms: int
     """Since when the first task that passed had been ready."""
     credit: float
-    """Slot time. It is negative until the task is owed a turn."""
+    """In slot time. It begins negative, and grows by the slot time of the tasks that pass. From 0 on, the waiting
+    task is owed a turn."""
     last: object = None
-    """The tasks that passed last. Tasks that a limit refuses pass again and again, and count only once."""
+    """Identifies the tasks that passed last; None: none yet. If a limit refuses these, they come back and pass
+    again, but must count only once."""
 
     def passed(self, level: int, by: SortKey, slot_time: float, tasks: object) -> bool:
         """Returns whether the waiting task, which has ``level``, is owed a turn now. ``tasks``: any value that
@@ -97,12 +107,14 @@ class Overtaking(msgspec.Struct):
         return self.credit >= 0
 
     def after(self, slot_time: float) -> Overtaking:
-        """Returns what holds for the next task, when this one has got the turn that it was owed."""
+        """Returns the count for the next waiting task, after this one has got its turn and used ``slot_time``. The
+        patience does not begin anew."""
         return Overtaking(self.first_ms, -PASSES * slot_time)
 
 
 class QueueOrder:
-    """Whether levels count between queues, and the ranks of the queues. The lanes of a node share one."""
+    """Whether levels count between queues, and the ranks of the queues. All pools of workers of a node share
+    one."""
 
     def __init__(self) -> None:
         self.is_strict = False
