@@ -1,13 +1,18 @@
-"""Wishes for other nodes' ready tasks when this node has a slot for them, and passes them on to be claimed (pure).
+"""Borrows other nodes' ready tasks when this node has a slot for them, and passes them on to be claimed (pure).
 
 A *slot* is the room for one task in a *lane*, a pool of workers. Other nodes *offer* the tasks for which they have
-none. This node sends such a node a *wish*, and gets a *loan*. A *piece* is some neighbouring tasks of one batch.
+none. This node sends such a node a *wish*, and gets a *loan*. A *piece* is some neighbouring tasks of one batch. To
+*claim* a task is to get the grant of the *ledger* (the cluster's replicated record of tasks) to run it. Nodes are
+named by their *session*, their registration in the ledger. An offer's ``waited_ms`` says how urgent it is: how long
+its first task has waited, plus a large amount for a priority.
 
 A borrowed task is a *guest*. It is claimed within LOAN_MS or forgotten, and then its owner takes it back by itself.
-All that follows a claim, such as a retry or a doubt, is the owner's job (node/coordinator/lender.py).
+This node runs a claimed guest and reports its result. All that follows, such as a retry or a doubt, is the job of
+the owner, which has read the task from the log (node/coordinator/lender.py).
 
 A free slot goes to the node's own tasks, unless another node's are more urgent. While a wish waits for its answer,
-the slots for it count as taken, and so do those that become free meanwhile. The next wish asks for these together.
+the slots for it count as taken. Slots that become free meanwhile are kept for the same offer, and after the answer
+one wish asks for all of them.
 """
 
 from __future__ import annotations
@@ -40,11 +45,11 @@ from oncekeeper.node.coordinator.scheduling.urgency import ready_ms_of
 from oncekeeper.node.coordinator.sharing.heard_offers import HeardOffers
 from oncekeeper.raft.ledger.limit_queue import SortKey
 
-_NEVER: Final = 2**62
+_NEVER: Final = 2**62  # a ``waited_ms`` that no offer reaches
 TINY_US: Final = 1_000
 TINY_LOOK_MS: Final = 20
-"""While only tasks below TINY_US wait here, slots become free all the time. A look at the offers for each would
-cost more than the tasks."""
+"""While only tasks that run for less than TINY_US wait here, slots become free all the time. Going through the
+offers for each slot would cost more than the tasks, so it is done only once in this time."""
 
 
 @dataclass(slots=True)
@@ -53,19 +58,21 @@ class _Asking:
 
     wish: Wish
     session: int
-    """This node's session when it asked."""
+    """This node's session when it asked. If that has changed by the answer, the loan is dropped."""
     asked_ms: int
-    """When it asked."""
+    """When it asked (monotonic clock)."""
     slots: list[TaskSlice]
-    """Made-up pieces that keep slots free for the wanted tasks. None is left if the answer is late."""
+    """Made-up pieces that count as claimed, and so keep slots free for the wanted tasks. If the answer is late,
+    they are given up, and the list is empty."""
 
 
 @define(eq=False, slots=False)
 class Borrower:
     _ledger: m.LedgerReads
-    _lanes: Lanes
+    _lanes: Lanes  # this node's pools, with its own waiting tasks
     _gate: LimitGate
-    _numbers: Iterator[int]
+    """Says how much the limits of rate and concurrency allow, and how long the ledger takes to answer."""
+    _numbers: Iterator[int]  # gives out the tickets, by which answers name their wishes
     _serves: Callable[[str], bool]
     """Whether this node runs tasks of a queue."""
 
@@ -73,7 +80,8 @@ class Borrower:
     """What the other nodes offer."""
     _asking: dict[int, _Asking] = field(factory=dict, init=False)  # by ticket, the oldest first
     _guests: list[tuple[TaskSlice, int]] = field(factory=list, init=False)
-    """Those that have come and are not claimed yet, each with the time at which it is too late for that."""
+    """The guests that have come and are not claimed yet, each with the time (monotonic clock) at which it is
+    forgotten."""
 
     _looked_ms: int = field(default=-TINY_LOOK_MS, init=False)
     """When ``wishes`` last looked at all offers."""
@@ -86,7 +94,8 @@ class Borrower:
         return self.heard.has_any or bool(self._guests)
 
     def next_look_ms(self) -> int | None:
-        """Returns when slots must be freed, because an answer is late."""
+        """Returns when the slots of a wish must be freed, because its answer is late by then; None if no wish keeps
+        slots."""
         return next((self._late_ms(each) for each in self._asking.values() if each.slots), None)
 
     def _late_ms(self, asking: _Asking) -> int:
@@ -106,8 +115,9 @@ class Borrower:
     def wishes(
         self, session: int, paused: frozenset[str], now_ms: int, only_urgent: bool
     ) -> Iterator[m.Borrow]:
-        """Yields a wish for each offer for which there is a slot. With ``only_urgent``, the node's own tasks have
-        not had their turn yet."""
+        """Yields a wish for each offer for which there is a slot. The caller first asks with ``only_urgent``, for
+        the offers that go ahead of this node's own tasks. It then claims its own tasks, and asks again for the
+        slots that are left."""
         if now_ms < self._looked_ms + TINY_LOOK_MS and self._lanes.wait_only_below(TINY_US):
             self.heard.look_ms = self._looked_ms + TINY_LOOK_MS
             return
@@ -154,10 +164,11 @@ class Borrower:
         return self._lanes.for_guests(handler) if queue not in paused and self._serves(queue) else None
 
     def _least_ms(self, lane: Lane, offer: Offer, paused: frozenset[str], now_ms: int) -> int | None:
-        """Returns the ``waited_ms`` with which tasks like the offered ones go ahead of those that wait here; None
-        if none waits."""
+        """Returns the least ``waited_ms`` with which tasks like the offered ones go ahead of those that wait here;
+        None if no task here could be claimed."""
         sort_key = _sort_key_of(offer, now_ms)
         place = lane.waiting.place_of(offer.queue, sort_key)
+        # What ``waited_ms`` would be for a task of the offered priority that has only just become ready.
         just_ready_ms = offer.waited_ms - (now_ms - ready_ms_of(sort_key))
         needed = []
         for stream in lane.waiting.streams():
@@ -187,7 +198,8 @@ class Borrower:
         self.heard.heard(wish.session, loan.left, session, now_ms)
         left = next((offer for offer in loan.left.offers if offer.kind == kind), None)
         if not loan.tasks and left and (wish.waited_ms is None or left.waited_ms >= wish.waited_ms):
-            self.heard.forget(wish.session, kind)  # it has only tasks that it must not lend
+            # The owner still offers such tasks, but has lent none. So it has only tasks that it must not lend.
+            self.heard.forget(wish.session, kind)
         if session == asking.session and now_ms < asking.asked_ms + ASK_MS:
             self._guests += [(_guest(each, now_ms), now_ms + LOAN_MS) for each in loan.tasks]
 
@@ -200,8 +212,8 @@ class Borrower:
             lane = self._lane_for(rest.batch.queue, rest.batch.handler, paused) if now_ms < until_ms else None
             while lane is not None:
                 if (piece := self._lanes.seat_guest(rest, self._gate, now_ms, is_urgent=True)) is None:
-                    # The room for short tasks changes from moment to moment. If we forgot the guest, nobody would
-                    # run it until its loan is over.
+                    # There is no room now, but keep the guest: the room for short tasks changes from moment to
+                    # moment. If this node forgot the guest, nobody would run it until its owner takes it back.
                     self._guests.append((rest, until_ms))
                     break
                 self._account_for(lane, piece)

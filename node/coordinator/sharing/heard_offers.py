@@ -1,7 +1,8 @@
 """What the other nodes offer, and which of them this node may ask now (pure).
 
 A node *offers* the ready tasks of a *kind* (a queue and a handler) for which its workers have no room. To ask for
-some is to send a *wish*. Nodes are named by the number of their *session* in the ledger."""
+some is to send a *wish*. Nodes are named by the number of their *session* in the *ledger* (the cluster's replicated
+record of tasks). An offer's ``waited_ms`` says how urgent it is. Times are by the monotonic clock."""
 
 from __future__ import annotations
 
@@ -13,8 +14,9 @@ from oncekeeper.node.coordinator.base.loans import OLDER_MS, Kind, Offer, Offers
 from oncekeeper.node.coordinator.base.messages import LedgerReads
 
 WAVE_MS: Final = 20
-"""All idle nodes hear of a new offer at the same moment. As many as it has tasks may ask at once, and twice as many
-after each WAVE_MS. By then the offer has usually ended."""
+"""All idle nodes hear of a new offer at the same moment, and must not all ask for it. So they take ranks. If the
+offer has n tasks, the first n nodes may ask at once, and twice as many after each WAVE_MS. By then the offer has
+usually ended."""
 REST_MS: Final = 250
 """After a node has not answered, it is not asked for so long. The time doubles up to REST_MS_MAX."""
 REST_MS_MAX: Final = 10_000
@@ -25,13 +27,13 @@ class _Owner:
     """What is known of one other node that offers tasks."""
 
     number: int = 0
-    """Of the newest ``Offers`` that this node has got."""
+    """The number of the newest ``Offers`` that it has sent. Older ones may arrive later, and are ignored."""
     offers: dict[Kind, tuple[Offer, int]] = field(default_factory=dict)
-    """Each with the time from which this node may ask for it."""
+    """Its offers, each with the time from which this node may ask for it (see WAVE_MS)."""
     failures: int = 0
     """How many wishes in a row it has not answered."""
     rests_until_ms: int = 0
-    """Because of these, it is not asked before this time."""
+    """After such a failure, it is not asked before this time."""
 
 
 class HeardOffers:
@@ -43,7 +45,8 @@ class HeardOffers:
         self.has_any = False
         """Whether any node offers anything."""
         self.look_ms: int | None = None
-        """When a further offer may be asked for, as of the last ``by_kind``."""
+        """The next time at which an offer that the last ``by_kind`` has left out may be asked for. None: it has
+        left out none."""
 
     def offers_any(self, session: int) -> bool:
         return session in self._owners and bool(self._owners[session].offers)
@@ -75,8 +78,8 @@ class HeardOffers:
             owner.failures = 0
 
     def failed(self, session: int, now_ms: int) -> None:
-        """A worker's room is kept free while a wish waits. So a node that cannot be reached is asked less and less
-        often."""
+        """The node has not answered a wish. This node keeps a worker's room free while a wish waits, so it asks
+        such a node less and less often."""
         if (owner := self._owners.get(session)) is not None:
             owner.rests_until_ms = now_ms + min(REST_MS << min(owner.failures, 16), REST_MS_MAX)
             owner.failures += 1
@@ -90,7 +93,8 @@ class HeardOffers:
     def by_kind(self, own_session: int, now_ms: int) -> dict[Kind, list[tuple[int, Offer]]]:
         """Returns the offers that may be asked for now, with their sessions, the most urgent first.
 
-        Of about equally urgent ones, each node begins with another, so that they do not all ask one owner."""
+        Among offers of about equal urgency, each node begins with a different one, so that they do not all ask the
+        same node."""
         self.look_ms = None
         found: dict[Kind, list[tuple[int, Offer]]] = {}
         for session, offer in self._open(own_session, now_ms):

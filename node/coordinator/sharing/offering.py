@@ -1,10 +1,11 @@
 """Decides which ready tasks this node offers to the others, and when they must hear of it (pure).
 
 An *offer* names a *kind* of tasks (a queue and a handler) that is *crowded*: this node's workers have no room for
-them. Another node may then ask for a *loan* of some. Offers travel in the node's heartbeats. A new one causes a
-heartbeat at once. One that has ended waits for the next regular heartbeat, unless somebody has asked for it in
-vain. So a cluster in which no task waits sends nothing more than its heartbeats, and neither does one in which all
-nodes have a backlog.
+them. Another node may then ask for a *loan* of some. A *lane* is one pool of this node's workers, with the tasks
+that wait for it, and the cluster has one *session* for each live node. Offers travel in the node's heartbeats. A
+new offer causes a heartbeat at once. An offer that has ended waits for the next regular heartbeat, unless somebody
+has asked for it in vain. So a cluster in which no task waits sends nothing more than its heartbeats, and neither
+does one in which all nodes have a backlog.
 """
 
 from __future__ import annotations
@@ -22,32 +23,38 @@ from oncekeeper.node.coordinator.scheduling.learned_classes import LONG, SHORT
 LOOK_MS: Final = 20
 """The offers are computed no more often than this."""
 SHORT_WAIT_MS: Final = 150
-"""Short tasks are offered only if they wait so long. Else their own node runs them sooner than a loan takes."""
+"""Short tasks are offered only if they would wait here for this long. Otherwise their own node runs them sooner
+than a loan could."""
 LENT_US_MIN: Final = 100
-"""It costs as much to lend shorter tasks as to run them. So their backlog is offered only if it stands still."""
+"""Tasks that run for less than this cost as much to lend as to run. So they are offered only if this node has
+claimed none of them for a while."""
 OFFERS_MAX: Final = 64  # in a heartbeat
 LESS_URGENT_MS: Final = 5 * OLDER_MS
-"""If the first task has waited this much less than the others were told, an urgent task has left."""
+"""If the first waiting task is less urgent by this much than the last heartbeat has said, the offer is outdated:
+its urgent task has left."""
 
 
 class Offering:
     def __init__(self, ledger: LedgerReads, lanes: Lanes) -> None:
         self._ledger = ledger
-        self._lanes = lanes
+        self._lanes = lanes  # the pools, with the tasks that wait for them and the kinds that are crowded
         self._numbers = itertools.count(1)
         """Numbers the offers, so that other nodes can tell which are newer."""
         self._told: dict[Kind, int] = {}
-        """What the last heartbeat has offered, each with the time in the sort key of its first task. Lower is more
-        urgent."""
+        """What the last heartbeat has offered. Each kind has the time since which its first task is ready, made
+        earlier by a priority. So lower is more urgent."""
         self._is_outdated = False
-        """Whether a node has asked for tasks that the last heartbeat has offered, and that are gone."""
+        """Whether a loan has shown that the last heartbeat is outdated, because tasks that it offered are gone.
+        Then a new heartbeat is sent."""
         self._looked_ms = -LOOK_MS
         """When ``has_news`` last computed the offers."""
         self.look_ms: int | None = None
-        """When ``has_news`` must be called again, even if nothing happens until then."""
+        """When ``has_news`` must be called again (monotonic clock), even if nothing happens until then. None: it
+        need not."""
 
     def has_news(self, paused: frozenset[str], now_ms: int) -> bool:
-        """Whether the others must get a heartbeat now. Call it after each look at what may be claimed."""
+        """Whether the others must get a heartbeat now. Call it each time that the node has chosen which tasks to
+        take for its own workers."""
         self.look_ms = None
         if not self._lanes.counts:
             self._lanes.crowded.clear()
@@ -77,6 +84,7 @@ class Offering:
         return Offers(next(self._numbers), offers)
 
     def for_loan(self, paused: frozenset[str], now_ms: int) -> Offers:
+        """Returns the offers that go with a loan. Only the borrower gets these, so they do not count as told."""
         offers = self._offers(paused, now_ms)
         firsts_ms = {offer.kind: now_ms - offer.waited_ms for offer in offers}
         for kind, told_ms in self._told.items():
@@ -102,7 +110,8 @@ class Offering:
 
 
 def _patience_ms(lane: Lane, handler: str, count: int) -> int:
-    """Returns for how long the node must have claimed none of these tasks before it offers them."""
+    """Returns for how long the node must have taken none of these ``count`` waiting tasks for its own workers
+    before it offers them. It is 0 for long tasks, and for a backlog that takes more than SHORT_WAIT_MS."""
     length = lane.length(handler)
     flow = lane.handler(handler)
     work_ms = count * flow.run_us / 1000 / max(1, min(lane.slots, flow.outstanding))
