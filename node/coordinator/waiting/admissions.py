@@ -1,10 +1,14 @@
-"""Asks the ledger for permits for the first tasks of the lines that may go on (value_lines.py) (pure).
+"""Asks the *ledger* (the cluster's replicated record of tasks) for permits, for the first tasks of the lines that
+may go on (value_lines.py; pure).
 
 A *line* has the waiting tasks of one value of ``per``, such as one account. A task may start only with a *permit*
-for its value, and is *admitted* when it has one. A *settlement* tells the ledger how a task has ended, which may
-free its permit. The request for a task goes into the same proposal as the settlement of the task before it. If a
-worker is free, its claim goes there, too (node/coordinator/claimer.py). So the next task of an account starts one
-entry of the ledger after that one has ended.
+for its value, and is *admitted* when it has one. The handler's *rule* says how many permits a value has. With
+``unique`` or ``debounce`` it *merges* tasks, so that one runs in place of several.
+
+A *settlement* tells the ledger how a task has ended, which may free its permit; a *closing* is one that waits to be
+proposed. The request for the next task's permit goes into the same proposal. If a worker is free, so does its
+*claim*, the request to run it (node/coordinator/claimer.py). So the next task of an account starts just one entry
+of the ledger after the task before it has ended.
 """
 
 from __future__ import annotations
@@ -34,7 +38,7 @@ from oncekeeper.raft.ledger.commands import Admit, Answered, Outcome, Result, Sp
 from oncekeeper.raft.ledger.value_table import VALUES_SINCE
 
 TASKS_MAX = 4_096  # in one proposal
-COMMANDS_MAX = 500
+COMMANDS_MAX = 500  # Admit commands in one proposal
 REST_MS = 100
 """After a request was refused as a whole, the next one waits for so long."""
 
@@ -44,16 +48,16 @@ class Admitting(msgspec.Struct):
 
     partition: int
     handler: str
-    rule: ValueRule
+    rule: ValueRule  # the handler's rule of ``per`` that the tasks obey
     queue: str
-    """Their queue, only with ``unique="waiting"``: a new task is not merged into one whose queue alone is
-    paused."""
+    """Their queue, only with ``unique="waiting"``; else "". The ledger needs it, because it does not merge a new
+    task into one that waits in another queue, which is paused."""
     tasks: list[tuple[int, InLine]] = []
     """Each task's offset, and its entry in its line."""
     lines: dict[int, ValueLine] = {}
     """The line of each task, by its offset."""
     pieces: list[TaskSlice] = []
-    """The same tasks as slices, in the order of the command's ids."""
+    """The same tasks in groups of neighbours, in the order of the command's ids."""
     counted: int = 0
     """How many of them will probably get a permit of their own, and not be merged into another task."""
     is_claimed: bool = False
@@ -61,15 +65,15 @@ class Admitting(msgspec.Struct):
 
     @property
     def goes_first(self) -> bool:
-        """Whether it stands before the claims of its proposal. Unique tasks do, so that they are still merged into
-        a task that the proposal claims."""
+        """Whether this command stands before the claims of its proposal. It must if the proposal claims these
+        tasks. With ``unique`` it does so that these tasks can still be merged into one that the proposal claims."""
         return self.is_claimed or bool(self.rule.unique)
 
     def unclaimed(self) -> list[TaskSlice]:
         return [] if self.is_claimed else self.pieces
 
     def command(self, wall_ms: int, expires_ms: int) -> Admit:
-        """``expires_ms``: the handler's."""
+        """Returns the Admit. ``expires_ms``: the handler's option ``expires``; 0: none."""
         pieces = self.pieces
         offsets = tuple([offset for offset, _ in self.tasks])
         keys = b"".join([self.lines[offset].key for offset, _ in self.tasks])
@@ -88,7 +92,7 @@ class Admitting(msgspec.Struct):
     def _submits(self, wall_ms: int) -> Iterator[SubmitTimes]:
         for offset, entry in self.tasks:
             batch = entry.piece.batch
-            # A message may have no time, or one from a clock that is ahead.
+            # A message may have no time, or one from a clock that is ahead. Then the present time counts.
             yield SubmitTimes(
                 at_ms=min(wall_ms, batch.submitted_ms or wall_ms),
                 expires_from_ms=min(wall_ms, expires_from_ms(entry.piece) or wall_ms),
@@ -98,7 +102,7 @@ class Admitting(msgspec.Struct):
             )
 
 
-_Found = dict[object, Admitting]
+_Found = dict[object, Admitting]  # the requests of one proposal, by all that their tasks must have in common
 
 
 def _parents(pieces: Iterable[TaskSlice]) -> tuple[TaskId, ...]:
@@ -113,19 +117,23 @@ class Admissions:
     _settings: ValueSettings
     _ledger: LedgerReads
     _lines: ValueLines
-    _cache: ValueCache
+    """The lines of this node's partitions. Its ``ready`` lists those whose first task would get a permit."""
+    _cache: ValueCache  # decides which of the lines that have changed become ready
 
     rest_ms: int | None = None
-    """After the ledger has refused a whole request: until when no other is made. None: there is no such pause."""
+    """After the ledger has refused a whole request: until when no other is made (monotonic clock). None: there is
+    no such pause."""
     _asked: Counter[tuple[int, str]] = field(factory=Counter, init=False)
-    """How many permits the unanswered requests will probably add, by partition and handler."""
+    """How many permits the unanswered requests will probably add, by partition and handler. The ledger does not
+    show these yet, but they count against the bound on permits that are not claimed."""
 
     @property
     def has_business(self) -> bool:
         return bool(self._lines.changed or self._lines.ready) or self.rest_ms is not None
 
     def gather(self, closings: Iterable[Closing], now_ms: int) -> list[Admitting]:
-        """Takes from the lines what may ask now. The proposal must settle the ``closings`` before it asks."""
+        """Takes from the lines the tasks that may ask now. It counts on the permits that the ``closings`` free, so
+        these must stand earlier in the same proposal."""
         lines = self._lines
         if self.rest_ms is not None and now_ms >= self.rest_ms:
             self.rest_ms = None
@@ -136,7 +144,9 @@ class Admissions:
             lines.freed(lines.ending)
         found: _Found = {}
         left = TASKS_MAX
-        for _ in range(2):  # a line may have changed while it waited for its turn, and then needs a new one
+        # Twice, because ``_take`` gives back a line that has changed since it became ready. That line is examined
+        # again, and may then ask in the second pass.
+        for _ in range(2):
             self._cache.examine()
             for group in list(lines.ready):
                 if left <= 0 or len(found) >= COMMANDS_MAX:
@@ -159,7 +169,8 @@ class Admissions:
                 yield from [permit.key for permit in self._ledger.values.of(closing.piece.ids)]
 
     def _take(self, group: LineGroup, most: int, found: _Found) -> int:
-        """Lets the lines of one handler and partition take turns. Returns how many tasks they have given."""
+        """Takes the first tasks of the ready lines of one handler and partition, line by line, and adds them to
+        ``found``. Returns how many it has taken, which is at most ``most``."""
         lines = self._lines
         waiting = self._lines.ready[group]
         partition, handler, adds = group
@@ -172,7 +183,8 @@ class Admissions:
             line = waiting[0]
             head = lines.head(line)
             if paused and head is not None and head.rule.ordered and head.piece.batch.queue in paused:
-                break  # an earlier task may become ready during the pause
+                # Give no permit in a paused queue: an earlier task of the value may become ready during the pause.
+                break
             count = most - total
             if head is not None and adds:
                 room = (
@@ -188,7 +200,8 @@ class Admissions:
                 continue
             rule = head.rule
             if rule.debounce_ms and lines.strays.has_other_lines(line.key):
-                count = 1  # another partition may have the next task
+                # The value also has tasks in another partition, and the next one in order may be there.
+                count = 1
             tasks = lines.take(line, line.next_tasks(head, count if rule.merges or count < free else free))
             for task in tasks:
                 if task[1] is not entry:
@@ -206,8 +219,8 @@ class Admissions:
         return total
 
     def answered(self, admitting: Admitting, answer: object, now_ms: int) -> Sequence[Span]:
-        """Lets the lines ask again, and returns the answer for the tasks. Those that are LIMITED keep their
-        places in their lines. Returns nothing if the partition is not ours any more."""
+        """Lets the lines ask again, and returns the ledger's outcomes for the tasks. A task that got no permit
+        (LIMITED) keeps its place in its line. Returns nothing if this node has lost the partition meanwhile."""
         self._asked -= Counter({(admitting.partition, admitting.handler): admitting.counted})
         if not isinstance(answer, Answered):
             answer = Answered((Span(len(admitting.tasks), Outcome.LIMITED),))

@@ -13,18 +13,19 @@ To *load* is to read rows, to *fetch* is to read the messages of due rows, and t
 
 **``due_ms`` is often not a time.** Numbers from WHEN_RESUMED_MS on name what else the tasks wait for: a paused
 queue (``until_resumed``), other tasks (``until_executed``), or a permit for their *value*, which is what ``per``
-names, such as one customer (``until_admitted``). ``waits_for`` tells which. Tasks that wait long for a limit or a
-worker go to the store, too (``until_needed``). In memory all these would take the room of other tasks, and hold up
-their partition's position.
+names, such as one customer (``until_admitted``). ``waits_for`` tells which. The permit comes from the *ledger* (the
+cluster's replicated record of tasks). Tasks that wait long for a limit or a worker go to the store, too
+(``until_needed``). In memory all these would take the room of other tasks, and hold up their partition's position.
 
-A reschedule changes the row, and not the message. So an owner that reads a message again must not run it by the
-time in it, even if that has come. Therefore the message alone decides whether a task goes to the store
-(``always_goes_to_store``), and every owner hands such a task on. The store keeps a row that it has already.
+A person may *reschedule* a task. That changes its row, and not its message in the log. So a node that reads the
+message again must not run the task by the time in it, even if that has come. Therefore the message alone decides
+whether a task goes to the store (``always_goes_to_store``), and each node that reads such a message hands it on. If
+the store has a row for it already, that row stays as it is.
 
-A task that is due soon after it was submitted waits in memory, unless it is ordered or debounced. When its time has
-come, it is looked up in the store (``look_up``): it has a row there only if somebody rescheduled it, and then the
-row says when it is due. A piece that could not run yet is looked up or fetched again before it runs (``again``),
-for the same reason.
+A task that is due soon after it was submitted waits in memory, unless it must keep an order with other tasks. When
+its time has come, it is looked up in the store (``look_up``): it has a row there only if somebody rescheduled it,
+and then the row says when it is due. A piece that could not run yet is looked up or fetched again before it runs
+(``again``), for the same reason.
 
 Here a *ticket* is the number by which the store's answer names its request.
 """
@@ -76,9 +77,9 @@ HAND_ON_MS = 2_000
 RETRY_HAND_ON_MS = 60_000
 """Retries with a longer delay than this go to the store.
 
-The ledger decides by its own time whether a retry may run. The store knows only wall time, so if the wall clock
-was an hour fast when the retry was written, the retry runs an hour late. A retry with a shorter delay waits in
-memory, by the machine's monotonic clock. The position cannot pass it meanwhile.
+The ledger decides by its own clock whether a retry may run. The store knows only the wall clock, so if that was an
+hour fast when the retry was written, the retry runs an hour late. A retry with a shorter delay avoids this: it
+waits in memory, by the machine's monotonic clock. The price is that the position cannot pass it meanwhile.
 """
 DEFERRING_MAX = 32_768
 """How many tasks may be on their way to the store. Above this, reading pauses."""
@@ -88,12 +89,13 @@ DEFER_ROWS_MAX = 512
 RELOAD_MS = 15_000
 """How often the rows are loaded anew, in case we were not told that somebody rescheduled tasks."""
 RELOAD_ROWS = 4_000
-"""One ``poll`` reloads no further partition once it has forgotten this many loaded rows: a node may have hundreds
-of partitions."""
+"""A reload forgets the loaded rows of a partition, which takes time, and a node may have hundreds of partitions. So
+one ``poll`` begins no further reload once it has forgotten this many rows."""
 LOOK_UP_MAX = 256  # pieces of one LookUp: a few milliseconds of the loop
 MOVE_STEP_MS = 100  # due times of retries are rounded up to this, so that many share one write
 _LATEST_MS = WHEN_RESUMED_MS - MOVE_STEP_MS
-"""Other producers may name any year. In the store, later times mean that a task waits for something else."""
+"""The latest due time that a row can have, because higher numbers mean that a task waits for something else. A
+message from another producer may name any year, so its time is cut to this."""
 _Write = tuple[TaskSlice, int]
 """A piece, and the ``due_ms`` that its row shall have."""
 
@@ -131,7 +133,7 @@ def is_far_retry(delay_ms: int) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class DueEntry:
-    """A row that is due, and the log entry that belongs to it."""
+    """A row that is due, with the message of its tasks."""
 
     row: WaitRow
     epoch: int
@@ -158,8 +160,8 @@ class Delays:
     """Due rows that stay in the store, because their *stream* (the tasks of one queue, handler and priority) has no
     room in memory."""
     written_for_values: Mailbox[TaskSlice] = field(factory=Mailbox, init=False)
-    """Pieces of ``until_admitted`` whose rows were just written. The caller takes them out, and tells the lines in
-    which the tasks of each value wait."""
+    """Pieces of ``until_admitted`` whose rows were just written. The caller takes them out, and tells the *lines*
+    (each has the waiting tasks of one value) that these tasks are in the store now."""
     _wanted: set[WaitRow] = field(factory=set, init=False)
     """Rows from ``left`` that are being fetched again."""
     _arrived: set[WaitRow] = field(factory=set, init=False)
@@ -177,17 +179,18 @@ class Delays:
     _moving: dict[int, list[_Write]] = field(factory=dict, init=False)
     """Those of ``_to_move`` that are being written, by ticket."""
     _unconfirmed: dict[TaskSlice, None] = field(factory=dict, init=False)
-    """An ordered set of the pieces that have got their row, and wait for ``confirmed``. See ``deferred``."""
+    """An ordered set of the pieces that have got their row, but that the position may not pass yet. The node must
+    first make sure that they were not cancelled meanwhile (``deferred``)."""
     _to_look: deque[TaskSlice] = field(factory=deque, init=False)
     """The pieces for which the store is asked next whether somebody has rescheduled them."""
     _looking: dict[int, list[TaskSlice]] = field(factory=dict, init=False)
     """Those for which it is being asked, by ticket."""
     _fetching: int = field(default=0, init=False)
-    """How many tasks are being fetched."""
+    """How many tasks are being fetched. No other fetch begins meanwhile."""
     _reload_ms: int = field(default=0, init=False)
-    """When the last periodic reload began."""
+    """When the last periodic reload began (monotonic clock)."""
     _to_reload: list[int] = field(factory=list, init=False)
-    """The partitions that it has not reached yet."""
+    """The partitions that this reload has not reached yet."""
     _is_open: bool = field(default=False, init=False)
     """Whether the node could take tasks at the last ``poll``."""
 
@@ -229,8 +232,8 @@ class Delays:
     # --- to the store -----------------------------------------------------------------------------------------
 
     def hand_on(self, piece: TaskSlice, due_ms: int) -> None:
-        """Lets the piece wait in the store until ``due_ms``. If its partition has a new owner, that node stores
-        it."""
+        """Lets the piece wait in the store until ``due_ms`` (wall clock). If this node has lost the partition, it
+        does nothing: the new owner reads and stores the tasks."""
         piece.enter(SliceState.STORING)
         if not self._partitions.is_ours(piece):
             return
@@ -241,7 +244,8 @@ class Delays:
             self._move(piece, -(-due_ms // MOVE_STEP_MS) * MOVE_STEP_MS)
 
     def _move(self, piece: TaskSlice, due_ms: int) -> None:
-        # A piece may be *joined* from tasks that were submitted one by one. A row has only neighbours of one batch.
+        # A piece may have been joined from tasks that were submitted one by one. A row has only neighbours of one
+        # batch, so split the piece again.
         self._to_move += [(part, due_ms) for part in piece.unjoined()]
 
     def _defer(self, piece: TaskSlice, due_ms: int) -> None:
@@ -251,9 +255,9 @@ class Delays:
     def until_resumed(self, piece: TaskSlice, may_have_run: bool) -> None:
         """Lets the piece wait in the store until its queue is resumed.
 
-        ``may_have_run``: the tasks are so old that they may have run, and the ledger has forgotten it. The row
-        records that, because after a long pause all tasks are old, also those that surely have not run. The queue's
-        number is even, and such a row has the odd number after it.
+        ``may_have_run``: the tasks are so old that they may have run, and the ledger has forgotten it. The row must
+        record that now, because after a long pause all tasks are old, also those that surely have not run. So it
+        gets the queue's ``due_ms``, which is even, plus 1.
         """
         self._without_time(piece, when_resumed(piece.batch.queue) + int(may_have_run))
 
@@ -302,7 +306,8 @@ class Delays:
         if piece.row is None:
             self._defer(piece, due_ms)
         elif piece.row.due_ms == due_ms:
-            # The queue was resumed and is paused again, for example: the row in the store is still right.
+            # The row has the right ``due_ms`` already, for example because the queue was resumed and is paused
+            # again. So only forget that the tasks are in memory.
             for offset, count in piece.places():
                 self._due_queue.release(piece.row, offset, count)
             self._note_dependents([(piece, due_ms)])
@@ -310,8 +315,9 @@ class Delays:
             self._move(piece, due_ms)
 
     def _written(self, written: list[_Write]) -> None:
-        """Makes written tasks due at once if their queue is not paused. The search for such rows (resumed.py) may
-        have run before the write, and missed them."""
+        """Tells the parts that look after rows without a time that these rows are written. Rows of a queue that is
+        not paused become due at once: the scan for such rows (resumed.py) may have run before the write, and missed
+        them."""
         self._note_dependents(written)
         self.written_for_values += [
             piece
@@ -359,8 +365,8 @@ class Delays:
         return unsure
 
     def confirmed(self, piece: TaskSlice) -> bool:
-        """Lets the position pass a piece that was stored, and deletes the rows of its tasks that have ended.
-        Returns False for any other piece."""
+        """Call it when our replica has caught up after ``deferred``. Lets the position pass the piece, and deletes
+        the rows of its tasks that have ended. Returns False if the piece was not waiting for this."""
         if piece not in self._unconfirmed:
             return False
         self._pass(piece)
@@ -434,8 +440,8 @@ class Delays:
             return
         if now_ms - self._reload_ms > RELOAD_MS:
             self._reload_ms = now_ms
-            # If the wall clock was set back, a wanted row is not due any more, and does not arrive. ``fetch_left``
-            # must not go on waiting for it.
+            # Stop waiting for the rows that ``fetch_left`` has asked for. If the wall clock was set back, such a
+            # row is not due any more, and would never arrive.
             self._wanted.clear()
             self._to_reload = list(self._partitions.epochs())
             self._scans.scan(self._partitions.epochs())
@@ -490,7 +496,8 @@ class Delays:
         return (part for row in rows for part in self._due_queue.not_busy(row))
 
     def take_in_hand(self, row: WaitRow) -> list[WaitRow]:
-        """Returns the parts of a fetched row that this node did not have in memory yet."""
+        """Records that another part of the node has fetched this row. Returns the parts of it that were not in
+        memory already."""
         parts = self._due_queue.not_busy(row)
         for part in parts:
             self._due_queue.take(part)
@@ -600,11 +607,12 @@ class Delays:
         return [piece for some in writes for piece, _ in some] + [piece for some in looked for piece in some]
 
     def in_hand(self) -> dict[int, int]:
-        """Counts by partition the tasks that are due and in this node's hands, and still have their rows."""
+        """Counts by partition the tasks that this node has taken from the store into memory, and whose rows are
+        still there."""
         return self._due_queue.in_hand_by_partition()
 
     def in_hand_untimed(self) -> dict[int, int]:
-        """Counts by partition the due tasks in this node's hands whose ``due_ms`` is no time."""
+        """Like ``in_hand``, but only the tasks whose ``due_ms`` is no time."""
         return self._due_queue.untimed_by_partition()
 
 

@@ -6,24 +6,28 @@
 
 Such a task is a *dependent*. The *store* is a table beside the log, in which waiting tasks have *rows*. A *piece*
 is some neighbouring tasks of one batch. A partition's *position* is the offset at which its next owner would begin
-to read.
+to read. A task's id is a number, or the hash of its idempotency key (*keyed*).
 
-Only the ledger says what was executed, and "executed" is final. So a dependent never starts early, whatever was
-lost or forgotten here: the worst that can happen is that nobody looks at it again. The node may miss the end of a
-task, so it looks at its dependents again when it gets a partition, after a snapshot, and at intervals.
+Only the *ledger* (the cluster's replicated record of tasks) says what was executed, and "executed" is final. So a
+dependent never starts early, whatever was lost or forgotten here: the worst that can happen is that nobody looks at
+it again. The node may miss the end of a task, so it looks at its dependents again when it gets a partition, after a
+snapshot, and at intervals.
 
-A dependent waits for one task at a time: for a failed one if there is any and ``if_fails`` is "wait", else for the
-last one that is not executed. So a group of a million tasks costs a few looks, and not one look for each task. With
-``if_fails="cancel"``, the failure of any task of the group cancels the dependent, even if the awaited task never
-ends. So the node also checks such dependents at intervals.
+The option ``if_fails`` says what a dependent does if one of those tasks is dead or cancelled: "wait" for a retry by
+a person (also ""), "cancel" or "run". A dependent waits for one task at a time, the *awaited* one: for a failed one
+if there is any and ``if_fails`` is "wait", else for the last one that is not executed. So a group of a million
+tasks costs a few looks, and not one look for each task. With ``if_fails="cancel"``, the failure of any task of the
+group cancels the dependent, even if the awaited task never ends. So the node also checks such dependents at
+intervals.
 
 In the store the row of such a task has no due time, but a number made from the awaited id (``when_executed`` in
 oncekeeper/log/delay_port.py). The position of the partition passes it, so a dependent that waits for a person for a
 week holds up nothing.
 
-The tasks of a chain are neighbours in one partition (oncekeeper/log/partitioning.py). Their node claims each one in
-the proposal that settles the one before (``take_next``). The ledger rejects that claim if the settlement has
-failed.
+In a *chain*, each task waits for the one before it, and all are neighbours in one partition
+(oncekeeper/log/partitioning.py). Their node asks for the right to run a task (its *claim*) in the same proposal
+that reports the end of the task before (``take_next``). The ledger rejects that claim if it has not accepted the
+report.
 
 A *flow* is a task with all that it submits, to any depth. A dependent of a whole flow waits in the same way, for an
 unfinished task that a *walk* (a search through the flow) has found (flows.py).
@@ -60,12 +64,13 @@ HERE_MS = 2_000
 HERE_MAX = 20_000
 """More tasks than this do not wait in memory, because the positions of their partitions cannot pass them."""
 ROWS_MAX = 200_000
-"""How many rows of the store this node indexes by their awaited task. It finds the other rows at intervals.
-Tasks with an order are always indexed, because later tasks of their value pass them only then."""
+"""How many rows of the store this node indexes by their awaited task, so that they are fetched as soon as it ends.
+The other rows are found only by a periodic scan. Tasks that must keep an order (``per``) are always indexed: later
+tasks may overtake such a task only while the index shows that it still waits."""
 _STARTED = frozenset({"retry", "released", "testimony"})
-"""The ledger's reasons for waiting that show an earlier claim of the task. At that claim, the tasks before it had
-been executed. The resolution of a doubt shows no such claim: a recovery also puts dependents in doubt that could
-not start yet."""
+"""The ledger's reasons for a task's waiting that prove an earlier claim of it. At that claim, the tasks before it
+had been executed. "A doubt was resolved" is not among them, because a recovery from a backup also puts dependents
+in doubt that never could start."""
 _NOT_WALKED = Before(0, None)
 """Stands for the awaited task while a flow was not walked yet. No task has this id."""
 
@@ -74,8 +79,9 @@ def look_before(ledger: LedgerReads, batch: TaskBatch) -> Before:
     """Returns the task that the batch must wait for, and the last task before it that has failed. Each may be
     None."""
     after = batch.after
-    # After a recovery, a task in ``after`` may have been merged into another one, which must then be awaited, too.
-    # Not for dependents with a fence: the recovery has left those to a person, who may have let them start.
+    # A recovery from a backup may have lost the record that a task in ``after`` was merged into another one, which
+    # runs in its place. So each such possible *lead* is awaited, too. Not if the dependents have a fence, the
+    # number of a claim: then the recovery has put them in doubt, and a person may have let them start.
     if ledger.values.lost_leads and not all(ledger.describe(each).fence for each in batch.ids):
         after = with_lost_leads(ledger, after)
     still = failed = -1
@@ -110,7 +116,8 @@ def failed_before(ledger: LedgerReads, batch: TaskBatch) -> Ids:
 
 
 def _could_start(piece: TaskSlice) -> bool:
-    """Whether the piece was free to start already, and then waited for its queue."""
+    """Whether the tasks before the piece were found executed already. That is so if it has since waited in the
+    store for something that comes later: a paused queue, room in memory, or a permit."""
     return piece.row is not None and piece.row.reason in (WaitsFor.QUEUE, WaitsFor.VALUE)
 
 
@@ -119,7 +126,8 @@ def _at(ids: Ids, at: int) -> TaskId | None:
 
 
 def ended_by(effects: Effects) -> Ids:
-    """Returns the tasks that a proposal may have made executed or dead. Cancelled ones have events of their own."""
+    """Returns the tasks that an applied proposal may have made executed or dead. The node hears of cancelled ones
+    in another way."""
     runs: list[tuple[int, int]] = []
     keys: list[bytes] = []
     settled = [
@@ -143,7 +151,7 @@ class _Awaited(NamedTuple):
 
     id: TaskId
     end: Outcome | None
-    """Whether it was executed, dead or cancelled when the row was stored; None: it had not ended."""
+    """How that task had ended when the row was stored: executed, dead or cancelled. None: it had not ended."""
     is_only: bool
     """Whether only the end of this task lets the row's tasks go on. Otherwise the failure of another task may do
     so, too, and the row is checked at intervals."""
@@ -152,10 +160,10 @@ class _Awaited(NamedTuple):
 class Dependents:
     def __init__(self, ledger: LedgerReads, partitions: Partitions) -> None:
         self._ledger = ledger
-        self._partitions = partitions
+        self._partitions = partitions  # the partitions that this node owns
         self._here: dict[int, tuple[int, int, TaskSlice]] = {}
-        """The pieces that wait in memory, by number, the oldest first: until when, the key of the awaited task, and
-        the piece. A *key* is 40 bits of a task's id."""
+        """The pieces that wait in memory, by a serial number, the oldest first. Each entry has the time at which it
+        goes to the store (monotonic clock), the *key* of the awaited task (40 bits of its id), and the piece."""
         self.flows = Flows(ledger)
         """A dependent may wait for a *flow*: a task with all that it submits, to any depth. This keeps such
         dependents while the node searches the flow for a task that has not ended."""
@@ -168,17 +176,18 @@ class Dependents:
         self._known = 0
         """How many rows these are."""
         self.due: Mailbox[WaitRow] = Mailbox()
-        """The rows of the store whose tasks have to be looked at again."""
+        """The rows of the store whose wait may be over. The caller takes them out, and fetches their tasks."""
         self.freed: Mailbox[TaskSlice] = Mailbox()
-        """The pieces from memory that have to be looked at again."""
+        """The pieces from memory whose wait may be over. The caller takes them out, and decides anew where they
+        wait."""
         self._cancels: dict[tuple[str, bool], list[TaskSlice]] = {}
-        """The dependents that the next proposal cancels, because a task before them has failed. Those with the same
-        reason and the same kind of id (keyed or not) share a command."""
+        """The dependents that the next proposal cancels, because a task before them has failed. By (reason, whether
+        their ids are keyed), because each such group is one command."""
         self._epochs: dict[int, int] = {}
         """The partitions that this node owns and reads, each with the number of that ownership."""
         self._chained = 0
-        """How many pieces in memory wait only for the tasks just before them in their partition. This node runs
-        those itself, so it need not hear quickly of what other nodes settle."""
+        """How many pieces of ``_here`` wait only for the tasks just before them in their partition. This node runs
+        those tasks itself. If all pieces are such, it need not hear quickly of what ends on other nodes."""
         self.tasks = 0
         """How many tasks wait in memory."""
 
@@ -190,11 +199,13 @@ class Dependents:
             return Before(None, None)
         found = self._awaited_by(piece)
         if flow_of(piece.batch) is not None:
-            return found  # a flow may have grown since, by the retry of a failed task
+            # Even if this dependent has started before: a person may since have retried a failed task of the flow,
+            # which may submit further ones.
+            return found
         if not isinstance(found.awaited, bytes) or self._ledger.describe(found.awaited).state != "new":
             return found
-        # The ledger forgets keyed tasks that were executed. But if this dependent has started before, the tasks
-        # before it had been executed.
+        # The awaited task is keyed, and the ledger calls it new. But the ledger forgets executed keyed tasks after
+        # some weeks. If this dependent has started before, that is what has happened, so it need not wait.
         return Before(None, None) if self._has_started(piece) else found
 
     def _awaited_by(self, piece: TaskSlice) -> Before:
@@ -203,7 +214,8 @@ class Dependents:
         return self.flows.before(flow, piece.ids) or _NOT_WALKED
 
     def holds(self, piece: TaskSlice, now_ms: int) -> bool:
-        """Keeps the piece if its flow must be walked before ``before`` can answer."""
+        """If the piece's flow must be walked before the method ``before`` can answer, keeps the piece until then,
+        and returns True."""
         return not _could_start(piece) and self.flows.holds(piece, now_ms)
 
     def walked(self, event: FlowsWalked, now_ms: int) -> None:
@@ -233,7 +245,8 @@ class Dependents:
 
     @property
     def has_business(self) -> bool:
-        """Whether pieces must leave the memory before their time."""
+        """Whether pieces must leave the memory before HERE_MS is over: their wait has ended, or they are too
+        many."""
         return bool(self.freed) or self.tasks > HERE_MAX
 
     @property
@@ -241,7 +254,7 @@ class Dependents:
         return bool(self._cancels)
 
     def take_cancels(self) -> list[tuple[str, list[TaskSlice]]]:
-        """Returns groups of pieces to cancel, each with its reason. No group mixes keyed ids and range ids."""
+        """Returns groups of pieces to cancel, each with its reason. No group mixes keyed ids and numbers."""
         cancels = self._cancels
         self._cancels = {}
         return [(by, pieces) for (by, _), pieces in cancels.items()]
@@ -265,7 +278,8 @@ class Dependents:
         return piece
 
     def stored(self, row: WaitRow, piece: TaskSlice) -> None:
-        """The store has this row of a dependent. If the awaited task ended during the write, it is due now."""
+        """The store has written this row of a dependent. Indexes it by its awaited task. If that task has ended
+        during the write, the row is due at once."""
         before = self._awaited_by(piece)
         if not before.awaited or when_executed(before.key, row.may_have_run) != row.due_ms:
             self.due.append(row)
@@ -316,12 +330,14 @@ class Dependents:
             self._free(key_of(task_id))
 
     def take_next(self, done: Iterable[Ids], may_go: Callable[[TaskSlice], bool]) -> Iterator[TaskSlice]:
-        """Takes out the pieces that wait for one of these groups of tasks, and for no other task."""
+        """``done``: groups of tasks whose success is about to be reported. Takes out the pieces that wait for
+        exactly one such group, if ``may_go`` allows it."""
         for ids in done:
             last = ids.keys[-1] if ids.keys else sum(ids.runs[-1]) - 1
             numbers = self._by_key.get(key_of(last), ())
             if len(numbers) != 1:
-                continue  # among several, the lanes decide which is first
+                # Several dependents wait for these tasks. They must queue for a worker, so that priorities decide.
+                continue
             (number,) = numbers
             piece = self._here[number][2]
             if piece.batch.after.is_same(ids) and flow_of(piece.batch) is None and may_go(piece):
@@ -358,7 +374,9 @@ class Dependents:
         self._epochs = dict(epochs)
 
     def is_waiting(self, reservation: Reservation) -> bool:
-        """Whether nothing has happened to the task that a stored dependent awaits, since it was found waiting."""
+        """Whether a dependent in the store surely still waits, so that later tasks of its order may overtake it.
+        That needs its row in the index, and no change of the awaited task since. ``reservation``: its place in that
+        order."""
         row = reservation.row
         offset = reservation.offset
         rows = self._rows_like(row)
@@ -369,11 +387,12 @@ class Dependents:
         return awaited is not None and self._end_of(awaited.id) is awaited.end
 
     def _rows_like(self, row: WaitRow) -> Mapping[WaitRow, _Awaited]:
+        # The inverse of ``when_executed``, which gives the key of the awaited task.
         return self._rows.get((row.due_ms - WHEN_EXECUTED_MS) >> 1, {})
 
     def unknown(self, rows: Iterable[WaitRow]) -> list[WaitRow]:
-        """Returns the rows that must be fetched and checked. Leaves out a row if this node has indexed it, and only
-        the end of its awaited task can free it."""
+        """Takes the rows that a periodic scan has found, and returns those that must be fetched and checked. A row
+        is left out if it is indexed, and only the end of its awaited task can free it."""
         return [row for row in rows if not ((awaited := self._rows_like(row).get(row)) and awaited.is_only)]
 
     # --- what people see ----------------------------------------------------------------------------------------

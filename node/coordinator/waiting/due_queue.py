@@ -3,21 +3,22 @@
     store --LoadDue--> wheel --due--> FetchDue --> the coordinator runs them ----settled----> drops
                             `--due--> EnqueueDue (appended anew, and no longer here)
 
-The *store* is a table beside the log. Each of its *rows* names some neighbouring tasks, and when they are due. To
-*load* is to get rows, and to *fetch* is to get their tasks' messages. A *drop* is a row that the store may delete.
-An *epoch* is one ownership of a partition.
+An *epoch* is a number that changes whenever this node gets a partition anew. Some rows wait for a paused queue or
+for other tasks. They have a very large number in place of a time, and are due when the caller says so.
 
 The *wheel* is a timer. It holds rows, not messages: those that are due within the horizon, and at most about
-``rows_max`` for each partition. The rows of a partition are loaded in due order. The cursor is the last row that
+``rows_max`` for each partition. The rows of a partition are loaded in due order. The *cursor* is the last row that
 was loaded. A row that is stored later and is due before the cursor goes directly into the wheel, because no later
 page will contain it.
 
-A message is fetched when its row is due. The store returns it only if it still waits for that time. So other nodes
-need not tell us when they delete or move a row.
+A message is fetched when its row is due. The store returns it only if the row still has that due time. So other
+nodes need not tell us when they delete a row, or *move* it to another time.
 
-A row waits in the wheel until it is due. From then on its tasks are *busy*, until they have been settled, moved or
-enqueued. If they are loaded again meanwhile, also as a part of their row, they are ignored, so that they do not run
-twice. After a crash, or on another node, the row is fetched again, and the ledger says which of its tasks have run.
+A row waits in the wheel until it is due. From then on its tasks are *busy*, or *in hand*, until they have ended
+(are *settled*), were moved, or were *enqueued*: appended to the log again, as the submitter may ask. If they are
+loaded again meanwhile, also as a part of their row, they are ignored, so that they do not run twice. After a crash,
+or on another node, the row is fetched again, and the *ledger* (the cluster's replicated record of tasks) says which
+of its tasks have run.
 
 All times are wall-clock times, because users give due times by it. The clock may jump: see
 node/coordinator/waiting/timing_wheel.py.
@@ -49,9 +50,11 @@ LOOK_MS_MAX = 1_000
 class DueSettings(msgspec.Struct, frozen=True):
     horizon_ms: int = 60_000
     """How far ahead rows are loaded."""
-    rows_max: int = 5_000  # of one partition in the wheel; more are loaded when half of them are gone
+    rows_max: int = 5_000
+    """Rows of one partition in the wheel. More are loaded when half of them are gone."""
     fetch_max: int = 4_096  # tasks of one FetchDue or EnqueueDue
-    fetch_rows_max: int = 256  # of one FetchDue; the event loop reads them, and must not delay heartbeats
+    fetch_rows_max: int = 256
+    """Rows of one FetchDue. The event loop decodes their messages, and must not delay heartbeats."""
 
 
 Effect = LoadDue | FetchDue | EnqueueDue
@@ -68,12 +71,13 @@ class _Loaded(msgspec.Struct):
     """Whether further rows may be due soon after the cursor, because the last page was full or none has come
     yet."""
     page: PageLoad = PageLoad.NONE
-    """Whether the next page is being loaded. It is outdated if somebody has moved rows meanwhile."""
+    """Whether the next page is being loaded. OUTDATED: it is, but somebody has moved rows meanwhile, so it will be
+    ignored."""
     rows: set[WaitRow] = msgspec.field(default_factory=set)
     """The loaded rows that wait in the timing wheel."""
     late: list[WaitRow] = msgspec.field(default_factory=list)
-    """Rows that were stored while a page was being loaded. The page may have been read before they were stored, and
-    so lack them, although its end moves the cursor past them."""
+    """Rows that were stored while a page was being loaded. The page may lack them, and yet move the cursor past
+    them. So they are looked at again when the page has come."""
 
     def holds(self, row: WaitRow) -> bool:
         """Whether a row that is stored now is before the cursor, so that no later page will contain it."""
@@ -81,7 +85,8 @@ class _Loaded(msgspec.Struct):
 
 
 class _Busy:
-    """The tasks that are due and in this node's hands, each with the due time of its row."""
+    """The busy tasks, each with the due time of its row. A task counts as busy only for that time, so a row that
+    was moved since is a new one."""
 
     def __init__(self) -> None:
         self.by_partition: dict[int, RunMap[int]] = {}
@@ -125,8 +130,9 @@ def _way_of(row: WaitRow) -> str:
 
 
 def _runs(rows: Iterable[WaitRow]) -> Iterator[tuple[WaitRow, list[WaitRow]]]:
-    """Groups rows that follow each other without a gap and have the same due time. Yields each group after one row
-    that covers it. Single submits have a row each, and ``_Busy`` takes as long for one row as for a group."""
+    """Groups rows that follow each other without a gap and have the same due time. Yields (one row that covers the
+    group, its rows). That saves time: single submits have a row each, and ``_Busy`` takes as long for one row as
+    for a group."""
     run: list[WaitRow] = []
     due_ms = partition = end = 0
     for row in rows:
@@ -153,7 +159,8 @@ class DueQueue:
         self._busy = _Busy()
         """The tasks that are due, and that this node has not finished with."""
         self._settled: list[WaitRow] = []
-        """The tasks that have ended. They stay busy, so that they are not fetched again before their rows go."""
+        """The tasks that have ended. They stay busy until ``drops`` hands them to the store for deletion, so that a
+        load meanwhile does not bring them back."""
         self._drops: list[LogPosition] = []
         """The places whose rows the store may delete."""
 
@@ -212,8 +219,8 @@ class DueQueue:
         if is_outdated:
             return
         known.may_have_more = len(rows) >= load.limit
-        # If the page was not full, it holds all rows up to ``until_ms``:
-        # the cursor is after the last possible one.
+        # A page that is not full has all rows up to ``until_ms``. Then the cursor goes behind the last row that
+        # could have that time.
         known.after = rows[-1] if known.may_have_more else WaitRow(load.until_ms, load.partition, ALL)
         for row in rows:
             self._insert(known, row)
@@ -244,7 +251,7 @@ class DueQueue:
         return not any(self._due.values()) and self._wheel.next_due_ms() is None
 
     def poll(self, wall_ms: int, room: int) -> list[Effect]:
-        """Returns what to do now. The tasks to run are at most about ``room``."""
+        """Returns the requests to make now. The fetch among them is for about ``room`` tasks at most."""
         for row in self._wheel.advance(wall_ms):
             self._known[row.partition].rows.discard(row)
             self._is_due(row, _way_of(row))
@@ -278,7 +285,7 @@ class DueQueue:
     def next_look_ms(self, wall_ms: int) -> int | None:
         """Returns when to look again (wall clock), or None if no task waits here.
 
-        Loading pages needs no time of its own: the coordinator looks about every second anyway.
+        This ignores the loading of further pages, because the coordinator calls ``poll`` about every second anyway.
         """
         due_ms = self._wheel.next_due_ms()
         if due_ms is None and not any(self._due.values()):
@@ -300,7 +307,7 @@ class DueQueue:
                 self._due[RUN].extend(run)
 
     def hurry(self, row: WaitRow) -> None:
-        """Fetches a row whose wait may be over, even if many others were due before it."""
+        """Makes a row due now whose wait may be over, without waiting until its page is loaded."""
         if row.partition in self._known:
             self._is_due(row, _way_of(row))
 
@@ -312,8 +319,8 @@ class DueQueue:
         return self._busy.parts(row, False)
 
     def take(self, row: WaitRow) -> None:
-        """Another part of the coordinator has fetched these tasks. Nothing is busy in a paused partition, because
-        ``assign`` would never forget it."""
+        """Makes tasks busy that another part of the coordinator has fetched. Not if the partition is unknown here,
+        as while it is paused: ``assign`` would never remove them again."""
         if row.partition in self._known:
             self._busy.add(row)
 
@@ -325,10 +332,10 @@ class DueQueue:
     # --- how they ended -------------------------------------------------------------------------------------
 
     def fetched(self, fetch: FetchDue, found: Sequence[tuple[WaitRow, T]]) -> list[tuple[WaitRow, int, T]]:
-        """Returns what to run, each with the epoch of its partition.
+        """Returns what to run: (row, epoch of its partition, message).
 
-        Tasks that were moved or deleted in the store meanwhile are missing in ``found``, and are forgotten. Then
-        the rest of their row comes in parts, and each part is a row of its own.
+        Tasks that were moved or deleted in the store meanwhile are missing in ``found``, and are no longer busy. If
+        that hit only some tasks of a row, ``found`` has the rest in parts, each as a row of its own.
         """
         there = {whole.partition for whole, _ in _runs(fetch.rows) if self._busy.remove(whole)}
         ours = [
@@ -344,7 +351,8 @@ class DueQueue:
         self._due[RUN].extendleft(part for row in rows[::-1] for part in self._busy.parts(row, True)[::-1])
 
     def settled(self, row: WaitRow, offset: int, count: int) -> None:
-        """The ledger has these tasks of a due row executed, dead or cancelled, or they were parked."""
+        """These tasks of a due row are executed, dead or cancelled, or were stored elsewhere for a person. So their
+        row may be deleted."""
         self._settled.append(part_of(row, offset, count))
 
     def forget(self, place: LogPosition) -> None:
@@ -365,7 +373,7 @@ class DueQueue:
             self._due[_way_of(part)].append(part)
 
     def release(self, row: WaitRow, offset: int, count: int) -> None:
-        """This node has finished with these tasks of a due row."""
+        """These tasks of a due row are no longer busy, and their row stays."""
         self._busy.remove(part_of(row, offset, count))
 
     def drops(self) -> list[LogPosition]:

@@ -2,7 +2,8 @@
 
 A *flow* is a task with all that it has submitted, and that those have submitted in turn. Its *dependents* wait
 until all of these have ended. A *walk* follows these links through the log, to find a task that has not ended. It
-goes on in *rounds*, each as far as the tasks have ended by then.
+goes on in *rounds*, each as far as the tasks have ended by then. A task's state is in the *ledger* (the cluster's
+replicated record of tasks). A *piece* is some neighbouring dependents of one batch.
 
     claimable --state unknown or out of date--> WalkFlows --> FlowsWalked --> sorted again: it runs, or waits
 
@@ -35,11 +36,12 @@ from oncekeeper.node.coordinator.base.slices import SliceState, TaskSlice
 from oncekeeper.raft.ledger.reads import LedgerReads
 
 FRESH_MS = 10_000
-"""After this time a flow that is not over is walked in full again, to find failures. It is less than RELOAD_MS of
-delays.py, after which the dependents in the store are looked at."""
+"""Most rounds stop at the first tasks that have not ended, and so may miss a failure. After this time, the next
+round looks at all tasks. Dependents in the store of waiting tasks are checked every RELOAD_MS (delays.py), and this
+is less, so each such check gets a full round."""
 KEPT_MS = 60_000
-"""What is known of a flow is forgotten if no dependent has asked for so long."""
-FLOWS_AT_ONCE = 256
+"""What is known of a flow is forgotten if it was not walked for so long."""
+FLOWS_AT_ONCE = 256  # in one WalkFlows
 
 
 def flow_of(batch: TaskBatch) -> Flow | None:
@@ -49,7 +51,8 @@ def flow_of(batch: TaskBatch) -> Flow | None:
 class Flows:
     def __init__(self, ledger: LedgerReads) -> None:
         self._ledger = ledger
-        self._states: dict[Flow, tuple[int, FlowState]] = {}  # with the time of the walk; the oldest first
+        self._states: dict[Flow, tuple[int, FlowState]] = {}
+        """What the last walk of each flow has found, with its time (monotonic clock). The oldest is first."""
         self._to_walk: dict[Flow, list[TaskSlice]] = {}
         """The flows for the next walk, each with the pieces that wait for it."""
         self._walking: dict[Flow, list[TaskSlice]] = {}
@@ -60,15 +63,18 @@ class Flows:
         return self._states[flow][1] if flow in self._states else None
 
     def before(self, flow: Flow, ids: Ids) -> Before | None:
-        """Returns what these dependents wait for; None if their flow must be walked first."""
+        """Returns the task that these dependents wait for, and one that has failed. None: their flow must be walked
+        first, because nothing is known of it, or the ledger shows that it has changed."""
         state = self.state(flow)
         return None if state is None else before_in(self._ledger, state, flow.if_fails, ids)
 
     def holds(self, piece: TaskSlice, now_ms: int) -> bool:
-        """Takes a dependent whose flow must be walked first. ``walked`` returns it."""
+        """If the piece waits for a flow that must be walked first, keeps it and returns True. ``walked`` gives it
+        back."""
         if (flow := flow_of(piece.batch)) is None:
             return False
         before = self.before(flow, piece.ids)
+        # (None, None): the flow is over and nothing has failed, which is final.
         if before is not None and (before == (None, None) or now_ms - self._states[flow][0] < FRESH_MS):
             return False
         piece.enter(SliceState.WALKING)
@@ -76,7 +82,8 @@ class Flows:
         return True
 
     def ask_for(self, flow: Flow) -> list[TaskSlice]:
-        """Has the flow walked. Returns the list of the pieces that wait for that."""
+        """Asks for a walk of the flow. Returns the list of the pieces that wait for that walk, to which the caller
+        may add."""
         return (self._walking if flow in self._walking else self._to_walk).setdefault(flow, [])
 
     def walks(self) -> list[WalkFlows]:
@@ -106,7 +113,8 @@ class _Kept(msgspec.Struct):
 
     walk: FlowWalk
     full_ms: int
-    """When its last full round began. Only a full round looks at every open task."""
+    """When its last full round began (monotonic clock). Only a full round looks at every task that has not
+    ended."""
     used_ms: int
     """When its last round began."""
 
@@ -116,10 +124,12 @@ class FlowWalks:
 
     def __init__(self, ledger: LedgerReads) -> None:
         self._ledger = ledger
-        self._kept: dict[Flow, _Kept] = {}  # the one that was used last is last
+        self._kept: dict[Flow, _Kept] = {}
+        """The walks of the flows that are not over. The one that was used longest ago is first."""
 
     def rounds(self, effect: WalkFlows, now_ms: int) -> Generator[Ids, Children, FlowsWalked]:
-        """Makes a round of each flow, as ``FlowWalk.round``. Small flows share their reads."""
+        """Makes a round of each flow. Yields tasks whose children it needs, and the caller sends back what the log
+        lists for them. Small flows share such a read."""
         for flow in list(takewhile(lambda flow: now_ms - self._kept[flow].used_ms > KEPT_MS, self._kept)):
             del self._kept[flow]
         states: dict[Flow, FlowState] = {}
@@ -139,7 +149,9 @@ class FlowWalks:
         kept = self._kept.pop(flow, None) or _Kept(FlowWalk(flow), now_ms - FRESH_MS, now_ms)
         if is_full := now_ms - kept.full_ms >= FRESH_MS:
             kept.full_ms = now_ms
-        yield NO_IDS  # so that each round has a first step
+        # A round may end without a read. This first yield lets ``rounds`` start each one with ``next`` all the
+        # same.
+        yield NO_IDS
         state = yield from kept.walk.round(self._ledger, is_full)
         if state.executed < state.tasks:
             self._kept[flow] = _Kept(kept.walk, kept.full_ms, now_ms)

@@ -3,7 +3,7 @@
 In most logs a partition has tasks of all queues, and only its owner reads it. So a node that serves only some
 queues also reads tasks of others. It appends each of them to a partition whose owner serves the queue, and only
 then lets its own partition's *position* (the committed offset) pass the task. A crash in between leaves the task in
-the log twice, and only one of the two can be claimed.
+the log twice, and the cluster lets only one of the two run. A *piece* is some neighbouring tasks of one batch.
 
 If no live node serves a queue, its tasks wait in the *store* (a table of waiting tasks beside the log), like those
 of a paused queue. In memory they would take the room of other tasks.
@@ -29,9 +29,9 @@ class Forwarder:
     ) -> None:
         """``served``: the queues that this node serves; empty: all. It also serves those for which it
         ``has_remote`` workers."""
-        self._has_remote = has_remote
-        self._served = served
-        self._numbers = numbers
+        self._has_remote = has_remote  # whether a remote worker that this node reaches serves a queue
+        self._served = served  # the queues that this node's own workers serve; empty: all
+        self._numbers = numbers  # gives out the tickets, by which answers name their writes
         self._rotation = itertools.count()
         """Spreads the pieces over the partitions that may take them."""
         self._owners: Mapping[int, frozenset[str]] = {}
@@ -43,7 +43,7 @@ class Forwarder:
         self.tasks = 0
         """How many tasks are on their way."""
         self.unserved: frozenset[str] = frozenset()
-        """The queues whose tasks this node has read, and that no live node serves."""
+        """The queues whose tasks this node has read, and that no live node serves. They count as paused."""
 
     def serves(self, queue: str) -> bool:
         return not self._served or queue in self._served or self._has_remote(queue)
@@ -96,5 +96,5 @@ class Forwarder:
 
 def _message(piece: TaskSlice) -> TaskBatch:
     batch = piece.own_batch
-    # A delayed task that gets here was due. It must not wait a second time.
+    # A delayed task that gets here was due. Mark its copy so, or the next node would let it wait a second time.
     return enqueued(batch) if batch.due_ms else batch

@@ -3,11 +3,11 @@
 A *line* has the waiting tasks of one value of ``per``, such as one customer. The *store*, a table of waiting tasks
 beside the log, finds its rows by a short hash of the value. The hashes of one handler, or of handlers that share an
 order, lie in one range. A *sweep* goes through that range, and loads the first tasks of each hash. That finds the
-lines of a former owner, and those for which there was no room in memory.
+lines that the partition's former owner has stored, and those for which there was no room in memory.
 
-Two values can have the same hash, because they collide or a rule has changed. If the value whose tasks come first
-is stuck, a sweep would never find the other one. So each owner of the partition reads all rows of a hash once, if a
-sweep has not seen them all. From then on it remembers the values of that hash.
+Two values can have the same hash, because they collide or the handler's ``per`` has changed. If the value whose
+tasks come first is stuck, a sweep would never find the other one. So if a hash has more rows than a sweep reads,
+each owner of the partition reads them all once. From then on it remembers the values of that hash.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ import msgspec
 from oncekeeper.log.delay_port import RANGE_SIZE
 
 PAUSE_MS_PER_LINE = 100
-"""The pause between two sweeps grows by this for each line, up to PAUSE_MS_MAX."""
+"""The pause between two sweeps grows by this for each line that the last sweep has found, up to PAUSE_MS_MAX."""
 PAUSE_MS_MAX = 600_000
 
 
@@ -25,24 +25,26 @@ class HashRange(msgspec.Struct):
     first: int
     """The lowest hash of the range."""
     next_sweep_ms: int
-    """When the next sweep begins at the latest (monotonic clock)."""
+    """When the next periodic sweep begins (monotonic clock)."""
     cursor: int | None = None
     """The hash with which the running sweep goes on. None: no sweep is under way."""
     is_due: bool = False
     """Whether a sweep begins as soon as possible, because the store may have a line that could go on."""
     is_urgent: bool = False
     """Whether a row could not be read because its encryption key is missing. Then the pause before the next sweep
-    is the shortest one, however many lines there are."""
+    is the shortest one, however many lines there are, so that the line goes on soon after the key has come."""
     was_swept: bool = False
-    """Whether this owner of the partition has begun any sweep of it."""
+    """Whether this node has begun any sweep of the range since it got the partition."""
     lines: int = 0
     """How many hashes the running or last sweep has found."""
     crowded: dict[str, bool] = {}
-    """The handlers whose lines have found no room in memory; True if that was because of the size of their tasks.
-    The sweep slows down until they have room, because it would only load more of them."""
+    """The handlers whose lines have found no room in memory. True: because their tasks' arguments are large; False:
+    because the lines are too many. The sweep slows down until they have room, because it would only load more of
+    them."""
     long_hashes: dict[int, dict[bytes, None]] = {}
-    """The hashes that have more rows than a sweep reads. Each has the keys of its lines that have left the memory
-    since the last sweep. The next sweep brings these back, because it may not see their rows."""
+    """The hashes that have more rows than a sweep reads. Each has an ordered set of its values (by their full keys)
+    whose lines have left the memory since the last sweep. The next sweep brings these lines back by key, because it
+    may not reach their rows."""
 
     def wants_sweep(self, now_ms: int) -> bool:
         return self.cursor is not None or self.is_due or now_ms >= self.next_sweep_ms

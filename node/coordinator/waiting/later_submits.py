@@ -1,15 +1,16 @@
 """Keeps a later submit of an id from running in place of the first (pure).
 
-A task's id is a *number*, or the hash of its idempotency *key*. Some logs store every submit of a key. Until a task
-is first claimed, the log tells which of its records is the first (second_copies.py). From then on the ledger does,
-because each claim names a *fingerprint*, a checksum of the submit (dedup/first_submits.py). A later submit that
-differs only in its options is skipped, as a log with an index would leave it out. One with another handler or other
-arguments becomes a dead letter, where such a log would raise KeyConflict.
+A task's id is a *number*, or the hash of its idempotency *key*. Most logs refuse a second submit of a key, but some
+(Kafka) store each one. Until a task is first *claimed*, which is when a node asks to run it, the log tells which of
+its submits is the first (second_copies.py). From then on the *ledger* (the cluster's replicated record of tasks)
+does, because each claim names a *fingerprint*, a checksum of the submit (dedup/first_submits.py). A later submit
+that differs only in its options is skipped, as the other logs would leave it out. One with another handler or other
+arguments becomes a dead letter, where those logs would raise KeyConflict.
 
-In each log, another producer may have invented the number in ``id``. Then two unrelated tasks have one id, and the
-one that comes second becomes a dead letter. Tasks that Oncekeeper has numbered itself get no fingerprint, so that a
-large batch costs nothing more. If another producer names such a number, the node searches the log for the first
-task, and compares the two.
+In any log, a *foreign* producer (one that is not Oncekeeper's client) may have invented a task's number. Then two
+unrelated tasks have one id, and the one that comes second becomes a dead letter. Tasks that Oncekeeper has numbered
+itself get no fingerprint, so that a large batch costs nothing more. If another producer names such a number, the
+node searches the log for the first task, and compares the two. A *piece* is some neighbouring tasks of one batch.
 """
 
 from __future__ import annotations
@@ -56,7 +57,9 @@ def fate_of(piece: TaskSlice, task_id: TaskId, likeness: Likeness) -> Fate:
     """Returns what becomes of a task that is known to be a later submit."""
     if likeness is not Likeness.OTHER_ARGUMENTS or accepts_any_arguments(piece.batch):
         return Fate.SKIPPED
-    # The cluster's notices and the adapter for Celery make their own keys, and ignore a conflict on every log.
+    # The cluster's own tasks (such as notices of dead letters) and those of the adapter for Celery have keys that
+    # Oncekeeper has made. On the other logs their submitters ignore a KeyConflict, so here a conflict is no dead
+    # letter either.
     is_expected = piece.batch.submitted_by == "the cluster" or piece.batch.handler.startswith("celery.")
     return Fate.SKIPPED if is_expected and isinstance(task_id, bytes) else Fate.REFUSED
 
@@ -68,15 +71,16 @@ class LaterSubmits:
     are_stored = False
     """Whether the log stores every submit of an id. Other producers may then write to it themselves."""
     tasks = 0
-    """How many tasks wait for a search."""
+    """How many tasks wait for a search of the log (``Fate.TO_COMPARE``)."""
     _to_search: list[TaskSlice] = field(factory=list, init=False)
     """The pieces for the next search."""
     _searched: list[TaskSlice] = field(factory=list, init=False)
     """The pieces of the search that is under way."""
 
     def is_compared(self, piece: TaskSlice) -> bool:
-        """Whether the log may have other submits of these ids. Not of entries that cannot be decoded, which have no
-        handler: each gets an id of its own."""
+        """Whether the log may have other submits of these ids, and the ledger is new enough to compare them. A
+        piece without a handler stands for log entries that cannot be decoded. Each of these has an id of its own,
+        so it is not compared."""
         may_differ = self.are_stored or not is_keyed(piece)
         return may_differ and self._ledger.version >= FIRSTS_SINCE and bool(piece.batch.handler)
 
@@ -85,6 +89,8 @@ class LaterSubmits:
         return self.is_compared(piece) and self.needs_fingerprints(piece)
 
     def needs_fingerprints(self, piece: TaskSlice) -> bool:
+        """Whether a claim of the tasks must name their fingerprints: they have keys, foreign numbers, or ids for
+        which the ledger knows a fingerprint."""
         if is_keyed(piece) or self._ledger.firsts.has_any(piece.ids):
             return True
         if isinstance(piece, JoinedSlice):
@@ -96,7 +102,8 @@ class LaterSubmits:
         return not has_own_number(header) if self.are_stored else has_given_id(header)
 
     def fingerprints(self, pieces: Sequence[TaskSlice]) -> tuple[bytes, ...] | None:
-        """Returns the field ``fingerprints`` of a Claim or an Admit."""
+        """Returns the fingerprints for a command that claims the pieces or asks for their permits. None: the ledger
+        need not compare. Empty: the tasks have none, so the ledger must refuse each id for which it knows one."""
         if not self.is_compared(pieces[0]):
             return None
         if not any(map(self.needs_fingerprints, pieces)):
@@ -134,21 +141,25 @@ class LaterSubmits:
         age_ms = wall_ms - task.ready_ms
         is_foreign = self._is_foreign(task.batch)
         if firsts.numbers.get(number):
-            # The number had a fingerprint once. A record that is old enough for that to be forgotten may be the
-            # first submit itself, read again because somebody has set Kafka's consumer group back.
+            # The number had a fingerprint once, which the ledger keeps for RECENT_MS after the task's execution. A
+            # record that is older than that may be the first submit itself, read again because somebody has set
+            # Kafka's consumer group back. A newer one is a later submit.
             if standing.state != "executed" or age_ms >= RECENT_MS:
                 return Fate.GOES_ON
             return Fate.INCOMPARABLE if is_foreign else Fate.REFUSED
         if not is_foreign:
             return Fate.GOES_ON
         if standing.state == "cancelled" and not standing.fence:
+            # The id was cancelled before any claim. This task is a later submit if it was stored after that cancel.
             has_waited = task.is_delayed or bool(task.batch.after)
             stored_ms = task.batch.submitted_ms if has_waited else task.ready_ms
             is_later = wall_ms - stored_ms < self._ledger.now_ms - standing.since_ms
         elif standing.state in ("executed", "merged"):
-            # A claim or a merge of this task would have left its fingerprint, unless the task is too old for that.
+            # If this very task had been claimed or merged, it would have left its fingerprint. So another task has
+            # used the id, unless this one is from the time before the ledger kept fingerprints.
             is_later = not 0 < task.ready_ms <= firsts.unknown_until_ms
         else:
+            # The same reasoning for an open task, by the number of its last claim; 0: it has had none.
             is_later = standing.fence > firsts.unknown_until
         return Fate.TO_COMPARE if is_later else Fate.GOES_ON
 

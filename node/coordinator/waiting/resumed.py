@@ -1,9 +1,9 @@
-"""When a queue is resumed, finds its tasks that have waited in the log's store (pure).
+"""Scans the log's store for waiting tasks that have no due time, such as those of a queue that was resumed (pure).
 
-The store is a table beside the log, sorted by due time. The rows of such tasks have no real due time, but a very
-large number that stands for the queue (``when_resumed`` in oncekeeper/log/delay_port.py), so the rows of one queue
-lie beside each other in due order. A scan goes through all such rows of a partition, page by page, and leaves out
-the queues that are paused: their rows are not even read, however many there are.
+The store is a table beside the log, sorted by due time. The rows of a paused queue have no real due time, but a
+very large number that stands for the queue (``when_resumed`` in oncekeeper/log/delay_port.py), so the rows of one
+queue lie beside each other in due order. A scan goes through all such rows of a partition, page by page, and leaves
+out the queues that are paused: their rows are not even read, however many there are.
 
 A partition is scanned when this node gets it, when a queue was paused or resumed, and again at intervals,
 because a write of the partition's former owner may reach the store late. A scan also finds the tasks that wait for
@@ -30,7 +30,7 @@ from oncekeeper.node.coordinator.base.slices import Mailbox
 from oncekeeper.node.coordinator.base.store_requests import ALL, LoadDue, PageLoad
 
 PAGE_ROWS = 1_024
-_END_MS = 2 * WHEN_RESUMED_MS
+_END_MS = 2 * WHEN_RESUMED_MS  # above all numbers that stand in place of a due time
 
 
 @dataclass(slots=True)
@@ -40,17 +40,21 @@ class _Scan:
     after: WaitRow
     """The scan goes on behind this row."""
     page: PageLoad = PageLoad.NONE
-    """Whether the next page is being loaded. It is outdated if the scan must begin again."""
+    """Whether the next page is being loaded. OUTDATED: it is, but the scan has begun again since, so it will be
+    ignored."""
 
 
 class ResumedTasks:
     def __init__(self) -> None:
         self._scans: dict[int, _Scan] = {}
         """The scans that are under way, by partition."""
-        self._epochs: dict[int, int] = {}  # of the partitions that this node owns
-        self._paused: list[int] = []  # the due times of paused queues, ascending
+        self._epochs: dict[int, int] = {}
+        """The partitions that this node owns and reads, each with the number of that ownership."""
+        self._paused: list[int] = []
+        """The number that stands for each paused queue in place of a due time, ascending."""
         self.hash_ranges: Mailbox[tuple[int, int]] = Mailbox()
-        """Where scans have met rows of values: each partition, and the first hash of the range."""
+        """The ranges in which scans have met rows that wait for a value: (partition, first hash of the range). The
+        caller takes them out, and has them searched."""
 
     def pause(self, queues: Iterable[str], epochs: Mapping[int, int]) -> None:
         """Exactly these queues are paused now."""
@@ -91,7 +95,8 @@ class ResumedTasks:
                 yield LoadDue(number, scan.epoch, paused_ms - 1, scan.after, PAGE_ROWS)
 
     def loaded(self, load: LoadDue, rows: Sequence[WaitRow]) -> Sequence[WaitRow]:
-        """Returns those of the rows that may run now."""
+        """Takes a page of a scan. Returns its rows whose wait may be over: all except those that wait for a
+        value."""
         scan = self._scans.get(load.partition)
         if scan is None or scan.epoch != load.epoch:
             return ()
@@ -106,7 +111,8 @@ class ResumedTasks:
                 _before(last.partition, range_start_of(last.due_ms) + RANGE_SIZE) if is_of_value else last
             )
         elif load.until_ms < _END_MS - 1:
-            # Skip the paused queue. Its rows have two due times, with and without ``may_have_run``.
+            # The page has ended just before a paused queue, so skip that queue. Its rows have two numbers: an even
+            # one, and the next for tasks that may have run long ago.
             scan.after = _before(load.partition, load.until_ms + 3)
         else:
             del self._scans[load.partition]

@@ -1,8 +1,9 @@
 """Skips the second copy of a waiting task, for logs that cannot refuse it when it is submitted (pure).
 
-On Kafka every submit of an idempotency *key* is a record, a *copy* of the task. The ledger runs the id once, but
-each copy would wait by its own options: a copy without a delay would start a task that is due tomorrow. So the
-owner of the partition looks for an earlier copy of each task that has a key or a due time:
+On Kafka every submit of an idempotency *key* is a record, a *copy* of the task. The *ledger* (the cluster's
+replicated record of tasks) lets the id run only once, but each copy would wait by its own options: a copy without a
+delay would start a task that is due tomorrow. So the owner of the partition looks for an earlier copy of each task
+that has a key or a due time:
 
 1. among the tasks that it has read, and that the partition's *position* (its committed offset) may not pass yet;
 2. then in the *store* of waiting tasks, beside the log. A task that the position has passed is there, or has ended;
@@ -10,11 +11,13 @@ owner of the partition looks for an earlier copy of each task that has a key or 
 
 A long backlog is *left* in the log, to be read again, and other *streams* (the tasks of one queue, handler and
 priority) overtake it (node/coordinator/backlog.py). So the owner notes the ids at the first read, which goes in the
-order of the log. It looks for earlier copies when a task gets room.
+order of the log. It looks for earlier copies when a task gets room in memory. A *piece* is some neighbouring tasks
+of one batch.
 
-A copy may also be a task that somebody has retried. Then the earlier copy may be gone at any moment. So a copy is
-skipped only if an up-to-date ledger says that nothing has happened to the task yet. From then on
-the ledger tells the copies apart (node/coordinator/waiting/later_submits.py).
+A second copy may also be right: when a person retries a task, it is appended to the log again, and the earlier copy
+may be gone at any moment. So a copy is skipped only if the ledger says that nothing has happened to the task yet.
+The node first makes sure that its replica is up to date (a *Confirm*). Once a task was claimed, the ledger itself
+tells the copies apart (node/coordinator/waiting/later_submits.py).
 """
 
 from __future__ import annotations
@@ -49,14 +52,16 @@ class _Read:
     epoch: int
     """The number of this node's ownership of the partition."""
     first_offsets: dict[TaskId, int] = field(factory=dict)
-    """Where the first copy of each task stands."""
+    """The offset of each task's first copy, until the position may pass it."""
     fingerprints: dict[TaskId, bytes] = field(factory=dict)
     """A checksum of the arguments and options of each first copy, by which a later copy is found to be a repeat or
     a conflict. Tasks whose ids Oncekeeper has given out have none."""
     pieces: dict[StreamName, deque[tuple[int, Ids]]] = field(factory=dict)
-    """The offset and the ids of each piece, in the order of the log."""
+    """For each stream: the offset and the ids of each noted piece, in the order of the log. By these, ids are
+    forgotten again."""
     left: int = 0
-    """How many of the tasks were not looked up yet."""
+    """How many of the noted tasks were not looked up in the store yet. These are the ones that were left in the
+    log."""
 
     def forget(self, offset: int, ids: Ids) -> None:
         for at, task_id in enumerate(ids, offset):
@@ -65,7 +70,10 @@ class _Read:
                 self.fingerprints.pop(task_id, None)
 
     def add(self, piece: TaskSlice) -> None:
-        """A copy that was enqueued when it became due stands for a first submit that has left the store."""
+        """Notes the piece's tasks as first copies, unless an earlier one is noted.
+
+        A delayed task may be appended to the log again when it is due (ENQUEUED). That copy replaces the first one,
+        which has left the store, so it always counts as first."""
         is_enqueued = piece.batch.then == ENQUEUED
         is_compared = is_keyed(piece) or not has_own_number(piece.batch)
         fingerprints = piece.fingerprints if is_compared else []
@@ -84,22 +92,21 @@ class _Look:
 
     pieces: list[TaskSlice]
     firsts: set[TaskId]
-    """Their ids that have no earlier copy among the tasks that this node has read."""
+    """The ids of ``pieces`` that have no earlier copy among the tasks that this node has read."""
     fingerprints: dict[TaskId, bytes | None]
-    """For the tasks of which ``pieces`` has a later copy: the checksum of the first copy's arguments and options;
-    None if it has none."""
+    """For the other ids: the checksum of the first copy's arguments and options; None if it has none."""
 
 
 def may_have_copies(piece: TaskSlice) -> bool:
-    """Whether a second copy could wait differently. Copies without a key are equal, so they differ only after one
-    was rescheduled."""
+    """Whether the tasks may have a second copy that would wait differently. Two submits of a key may have any
+    options. Copies without a key are equal, so they differ only if they are delayed, and one was rescheduled."""
     return bool(piece.batch.keys or piece.batch.due_ms) and piece.batch.then != ENQUEUED
 
 
 @define(eq=False, slots=False)
 class SecondCopies:
     _ledger: m.LedgerReads
-    _partitions: Partitions
+    _partitions: Partitions  # the partitions that this node owns, and how far their positions may move
     _numbers: Iterator[int]
     """Gives out the tickets, by which the store's answers name their questions."""
 
@@ -110,7 +117,7 @@ class SecondCopies:
     _looks: dict[int, _Look] = field(factory=dict, init=False)
     """The questions that the store has not answered yet, by ticket."""
     _looking: Counter[tuple[StreamName, int]] = field(factory=Counter, init=False)
-    """The tasks of ``_looks``, by stream and partition."""
+    """How many tasks ``_looks`` has, by stream and partition."""
     _suspected: dict[TaskSlice, Mapping[TaskId, bytes | None]] = field(factory=dict, init=False)
     """Possible second copies that wait until our replica of the ledger is up to date, each with the fingerprints of
     the first copies. This has nothing to do with tasks in doubt."""
@@ -126,7 +133,8 @@ class SecondCopies:
         return self._looking.get((stream, partition), 0)
 
     def has_room(self, partition: int) -> bool:
-        """Whether further ids of this partition may be noted. A long backlog must not stop other partitions."""
+        """Whether further ids of this partition may be noted, so that it may be read on. Each partition always gets
+        its equal part of LEFT_IDS_MAX, so that a long backlog in one does not stop the others."""
         read = self._read.get(partition)
         if read is None or read.left <= LEFT_IDS_MAX // len(self._partitions):
             return True
@@ -138,7 +146,7 @@ class SecondCopies:
         self._read = {number: read for number, read in self._read.items() if is_current(number, read.epoch)}
 
     def note(self, number: int, epoch: int, pieces: Sequence[TaskSlice]) -> None:
-        """Notes the pieces of a first read, after each of them was admitted or left in the log."""
+        """Notes the pieces of a first read, after each of them has got room in memory or was left in the log."""
         read = self._read.get(number)
         if read is not None:
             self._forget_passed(number, read)
@@ -148,7 +156,8 @@ class SecondCopies:
                 read.add(piece)
 
     def _forget_passed(self, number: int, read: _Read) -> None:
-        """Each stream goes on by itself, because a slow one may hold the position for a day."""
+        """Forgets the ids of tasks that the position may pass. This goes stream by stream, and not by the position
+        itself, because one slow stream may hold that for a day."""
         for stream, pieces in list(read.pieces.items()):
             while pieces:
                 offset, ids = pieces[0]
@@ -158,7 +167,9 @@ class SecondCopies:
             if not pieces:
                 del read.pieces[stream]
         if not read.pieces:
-            read.left = 0  # a second read may join tasks with and without keys in another way
+            # The count may be a little off, because a second read may group tasks with and without keys
+            # differently. Correct it here.
+            read.left = 0
 
     def look_up(self, pieces: list[TaskSlice]) -> m.LookUp:
         """Returns the look-up that asks the store for earlier copies of noted pieces of one partition."""
@@ -213,8 +224,11 @@ class SecondCopies:
         return firsts, others
 
     def _forget_at_rows(self, look: _Look, rows: Iterable[WaitRow]) -> None:
-        """If the topic was created anew, other tasks may wait at the places of ours. Then the store appends ours
-        again, and those copies must count. A task without a row stays noted, because nothing else knows of it."""
+        """Forgets the noted tasks at whose offsets the store has rows.
+
+        If the Kafka topic was created anew, such a row may belong to another task from before. Then the store
+        appends our task to the log again, and that copy must not be skipped as a second one. A task at an offset
+        without a row stays noted, because nothing else knows of it."""
         read = self._read[look.pieces[0].partition]
         taken = {offset for row in rows for offset in range(row.offset, row.end)}
         for piece in look.pieces:
@@ -235,7 +249,8 @@ class SecondCopies:
                 other.firsts |= ids.intersection(other.fingerprints)
 
     def confirmed(self, piece: TaskSlice) -> Iterable[tuple[TaskSlice, Fate]]:
-        """Divides a piece into second copies and the rest."""
+        """Call it after a Confirm. Divides a piece by what becomes of its tasks: those that are no second copies go
+        on."""
         if (firsts := self._suspected.pop(piece, None)) is None:
             return ((piece, Fate.GOES_ON),)
         fates = []
@@ -253,7 +268,7 @@ class SecondCopies:
         if task_id in self._ledger.firsts.bound:
             return False
         standing = self._ledger.describe(task_id)
-        # "held": a reschedule holds the task.
+        # "held": a reschedule is changing the task's time just now. That is no sign that it has run.
         return standing.state == "new" or (standing.state, standing.why) == ("waiting", "held")
 
 

@@ -50,6 +50,7 @@ def answer_of_store(
             return m.DueFetched(FetchDue(rows[:count]), tuple(found), rows[count:])
         case m.LoadLines():
             return load_lines(store, effect)
+        # Do these ids have rows at any place? Also: which rows stand at the offsets of these tasks?
         case m.LookUp(ticket, read, by_id=True):
             whole = LogPosition(read[0].partition, read[0].base, read[-1].end - read[0].base)
             stored = store.having_rows([task_id for tasks in read for task_id in tasks.batch.ids])
@@ -59,8 +60,8 @@ def answer_of_store(
 
 
 def fingerprints_in(store: WaitStore, ids: Collection[TaskId]) -> dict[TaskId, bytes | None]:
-    """Returns the fingerprints of tasks that have rows; None if a row cannot be decoded. For more than
-    FETCHED_BY_ID_MAX tasks all are None, and the caller asks for them in parts."""
+    """Returns a checksum of the arguments and options of each task, from its row. It is None if the row cannot be
+    decoded. For more than FETCHED_BY_ID_MAX tasks all are None, and the caller asks for them in parts."""
     found: dict[TaskId, bytes | None] = dict.fromkeys(ids)
     if not ids or len(ids) > FETCHED_BY_ID_MAX:
         return found
@@ -72,7 +73,7 @@ def fingerprints_in(store: WaitStore, ids: Collection[TaskId]) -> dict[TaskId, b
 
 
 def _standing(store: WaitStore, read: Fetched) -> Iterator[WaitRow]:
-    """Yields the rows of exactly these tasks.
+    """Yields the rows that stand at the offsets of these tasks, and really have these tasks.
 
     Rows of other tasks may have the same offsets, if a topic was deleted and made anew:
     it begins at offset 0 again.

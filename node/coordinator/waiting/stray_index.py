@@ -1,12 +1,13 @@
 """Lists for each value the tasks that wait for a permit, in all partitions (strays.py; pure).
 
-A *value* is what ``per`` names, such as one customer, and a task needs the ledger's *permit* for it to run. The
-value's waiting tasks in one partition are a *line*. A *dependent* waits for other tasks, and a *flow* is a task
-with all its descendants.
+A *value* is what ``per`` names, such as one customer, and its *key* is a hash of it. A task needs a *permit* for
+its value from the *ledger* (the cluster's replicated record of tasks) to run; that is its *turn*. The value's
+waiting tasks in one partition are a *line*. A *dependent* waits for other tasks. A *flow* is a task with all its
+descendants, and a *walk* finds out whether it is over.
 
-The index is needed while there are *strays*: ordered tasks that may stand in any partition, because they were
-submitted without their rule. A task that waits for a time or for other tasks is kept aside, and takes its place
-when that wait is over.
+An *order* is a rule under which a value's tasks start as they were submitted. The index is needed while there are
+*strays*: tasks of an order whose submitter did not know the rule, and so may have put them into any partition. A
+task that waits for a time or for other tasks is kept aside, and takes its place when that wait is over.
 """
 
 from __future__ import annotations
@@ -37,8 +38,10 @@ class _Neighbours(msgspec.Struct, frozen=True, gc=False):
     """With ``partition``: where the first of them stands."""
     submitted_ms: int
     ids: Ids
-    strayed_from: str  # their order if they lack its rule, else ""
-    dependent: TaskBatch | None  # their message without its bodies, if they may be waiting for other tasks
+    strayed_from: str
+    """If they are strays: the name of their order. Else ""."""
+    dependent: TaskBatch | None
+    """Their message without the arguments, if they may be waiting for other tasks. Else None."""
 
     def __lt__(self, other: _Neighbours) -> bool:
         return self.offset < other.offset
@@ -48,7 +51,8 @@ class FirstOfValue(NamedTuple):
     """The first task of a value in one partition. These sort by their submits."""
 
     submitted_ms: int
-    serial: int  # orders the tasks that one program has submitted in a millisecond
+    serial: int
+    """From the task's id. It orders the tasks that one program has submitted in the same millisecond."""
     partition: int
     offset: int
     id: TaskId
@@ -58,12 +62,14 @@ class _Value(msgspec.Struct, gc=False):
     ready: dict[int, list[_Neighbours]] = {}
     """The tasks that wait only for a permit: for each partition, a heap by offset."""
     timed: list[tuple[int, _Neighbours]] = []
-    """The tasks that may be waiting for a time: a heap by their due times. New tasks begin here."""
+    """The tasks that may be waiting for a time: a heap by their due times (wall clock; 0: none). New tasks begin
+    here."""
     dependents: list[_Neighbours] = []
     """The tasks whose time has come, and that wait for other tasks."""
     confirmed: dict[int, TaskId] = {}
-    """For each partition: the task that was first in the line when our replica of the ledger was last found to be
-    up to date. That task may pass the ``dependents``."""
+    """A line may overtake the ``dependents`` only if they really still wait, and a lagging replica of the ledger
+    cannot tell. For each partition, this is the line's first task at the time when our replica was last found to be
+    up to date. That task may overtake them."""
 
 
 def needs_permit(ledger: LedgerReads, task_id: TaskId) -> bool:
@@ -89,15 +95,17 @@ def _waits_of(entry: Entry) -> tuple[int, bool]:
 class StrayIndex:
     def __init__(self, ledger: LedgerReads, flows: Flows) -> None:
         self._ledger = ledger
-        self._flows = flows
+        self._flows = flows  # knows what the walks of flows have found
         self.strays = Counter[str]()
-        """How many entries of each order are strays."""
-        self.has_times = False  # whether it has taken in a due time, which a reschedule may change
+        """For each order: how many of its ``_Neighbours`` are strays."""
+        self.has_times = False
+        """Whether any task with a due time was ever added. A reschedule may make such a time wrong."""
         self._values: OrderedDict[bytes, _Value] = OrderedDict()
         """The tasks of each value, by its key. ``tidy`` goes on with the first."""
 
     def add(self, entry: Entry, keys: list[bytes], strayed_from: str) -> None:
-        """``keys``: the value of each task."""
+        """Adds tasks that a search has found. ``keys``: the value of each. ``strayed_from``: as in
+        ``_Neighbours``."""
         item = entry.item
         due_ms, is_dependent = _waits_of(entry)
         dependent = item.batch.without_bodies() if is_dependent else None
@@ -177,7 +185,7 @@ class StrayIndex:
         ]
 
     def timed_before(self, key: bytes, head: FirstOfValue) -> frozenset[TaskId]:
-        """Returns the tasks that this one would pass because their time has not come."""
+        """Returns the earlier tasks of the value that ``head`` would overtake, because their time has not come."""
         return frozenset(
             task_id
             for _, tasks in self._values.get(key, _Value()).timed
@@ -187,7 +195,8 @@ class StrayIndex:
         )
 
     def needs_confirm(self, key: bytes, partition: int, first: TaskId) -> bool:
-        """Whether this first task of a line would pass a dependent that waits only in a lagging replica's view."""
+        """Whether this first task of a line would overtake a dependent, and the node has not made sure yet that its
+        replica of the ledger is up to date."""
         value = self._values.get(key)
         return value is not None and bool(value.dependents) and value.confirmed.get(partition) != first
 
@@ -196,7 +205,8 @@ class StrayIndex:
             value.confirmed[partition] = first
 
     def tidy(self, values_max: int, wall_ms: int) -> None:
-        """Goes through the next values, because nobody asks for those that only other nodes have."""
+        """Forgets the finished tasks of the next ``values_max`` values. ``firsts`` does that, too, but is never
+        called for a value whose lines are all on other nodes."""
         for _ in range(min(values_max, len(self._values))):
             key = next(iter(self._values))
             self._values.move_to_end(key)

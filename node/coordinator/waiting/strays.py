@@ -1,25 +1,28 @@
 """Keeps the order of a value whose tasks stand in several partitions (pure).
 
-A *value* is what ``per`` names, such as one customer. An *order* is a rule of ``per`` under which a value's tasks
-start as they were submitted; several handlers may share one. The waiting tasks of a value in one partition are its
-*line*, and the first asks the ledger for a *permit* to run.
+With ``per="customer"``, each customer is a *value*, named by a hash, its *key*. An *order* is a rule of ``per``
+under which a value's tasks start as they were submitted; several handlers may share one. The waiting tasks of a
+value in one partition are its *line*, and the first asks the *ledger* (the cluster's replicated record of tasks)
+for a *permit* to run. Tasks that wait for long are in the *store*, a table beside the log.
 
-A submitter chooses the partition by the handler's rule, so that a value has one line. A *stray* is a task whose
-submitter lacked the rule: another Kafka producer, a client that no node has answered, or older code. So it may
-stand anywhere, and its value has a line (value_line.py) in each such partition.
+A submitter chooses the partition by the handler's rule, so that a value has one line. Clients get the rules from
+the nodes. A *stray* is a task whose submitter lacked the rule: another Kafka producer, a client that could reach no
+node, or older code. So it may stand anywhere, and its value has a line (value_line.py) in each such partition.
 
-While an order has strays, each node also reads the partitions of the others (``StraySearch``), and lists the
-tasks that it finds (stray_index.py). The first task of a line may then ask for a permit only if a search has begun
-after it was read, and no line of its value has a first task that was submitted earlier. Only first tasks are
-compared, so one of them can always go on, whatever the submitters' clocks show. A task that is still waiting for
-its time or for other tasks does not count. Before a line passes it, the node makes sure that it still waits: by
-letting its replica of the ledger catch up (``Confirm``), by searching the tasks that it waits for, and after a
-reschedule by a new index.
+While an order has strays, each node also reads the partitions of the others (a *search*), and lists the tasks that
+it finds in an *index* (stray_index.py). The first task of a line may then ask for a permit only if a search that
+began after this task was read has ended, and no line of its value has a first task that was submitted earlier. Only
+first tasks are compared, so one of them can always go on, whatever the submitters' clocks show.
+
+A line may overtake an earlier task that still waits, but the node first makes sure that it does. If the task waits
+for other tasks, the node lets its replica of the ledger catch up (``Confirm``). If it waits for their descendants,
+too, the node looks these up. If it waits for a time, and somebody has rescheduled tasks, the node makes a new
+index.
 
 Reading everything costs time, so the ledger says until when an order may have strays (``NoteStrays``). A node that
-knows of one moves that time on, and until then all nodes keep an index, so that a stray may wait for long.
-Nodes also search once for a new order, and once for the tasks from before their start, because nobody may
-have read those.
+knows of a stray keeps moving that time on, and until then all nodes keep an index. So a stray may wait for as long
+as it needs. A stray that no node has read yet is not noted. So nodes also search once for a new order, and once for
+the tasks from before their own start.
 """
 
 from __future__ import annotations
@@ -47,34 +50,37 @@ from oncekeeper.raft.ledger.value_table import SUBMITS_SINCE
 from oncekeeper.worker.messages import HandlerInfo
 
 NOTED_MS = 120_000
-"""How long nodes go on searching after the last stray. More may come: a client asks for new rules once a minute."""
+"""How long nodes go on searching after the last stray. More may come, because a client with an old rule asks for
+new ones only once a minute."""
 NOTE_AGAIN_MS = 1_000
 """How often a node considers telling the ledger of its strays."""
 KEEP_INDEX_MS = 2_000
 """After an index was made, reschedules do not drop it for so long."""
-LOOK_MS = 50
-LOOK_VALUES = 256  # in one look, during which the event loop does nothing else
+LOOK_MS = 50  # how often the lines that wait for another partition are checked
+LOOK_VALUES = 256  # lines or values in one such check, during which the event loop does nothing else
 
-# If a line has waited so long for a task that does not move, the index is made anew. That task may have left the
-# partition in which it was found.
+# If a line has waited so long for a task that does not move, the index is made anew. The entry may be outdated, for
+# example because the task was appended to another partition, whose owner serves its queue.
 RENEW_MS_MIN = 10_000
 RENEW_MS_MAX = 600_000
 
 _Wake = Callable[[int, bytes], None]
-"""Is called with the partition and value of a line that may go on now."""
+"""Is called with the partition and the value's key of a line that may go on now."""
 
 
 class _Order(NamedTuple):
-    """What a handler declares that keeps an order: the order's ``name``, the text of its ``rule``, and its
-    ``queue``."""
+    """What a handler with an order declares."""
 
-    name: str
-    rule: str
+    name: str  # the name that several handlers share, else the handler's own
+    rule: str  # the handler's rule of ``per``, as text
     queue: str
+    """The handler's queue. If queues have partitions of their own, a search reads only the partitions of such
+    queues."""
 
 
 class _HeldLine(NamedTuple):
-    """The task of another line for which a line waits, and since when nothing has moved for their value."""
+    """The task of another line for which a line waits, and since when nothing has moved for their value (monotonic
+    clock)."""
 
     awaited: TaskId
     since_ms: int
@@ -91,7 +97,7 @@ class _Passing(NamedTuple):
 @define(eq=False, slots=False)
 class Strays:
     _ledger: LedgerReads
-    _partitions: Partitions
+    _partitions: Partitions  # the partitions that this node owns, and how far it has read each
     _numbers: Iterator[int]
     """Gives out the tickets, by which answers name their requests."""
     _flows: Flows
@@ -102,11 +108,12 @@ class Strays:
     they are made again."""
     _orders: dict[str, _Order] = field(factory=dict, init=False)  # by handler
     _started_ms = 0
-    """When this node first knew its handlers (wall clock). Nobody may have read the tasks from before."""
+    """When this node first knew its handlers (wall clock); 0: not yet. Older tasks may be strays that no node has
+    read and noted, so they need one search."""
     _has_searched = False
     """Whether any search has ended since then."""
     _met_ms: dict[str, int] = field(factory=dict, init=False)
-    """For each order whose strays have entered a line lately: when the last one did."""
+    """For each order whose strays this node has met lately: when it met the last one (monotonic clock)."""
     _awaiting_task: OrderedDict[tuple[int, bytes], _HeldLine] = field(factory=OrderedDict, init=False)
     """The lines that wait for an earlier task of their value in another partition. Here and below, a line is named
     by its partition and the key of its value."""
@@ -119,17 +126,21 @@ class Strays:
     """The lines that would overtake delayed tasks, whose times in the index may be outdated by a reschedule. They
     wait for a new index."""
     _awaited_index: dict[tuple[int, bytes], _Passing] = field(factory=dict, init=False)
-    """The lines that have waited for the present index. They do not wait again for the same tasks: their turn came
-    before any reschedule that this index lacks."""
+    """What ``_awaiting_index`` was before the present index was made. These lines do not wait again to overtake the
+    same tasks. Their first task was ready before the index was made, so a reschedule that the index lacks came too
+    late to change the order."""
     _awaiting_confirm: dict[tuple[int, bytes], TaskId] = field(factory=dict, init=False)
     """The lines that would overtake a task which waits for other tasks, each with its first task. A lagging replica
     of the ledger may not show that this wait is over, so they wait until ours is surely up to date."""
     confirming: dict[int, dict[tuple[int, bytes], TaskId]] = field(factory=dict, init=False)
     """The same lines, once the node has begun to check its replica (``Confirm``), by the ticket of that check."""
     _index: StrayIndex | None = None
-    """The waiting tasks of all partitions, by value. None while no order may have strays."""
-    _ends: Mapping[int, int] = field(factory=dict, init=False)  # up to which the index has the partitions
-    _has_store = False  # whether the index also has the tasks that wait in the store beside the log
+    """The waiting tasks of all partitions, by value. None before the first search, and after the index was dropped
+    because it is outdated or no longer needed."""
+    _ends: Mapping[int, int] = field(factory=dict, init=False)
+    """For each partition of the log: the offset up to which searches have read it into the index. The next search
+    goes on there."""
+    _has_store = False  # whether the index also has the tasks that wait in the store
     _covered: dict[int, int] = field(factory=dict, init=False)
     """For each of our partitions: the tasks below this offset were in the log before the last finished search
     began. Only such a task can be compared with the index, because an earlier one may be missing there
@@ -140,8 +151,9 @@ class Strays:
     """The step of the search that was not given to the caller yet, if any."""
     _wanted: dict[int, int] = field(factory=dict, init=False)
     """For each partition: the offset that the next search must cover. A task from the store may lie beyond what
-    this node has read of the log."""
-    _is_outdated = False  # whether the index must be dropped when its search has ended
+    this node has read of the log. Any entry, even 0, makes a search begin."""
+    _is_outdated = False
+    """Whether the index must not be used any more. It is dropped when the next search begins."""
     _now_ms = 0
     """The monotonic clock at the last ``poll``."""
     _look_ms = 0
@@ -150,10 +162,11 @@ class Strays:
     """When ``notes`` are next made."""
     _wall_ms = 0
     """The wall clock at the last ``poll``."""
-    _has_old_times = False  # whether a task of the index may have been rescheduled
+    _has_old_times = False
+    """Whether a task of the index may have been rescheduled, so that its due time there is wrong."""
     _keep_index_until_ms = 0
-    """Before this time, a reschedule does not drop the index. Otherwise a stream of them would hold back all
-    lines."""
+    """Before this time, a reschedule does not drop the index. Otherwise frequent reschedules would let no search
+    finish, and hold back all lines."""
     _renew_ms = RENEW_MS_MIN
     """How long a line waits for a task that does not move before the index is made anew. It doubles each time."""
 
@@ -168,7 +181,8 @@ class Strays:
         self._started_ms = self._started_ms or wall_ms
 
     def meet(self, batch: TaskBatch, rule: ValueRule) -> None:
-        """These tasks enter a line. ``rule``: the one that they obey."""
+        """These tasks enter a line. Notes it if they are strays. ``rule``: the one that they obey. Ledgers before
+        the version SUBMITS_SINCE cannot record strays, so there this class does nothing."""
         order = self._orders.get(batch.handler)
         if order is None or batch.per == order.rule or self._ledger.version < SUBMITS_SINCE:
             return
@@ -178,7 +192,11 @@ class Strays:
             self._met_ms[order.name] = self._now_ms
 
     def was_read(self, pieces: Iterable[TaskSlice]) -> None:
-        """A stray with a delay or ``after`` enters its line much later. All nodes must have listed it by then."""
+        """Notes strays with a delay or ``after`` as soon as they are read, and starts a search.
+
+        Such a task enters its line only when its wait is over. Other nodes must be searching by then, or their
+        lines would overtake it. Pieces with a ``row`` come from the store, so they were noted when they were read
+        from the log."""
         for piece in pieces if self._orders else ():
             batch = piece.batch
             order = self._orders.get(batch.handler)
@@ -213,7 +231,8 @@ class Strays:
     # --- lines ------------------------------------------------------------------------------------------------
 
     def hold_back(self, key: bytes, piece: TaskSlice, offset: int, wall_ms: int) -> bool:
-        """Whether the first task of a line must wait for another partition. Its line is woken later."""
+        """Whether the first task of a line, at ``offset`` of the piece, must not ask for its permit yet. If so, its
+        line is woken later."""
         order = self._orders.get(piece.batch.handler)
         if order is None or self._ledger.version < SUBMITS_SINCE:
             return False
@@ -231,7 +250,8 @@ class Strays:
             return True
         head = FirstOfValue(piece.batch.submitted_ms, serial_of(task_id), partition, offset, task_id)
         firsts = self._index.firsts(key, wall_ms)
-        # This comes first, so that all lines of a value compare the same tasks.
+        # Find out first which flows are over. Until then the index takes their dependents for waiting, so two lines
+        # of the value might compare different tasks.
         if flows := self._index.unknown_flows(key):
             for flow in flows:
                 self._flows.ask_for(flow)
@@ -319,7 +339,8 @@ class Strays:
     def _list(self, entry: Entry) -> None:
         batch = entry.item.batch
         order = self._orders.get(batch.handler)
-        # A task that is enqueued when it is due gets a new offset then, and its turn from there.
+        # A delayed task with ENQUEUE is appended to the log again when it is due. Only that copy has a place in the
+        # order, so this one is not listed.
         if order is None or self._index is None or batch.then == ENQUEUE:
             return
         rule = _rule_of(order, batch)
@@ -379,7 +400,8 @@ class Strays:
             self._renew_ms = RENEW_MS_MIN
 
     def _search_if_noted(self) -> None:
-        """The node that has noted a waiting stray may die. Another one must then move the ledger's time on."""
+        """Starts a search if the ledger says that an order may have strays. The node that has noted them may die.
+        Then this one must know them, too, to keep moving the ledger's time on."""
         until_ms = self._ledger.values.strays_until_ms
         if any(until_ms.get(order.name, 0) > self._ledger.now_ms for order in self._orders.values()):
             for partition in self._partitions.all_epochs():
@@ -391,6 +413,8 @@ class Strays:
         soon_ms = self._ledger.now_ms + NOTED_MS // 2
         notes = {name: NOTED_MS for name in self._with_strays() if until_ms.get(name, 0) < soon_ms}
         if self._has_store and not self._is_outdated:
+            # The index is complete. For an order of which the ledger has no note yet, 0 says "searched, and no
+            # stray found".
             notes = {order.name: 0 for order in self._orders.values() if order.name not in until_ms} | notes
         self.notes[:] = [NoteStrays(name, ms) for name, ms in notes.items()]
 
@@ -411,15 +435,23 @@ class Strays:
 
 
 def _earlier(head: FirstOfValue, firsts: Mapping[int, FirstOfValue], has_waited: bool) -> TaskId | None:
-    """Returns the task for which the first one of a line must wait."""
+    """Returns the task for which ``head``, the first one of a line, must wait; None if it may go on.
+
+    ``firsts``: each partition's first ready task of the value, by the index. ``has_waited``: the head had a delay
+    or ``after``."""
     own = firsts.get(head.partition)
     if own is not None and own.offset <= head.offset:
-        # The line may lack an earlier task of its own partition: a stray has no reservation while it waits.
+        # If the index has an earlier task in the head's own partition, wait for that one. The line may not know it:
+        # a line keeps a place for a waiting task only if that task was submitted with the rule.
         earliest = min(firsts.values()) if own.id == head.id else own
         return None if earliest.id == head.id else earliest.id
     if not has_waited:
-        return None  # the search does not look for such a task, because it is in another queue
-    # Only its owner knows that its wait is over. Other lines may wait for the task behind it, so that counts, too.
+        # The search has covered the head's offset, and yet the index lacks it. So it was submitted to another queue
+        # than its handler's, which no search reads.
+        return None
+    # The index still takes the head for waiting, and so do other nodes. They see the next task of this partition as
+    # its first, and may be waiting for that one. So the head also goes on if that next task is the earliest.
+    # Otherwise the lines would wait for each other.
     earliest = min([head, *firsts.values()])
     return None if earliest.partition == head.partition else earliest.id
 

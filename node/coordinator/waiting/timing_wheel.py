@@ -42,8 +42,10 @@ class TimingWheel(Generic[T]):
         """The due time of each item."""
         # A slot is an ordered set. All that is in a slot is due after ``_at``.
         self._slots: list[dict[T, None] | None] = [None] * (_LEVELS * _SLOTS)
-        self._occupied = [0] * _LEVELS  # a bit a slot
-        # A heap of the items that are due at or before ``_at``. It may still have entries of cancelled items.
+        """The slots of all levels, level after level. None: the slot is empty."""
+        self._occupied = [0] * _LEVELS  # for each level: a bit mask of its slots that are not empty
+        # A heap of the items that are due at or before ``_at``: (due time, serial, item). It may still have entries
+        # of cancelled items.
         self._behind: list[tuple[int, int, T]] = []
         self._serials = itertools.count()
         """Keeps the items of one millisecond in ``_behind`` in the order of their insertion."""

@@ -1,16 +1,20 @@
 """Decides which lines stay in memory, and what each does next (pure).
 
 A *line* has the waiting tasks of one value of ``per``, such as one customer (value_line.py). It may *ask* the
-ledger for a *permit* to run its first task, *load* more tasks from the *store* (a table of waiting tasks beside the
-log), or be *evicted*: its tasks go to the store, and the node forgets it.
+*ledger* (the cluster's replicated record of tasks) for a *permit* to run its first task, *load* more tasks from the
+*store* (a table of waiting tasks beside the log), or be *evicted*: its tasks go to the store, and the node forgets
+it.
 
 Every task is read, however many wait before it, so a flood of one value hides no other value. What does not fit
 into memory goes to the store: the later tasks of a long line, lines that are *blocked* for long (their value has no
-free permit), and further lines of a handler that has many already. The order depends on none of this.
+free permit), and further lines of a handler that has many already. None of this can change the order in which a
+value's tasks start.
 
 A *sweep* finds the lines that are only in the store. It goes through the range of hashes under which one handler's
 lines are stored. A line's *overflow* has whole batches that hold only its value, and are not listed task by task
-yet. Tasks with large arguments are *heavy*, and ``piece.weight`` is 0 for all others.
+yet. Tasks with large arguments are *heavy*, and ``piece.weight`` is 0 for all others. A *group* is the lines of one
+partition and handler that queue up to ask: (partition, handler, whether their next task needs a permit of its own,
+and is not just merged into another).
 """
 
 from __future__ import annotations
@@ -40,8 +44,8 @@ from oncekeeper.node.coordinator.waiting.value_line import (
 from oncekeeper.node.coordinator.waiting.value_lines import LineGroup, OwnedLines, ValueLines
 
 READY_IDLE = 120
-"""A line that is not blocked stays in memory this many times as long as a blocked one."""
-LEAVING_MAX = 1_024  # idle lines that are evicted without giving way to the event loop
+"""A line that only waits for its group's turn to ask stays in memory this many times as long as a blocked one."""
+LEAVING_MAX = 1_024  # the most idle lines that are evicted at once, without giving way to the event loop
 
 
 @define(eq=False, slots=False)
@@ -50,10 +54,10 @@ class ValueCache:
     _ledger: LedgerReads
     _bodies: BodyRoom
     """Counts the bytes of the heavy tasks in memory."""
-    _lines: ValueLines
+    _lines: ValueLines  # all lines in memory, with the lists of those that have changed, and that wait to ask
 
     _idle_check_ms = 0
-    """When to look for idle lines again."""
+    """When to look for idle lines again (monotonic clock)."""
 
     def examine(self) -> None:
         """Decides for each line that has changed what it does next, and how much of it stays in memory."""
@@ -94,17 +98,18 @@ class ValueCache:
             owned.wanted[line.key] = line
 
     def _is_crowded(self, line: ValueLine, first: InLine, group: LineGroup) -> bool:
-        """Whether the line must leave the memory, because too many lines of its handler wait to ask. If there are
-        too many, it also slows down the sweep, which would only bring more."""
+        """Whether the line must leave the memory, because too many lines of its group wait to ask. In that case
+        this also slows down the sweep, which would only bring more."""
         is_heavy = first.piece.weight > 0 and group[2] and self._lacks_bytes(first)
         if self.has_room(group, is_heavy) or not self._lines.may_store:
             return False
         self.hash_range(line.partition, line.short_hash).crowded[group[1]] = is_heavy
-        # Lines from a sweep have waited, so they get some more room.
+        # A line that a sweep has brought has waited in the store already. So it gets some more room than a new one.
         return not (line.is_swept and self.has_room(group, is_heavy, 2 * self._settings.sweep_rows))
 
     def has_room(self, group: LineGroup, is_heavy: bool, more: int = 0) -> bool:
-        """Whether a further line may wait in memory to ask. A heavy one may only if no line of its group waits, and
+        """Whether a further line of the group may wait in memory to ask. ``more``: lines beyond the usual bound.
+        ``is_heavy``: its tasks are heavy, and memory is short. Then it may only if no line of its group waits, and
         no task of its handler and partition has a permit that it has not used yet."""
         waiting = len(self._lines.ready.get(group, ()))
         if is_heavy:
@@ -136,6 +141,8 @@ class ValueCache:
             self._lines.store(line, slices_of(self._lines.take(line, [*islice(line.present(), kept, None)])))
 
     def evict(self, line: ValueLine, needs_sweep: bool) -> None:
+        """Sends the line's tasks to the store. ``needs_sweep``: no permit that becomes free will bring the line
+        back, so a sweep must."""
         if self._lines.may_store:
             self._cut(line, 0)
             if line.state is not ASKING:  # such a line is examined again when it has asked
@@ -166,7 +173,8 @@ class ValueCache:
         return hash_ranges[first]
 
     def evict_idle(self) -> None:
-        """Evicts lines that make no progress. The committed offset cannot pass a task that is only in memory."""
+        """Evicts lines that make no progress. The partition's committed offset cannot pass a task that is only in
+        memory, so they would hold it back."""
         lines = self._lines
         idle_ms = self._settings.idle_ms
         if lines.now_ms < self._idle_check_ms or not lines.may_store:
@@ -183,7 +191,8 @@ class ValueCache:
         lines = self._lines
         idle_ms = self._settings.idle_ms
         for waiting in filter(None, lines.ready.values()):
-            # Large tasks that have a permit come back from the store only if their handler has room for them.
+            # If memory for heavy tasks is short, evict their lines as soon as blocked ones. They may take the room
+            # for which tasks that have a permit already are waiting in the store.
             since_ms = lines.now_ms - (1 if self._lacks_bytes(_first(waiting[0])) else READY_IDLE) * idle_ms
             while waiting and waiting[0].active_ms < since_ms:
                 yield waiting.popleft(), True
@@ -191,7 +200,9 @@ class ValueCache:
             if line.state is ASKING:
                 continue
             if line.key in lines.owned[line.partition].wanted:
-                if self._bodies.free <= 0:  # nothing is loaded now, and these lines may take the room
+                # The line waits for a load. But nothing is loaded while the memory for heavy tasks is full, and it
+                # may be such lines that fill it.
+                if self._bodies.free <= 0:
                     yield line, True
             elif line.active_ms < lines.now_ms - idle_ms:
                 if (head := line.head()) is not None and lines.free(line, head):

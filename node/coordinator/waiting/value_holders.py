@@ -1,13 +1,16 @@
 """Goes through the permits of a node's partitions at intervals, and mends what would keep a value waiting (pure).
 
-With ``per``, a task may start only with the ledger's *permit* for its *value*, such as one customer. That task is
-the permit's *holder*. The permit carries the *rule* of ``per``, such as a limit or a debounce. If the handler's
-code has a newer rule, the permit gets that one.
+With ``per``, a task may start only with a *permit* for its *value*, such as one customer. The *ledger* (the
+cluster's replicated record of tasks) has all permits. That task is the permit's *holder*. The permit carries the
+*rule* of ``per``, such as a limit or a debounce. If the handler's code has a newer rule, the permit gets that one.
 
-The task that holds a permit is usually in the node's hands, or the first of its line (the waiting tasks of its
-value). But a former owner may have asked for it, and an earlier task may have joined the line since. Or its
-debounce is over, but its row in the store of waiting tasks has the time of an older rule or a wrong clock. So the
-node looks by id for each holder that it does not have.
+A holder is usually in the node's memory, about to run, or the first of its *line* (the waiting tasks of its value).
+In two cases it is not, and its value would wait for ever or too long. The partition's former owner may have asked
+for the permit, and an earlier task may have joined the line since. Or the holder's debounce is over, but its row in
+the *store* of waiting tasks has a later time, from an older rule or a wrong clock. So the node looks by id for each
+holder that it does not have.
+
+A *round* goes through all permits once, in *steps*.
 """
 
 from __future__ import annotations
@@ -28,30 +31,31 @@ from oncekeeper.raft.ledger.commands import ChangeRule, Outcome
 from oncekeeper.raft.ledger.value_table import IN_TURNS_SINCE, Permit
 
 STEP_PERMITS = 256  # in one step, during which the event loop does nothing else
-STEP_MS = 10
+STEP_MS = 10  # the pause between two steps
 
 
 @define(eq=False, slots=False)
 class ValueHolders:
     _settings: ValueSettings
     _ledger: LedgerReads
-    _lanes: Lanes
-    _lines: ValueLines
-    _store: Delays
+    _lanes: Lanes  # knows the handlers, and so their present rules
+    _lines: ValueLines  # the lines of this node's partitions
+    _store: Delays  # knows which tasks of the log and the store are in memory
 
     found: Mailbox[TaskSlice] = field(factory=Mailbox, init=False)
     """Holders that were taken out of their lines. The caller must decide anew where they wait."""
     changes: Mailbox[ChangeRule] = field(factory=Mailbox, init=False)
-    """For the next proposal. If they are lost, the next round finds them again."""
+    """Commands for the next proposal, which give permits their handler's new rule. If they are lost, the next round
+    makes them again."""
     _look_ms = 0
-    """When the next step is due."""
+    """When the next step is due (monotonic clock)."""
     _rest: list[Permit] = field(factory=list, init=False)
     """The permits that this round has not reached yet."""
     _sought: dict[TaskId, tuple[int, int]] = field(factory=dict, init=False)
-    """For each holder that this round has looked for: when it was looked for first, and last. The pauses double,
-    because most holders are not lost."""
+    """For each holder that this round has found unclaimed: when the node first looked for it, and when last. The
+    pauses between looks double, because most holders are not lost, but wait for a worker."""
     _sought_before: dict[TaskId, tuple[int, int]] = field(factory=dict, init=False)
-    """The same in the round before. A holder that is not sought again is forgotten with it."""
+    """The same for the round before. An entry that this round does not take over is forgotten."""
 
     def next_look_ms(self) -> int | None:
         return self._look_ms if self._rest else None
@@ -71,13 +75,15 @@ class ValueHolders:
                 if self._could_go_on(permit, wall_ms):
                     self._seek(permit, now_ms)
         del self._rest[-STEP_PERMITS:]
-        if not self.changes:  # else the node cannot propose now
+        # If the last changes are still there, the node cannot propose now. Do not pile up more.
+        if not self.changes:
             self.changes += [ChangeRule(ids_of(ids), rule) for rule, ids in changed.items()]
         self._look_ms = now_ms + (STEP_MS if self._rest else self._settings.idle_ms)
 
     def _waiting_for(self, permit: Permit) -> list[OwnedLines]:
         """Returns our partitions in which the holder may be: the one that the permit names, and each one with a
-        line of its value, because the holder may have been forwarded there."""
+        line of its value, because the holder may have been moved to that partition, whose owner serves its
+        queue."""
         key = permit.key
         owned = self._lines.owned.values()
         return [
@@ -94,6 +100,8 @@ class ValueHolders:
         return rule if rule is not None and rule != permit.rule and rule.is_like(permit.rule) else None
 
     def _could_go_on(self, permit: Permit, wall_ms: int) -> bool:
+        """Whether the holder has had its permit for a while, and neither a debounce nor a limit explains why it has
+        not started."""
         now_ms = self._ledger.now_ms
         if permit.since_ms >= now_ms - self._settings.idle_ms or permit.debounce_left_ms(wall_ms, now_ms):
             return False
@@ -121,7 +129,9 @@ class ValueHolders:
         elif owned.partition != permit.partition or not self._store.is_in_hand(
             permit.partition, permit.offset
         ):
-            # Only the row of a retry can have a time that a person has chosen.
+            # The holder's row may have a due time. If the node has set that time for a debounce, it may be wrong,
+            # so fetch the row whatever it says (ALL). But a person may have rescheduled a retry or an ordinary
+            # task, so such a row is fetched only if it is due by the permit's own time.
             is_our_time = permit.rule.merges and self._ledger.describe(permit.id).why != "retry"
             owned.missing_holders[permit.id] = ALL if is_our_time else permit.due_ms + MOVE_STEP_MS
             self._lines.has_met_rules = True

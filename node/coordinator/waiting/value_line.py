@@ -1,14 +1,15 @@
 """The tasks of one value that wait for a permit. This file alone decides which of them is next (pure).
 
 With ``per="customer"``, each customer is a *value*. A task may start only with a *permit* for its value, for which
-the node *asks* the ledger. The tasks of a value that have no permit yet are its *line*, in the order of their
-offsets in the *log*, the partition to which they were submitted.
+the node *asks* the *ledger* (the cluster's replicated record of tasks). The tasks of a value that have no permit
+yet are its *line*, in the order of their offsets in the *log*, the partition to which they were submitted.
 
 A line *lists* offsets. A listed task is *present* if the line has its message, and *absent* while another part of
-the node has it. Tasks ask only from the front of the list, and never past an absent one. An offset leaves the list
-in two ways: the ledger has dealt with its task (``finish``), or the line must look for it on disk again
-(``release``). So if any other part of the node delays, misplaces or loses a task, the later ones wait for it. They
-cannot overtake it (docs/internals/order.md).
+the node has it, for example to write it to disk. A *piece* is some neighbouring tasks of one batch. Tasks ask only
+from the front of the list, and never past an absent one. An offset leaves the list in two ways: the ledger has
+dealt with its task (``finish``), or the line must look for it on disk again (``release``). So if any other part of
+the node delays, misplaces or loses a task, the later ones wait for it. They cannot overtake it
+(docs/internals/order.md).
 
 Only the front of a long line is in memory. The rest is in the *store*, a table of waiting tasks beside the log,
 from which the line *loads* it. An ordered task that waits in the store for a time or for other tasks has a
@@ -61,10 +62,10 @@ class InLine(msgspec.Struct, eq=False, gc=False):
     """A task that is present in its line."""
 
     piece: TaskSlice
-    """Neighbouring tasks of one batch: this one, and usually tasks of other lines, too. ``slices_of`` cuts it
-    out."""
+    """Neighbouring tasks of one batch: this one, and usually tasks of other lines, too. The line knows which one by
+    its offset, and ``slices_of`` cuts it out."""
     rule: ValueRule
-    """The rule for its value, such as its limit."""
+    """The handler's rule of ``per``: the limits or the order that hold for each value."""
 
 
 def slices_of(tasks: Iterable[tuple[int, InLine]]) -> Iterator[TaskSlice]:
@@ -88,7 +89,7 @@ def may_be_stale(permit: Permit, piece: TaskSlice, offset: int) -> bool:
 
     If a person cancels a task and retries it, the task loses its permit, and is appended to the log again. A
     replica that lags still shows the permit, with the earlier offset. If the new copy used it, it would overtake
-    its line. ``is_sure`` says that the replica was found to be up to date."""
+    its line. There is no such risk if the replica was found to be up to date for this piece (``is_sure``)."""
     return (
         permit.rule.keeps_order
         and permit.partition == piece.partition
@@ -110,8 +111,8 @@ class ValueLine(msgspec.Struct, eq=False, gc=False):
     """How far the reservations are checked: each one below this offset is listed in ``tasks``, or was found to be
     still waiting. A task must be below this, too, to ask for a permit."""
     active_ms: int
-    """When the line was made, or a task of it last got a permit (monotonic clock). An idle line leaves the
-    memory."""
+    """When the line was made, or a task of it last got a permit (monotonic clock). A line that is idle for long
+    leaves the memory."""
     tasks: dict[int, InLine | None] = {}
     """The listed tasks, by offset. None: the task is absent, for example on its way to the store."""
     overflow: list[InLine] = []
@@ -119,17 +120,17 @@ class ValueLine(msgspec.Struct, eq=False, gc=False):
     count: int = 0
     """How many tasks are present."""
     end: int = 0
-    """Above all offsets that the line has had, also those of the overflow."""
+    """An offset above all that the line has had, also those of the overflow."""
     is_sorted: bool = True
     """Whether ``tasks`` is in the order of the offsets. It is sorted only when that is needed."""
     passed: tuple[Reservation, ...] = ()
     """The reservations that the last load found to be still waiting, so that later tasks may pass them. Before a
-    task asks, the caller checks that they still wait, and else calls ``forget_passed``. Of those that wait for a
-    time only the soonest is here, because no other is due before it."""
+    task asks, the caller checks that they still wait. If one does not, it calls ``forget_passed``. Of those that
+    wait for a time, only the soonest is here, because no other is due before it."""
     state: LineState = OPEN
     is_swept: bool = False
-    """Whether a sweep (a search through the store for lines that are not in memory) has opened it. Such a line has
-    waited already, so it gets room in memory more easily."""
+    """Whether a sweep (a search through the store for lines that are not in memory) has brought the line into
+    memory. Such a line has waited already, so it gets room in memory more easily."""
 
     @property
     def is_leaving(self) -> bool:
@@ -204,8 +205,8 @@ class ValueLine(msgspec.Struct, eq=False, gc=False):
         return True
 
     def list_overflow(self, most: int) -> InLine:
-        """Takes the first tasks of the overflow, and lists them as absent unless a load has brought them
-        already."""
+        """Takes up to ``most`` tasks from the front of the overflow, and returns them. They are listed as absent,
+        unless a load has brought them already."""
         first = self.overflow.pop(0)
         if (piece := first.piece).count > most:
             self.overflow.insert(0, InLine(piece.part(most, piece.count - most), first.rule))
@@ -215,8 +216,9 @@ class ValueLine(msgspec.Struct, eq=False, gc=False):
         return first
 
     def next_tasks(self, head: InLine, count: int) -> list[tuple[int, InLine]]:
-        """Returns up to ``count`` tasks from the head on, which may ask together. It stops before a task that is
-        absent, that an unlisted one may precede, or that is of another kind than the head."""
+        """Returns up to ``count`` tasks that may ask together, beginning with ``head``, the line's first. It stops
+        before a task that is absent, that an unlisted one may precede, or that has another rule or handler than the
+        head (``_kind_of``)."""
         if count == 1:
             return [(next(iter(self.tasks)), head)]
         found = []

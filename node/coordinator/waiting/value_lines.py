@@ -1,8 +1,10 @@
 """Keeps the tasks that wait for their turn under a rule of ``per``, for all partitions of this node (pure).
 
 With ``per="customer"``, each customer is a *value*, and a task may start only with a *permit* for its value, which
-the ledger gives (raft/ledger/values.py). The tasks of one value that have no permit yet are its *line*
-(value_line.py).
+the *ledger* (the cluster's replicated record of tasks) gives (raft/ledger/values.py). The handler's *rule* says how
+many permits a value has, and whether its tasks keep an order. With ``unique`` or ``debounce``, one task runs in
+place of several, which are *merged* into it. A value's *key* is a hash of it. The tasks of one value that have no
+permit yet are its *line* (value_line.py).
 
     read --> line in memory --Admit--> has a permit: from here on it is a usual task
                |       ^          `--> merged into another task: the position passes it
@@ -75,12 +77,13 @@ class OwnedLines(msgspec.Struct, eq=False):
 
     partition: int
     epoch: int
-    """Changes each time that this node gets the partition. Answers that belong to an earlier time are ignored."""
+    """Changes each time that this node gets the partition. An answer to a request with an earlier epoch is
+    ignored."""
     lines: dict[bytes, ValueLine] = {}
     """The lines in memory, by the key of their value."""
     blocked: set[bytes] = set()
-    """The keys of the lines that were moved to the store while their value had a permit or a recent start. When the
-    ledger says that such a value has a free permit, its line is loaded again at once."""
+    """The keys of the lines that were moved to the store while their value had no free permit, or may have had
+    none. When the ledger says that such a value has a free permit, its line is loaded again at once."""
     hash_ranges: dict[int, HashRange] = {}
     """The ranges in which the store may have lines that are not in memory, by their first hash. Sweeps go through
     these."""
@@ -93,8 +96,8 @@ class OwnedLines(msgspec.Struct, eq=False):
     """The lines of the load that is under way, by their short hash. None: no load is under way."""
     missed: dict[bytes, int] = {}
     """A load may miss tasks that are written to the store at the same time, or that are only in the unread part of
-    the log. For each value with such tasks: their lowest offset. From there on, its line must not take this load
-    for complete."""
+    the log. For each value with such tasks: their lowest offset. The line must not trust the load that is under way
+    from that offset on."""
     writing: dict[TaskSlice, bytes] = {}
     """The pieces that are on their way to the store, each with the key of its value."""
     incomplete: dict[bytes, ValueLine] = {}
@@ -102,8 +105,8 @@ class OwnedLines(msgspec.Struct, eq=False):
     not, they are in the store or have ended, and the line needs a load."""
     found_ahead_to: int = 0
     """A former owner may have stored the later tasks of a line, while the first ones are only in the log. So a load
-    may find tasks at offsets to which this node has not read yet. They wait until it has. This is above the offsets
-    of all such tasks."""
+    may find tasks at offsets to which this node has not read yet. They wait until it has. This offset is above all
+    such tasks; 0: none was found."""
     finds_rows: bool = True
     """Whether the last load found many rows. If not, loads are cheap, and the next one asks about more lines at
     once."""
@@ -112,9 +115,9 @@ class OwnedLines(msgspec.Struct, eq=False):
     owner asked for that permit. The whole value might then wait for ever. So the next loads look for these tasks in
     the store, by id. Each has a time (wall clock): if its row is due only after that, it is left to wait."""
     to_read_whole: deque[int] = msgspec.field(default_factory=deque)
-    """Two values can have the same short hash, and a sweep reads only the first tasks of each hash. If their value
-    is stuck, the other one would never be found. So all rows of these hashes are read once, one hash at a time. The
-    first is being read now."""
+    """Two values can have the same short hash, and a sweep reads only the first tasks of each hash. If the value of
+    those tasks is stuck, the other value would never be found. So these hashes, which have more rows than a sweep
+    reads, are each read whole once, one at a time. The first is being read now."""
     overflow_tasks: int = 0
     """How many tasks the overflows of all lines have."""
     overflow_bytes: int = 0
@@ -125,8 +128,8 @@ class OwnedLines(msgspec.Struct, eq=False):
 class ValueLines:
     _settings: ValueSettings
     _ledger: LedgerReads
-    _partitions: Partitions
-    _dependents: Dependents
+    _partitions: Partitions  # the partitions that this node owns
+    _dependents: Dependents  # knows whether a task in the store still waits for other tasks
     _store: Delays
     """Writes pieces to the log's store."""
     _rule_of: Callable[[TaskSlice], ValueRule | None]
@@ -140,23 +143,24 @@ class ValueLines:
     tasks = 0
     """How many tasks are present in all lines."""
     entered = 0
-    """How many tasks have ever been listed one by one when they came, and not kept as overflow. That takes time, so
-    after a read that has raised this by much, the next read is smaller."""
+    """How many tasks have ever been listed one by one when they came, and not kept as overflow. Listing takes time.
+    So if one read of the log raises this count by much, the node makes its next read smaller."""
     now_ms = 0
     """With ``wall_ms``: the monotonic clock and the wall clock at the present event."""
     wall_ms = 0
     owned: dict[int, OwnedLines] = field(factory=dict, init=False)
     """The lines of each partition that this node owns."""
     ready: dict[LineGroup, deque[ValueLine]] = field(factory=dict, init=False)
-    """The lines whose first task would get a permit, in the order in which they ask for it."""
+    """The lines whose first task would get a permit, by group, in the order in which they will ask for it."""
     changed: dict[ValueLine, None] = field(factory=dict, init=False)
     """The lines to which something has happened. ``ValueCache`` decides next whether each asks for a permit, needs
-    a load, or leaves the memory."""
+    a load, or leaves the memory. It is an ordered set."""
     overflows: dict[ValueLine, None] = field(factory=dict, init=False)
     """The lines that have an overflow. They take turns to move it to the store, and the first one is next."""
     ending: Mapping[bytes, int] = field(factory=dict, init=False)
-    """While the next proposal to the ledger is put together: how many permits of each value the settlements in it
-    will free. So a task can ask for its permit in the proposal that ends the task before it."""
+    """While the next proposal to the ledger is put together: how many permits of each value it will free, by
+    reporting that their tasks have ended. So a task can ask for its permit in the proposal that ends the task
+    before it."""
 
     def assign(self) -> None:
         """Forgets the lines of partitions that are not ours any more. Their next owner reads or loads them."""
@@ -169,7 +173,7 @@ class ValueLines:
         self.tasks = sum(map(_count_of, self.all()))
 
     def open(self, owned: OwnedLines, key: bytes) -> ValueLine:
-        """Returns the line of this value, which is made if it is not in memory. It will be examined again."""
+        """Returns the line of this value, which is made if it is not in memory. Adds the line to ``changed``."""
         line = owned.lines.get(key)
         if line is None:
             known_to = ALL if owned.is_bare else UNKNOWN
@@ -187,7 +191,7 @@ class ValueLines:
             self.open(self.owned[partition], key)
 
     def wake(self, line: ValueLine) -> None:
-        """Has the line examined again. If it was leaving, it stays."""
+        """Adds the line to ``changed``. If it was moving to the store, it now stays in memory."""
         if line.state is not ASKING:
             line.state = OPEN
         self.changed[line] = None
@@ -195,19 +199,24 @@ class ValueLines:
     # --- tasks come and go ------------------------------------------------------------------------------------
 
     def enter(self, piece: TaskSlice, rule: ValueRule) -> list[tuple[TaskSlice, Permit]]:
-        """Puts the tasks into their lines. Returns those that have a permit already."""
+        """Puts the tasks into their lines. Returns those that have a permit already, and so need no line, each with
+        that permit."""
         if not self._partitions.is_ours(piece):
             return []
         piece.enter(SliceState.IN_LINE)
         self.strays.meet(piece.batch, rule)
         owned = self.owned[piece.partition]
         permits = [*map(self._ledger.values.permits.get, piece.ids)]
-        # A task with an order whose wait in the store is over joins its line there, and is loaded in its turn.
+        # An ordered task may come from the store, where it has waited for a time, a queue or other tasks. Its line
+        # may have earlier tasks there. So it goes back to the store under its value's hash, and is loaded in its
+        # turn.
         has_waited = piece.row is not None and piece.row.reason is not WaitsFor.VALUE
         joins_in_store = has_waited and rule.keeps_order and self.may_store
         keys = value_keys(rule, piece.batch.handler, piece.bodies)
         holders = []
         entry = InLine(piece, rule)
+        # A large batch of one value may join its line's overflow as a whole, so that a flood costs no work for each
+        # task. Not if it is from the store, has large arguments, or has a task with a permit.
         is_run = self._settings.overflow_row <= piece.count == keys.count(keys[0]) and self.may_store
         if is_run and not (piece.row or piece.weight or any(permits)):
             line = self.open(owned, keys[0])
@@ -236,8 +245,8 @@ class ValueLines:
 
     def list_absent(self, pieces: Sequence[TaskSlice]) -> None:
         """These tasks have just come from the log or the store. Some did not enter their lines, for example because
-        their ledger state must be confirmed first. If such a task is ordered, its line lists it as absent, so that
-        no later one overtakes it."""
+        the node must first bring its replica of the ledger up to date. If such a task is ordered, its line lists it
+        as absent, so that no later one overtakes it."""
         self.strays.was_read(pieces)
         for piece in pieces:
             if not piece.batch.per or piece.state is SliceState.IN_LINE or not has_order(piece.batch):
@@ -279,11 +288,12 @@ class ValueLines:
 
     @property
     def may_store(self) -> bool:
+        """Whether the ledger's version shows that all nodes can load lines from the store."""
         return self._ledger.version >= VALUES_SINCE
 
     def store(self, line: ValueLine, pieces: Iterable[TaskSlice]) -> None:
-        """Sends absent tasks of the line to the store. The hash is even; 1 is added to it for tasks that may have
-        run so long ago that the ledger has forgotten it."""
+        """Sends absent tasks of the line to the store, under the line's short hash. That hash is even. Tasks that
+        may have run so long ago that the ledger has forgotten it are marked by adding 1."""
         for piece in pieces:
             may_have_run = is_keyed(piece) and self._partitions.may_have_run(piece)
             if self._store.until_admitted(piece, line.short_hash + may_have_run):
@@ -325,7 +335,9 @@ class ValueLines:
     def use_overflow(self, line: ValueLine, most: int) -> None:
         """Makes the first tasks of the overflow present."""
         entry = self._take_overflow(line, most)
-        if self._rule_of(entry.piece) != entry.rule:  # the code has changed; a load sorts them again
+        # A deploy has changed the rule since. Store the tasks: the load that brings them back sorts them by the new
+        # rule.
+        if self._rule_of(entry.piece) != entry.rule:
             self.store(line, [entry.piece])
             return
         spares = [(at, spare) for at in entry.piece.offsets if (spare := line.put(at, entry)) is not None]
@@ -350,7 +362,8 @@ class ValueLines:
     # --- permits become free ----------------------------------------------------------------------------------
 
     def _blocked(self, keys: Collection[bytes]) -> Iterator[tuple[OwnedLines, bytes]]:
-        """Yields the lines of these values, in memory or in the store, unless they are asking anyway."""
+        """Yields the lines of these values, in memory or in ``blocked``, unless they are asking for a permit
+        already."""
         for owned in self.owned.values():
             for key in filter(owned.lines.__contains__, keys) if owned.lines else ():
                 if owned.lines[key].state is not ASKING:
@@ -390,19 +403,22 @@ class ValueLines:
         return self._dependents.is_waiting(reservation)
 
     def free(self, line: ValueLine, head: InLine) -> int:
-        """Returns how many tasks from the head of a line on would get a permit."""
+        """Returns how many tasks of the line would get a permit, beginning with ``head``, its first one."""
         values = self._ledger.values
-        # Usually the line may count on the permits that this proposal frees. Not if it would pass a task that still
-        # waits: that one may wait for the very task that ends now, and is then first.
+        # Usually the line may count on the permits that this proposal frees (``ending``). Not if it would overtake
+        # a task that waits for other tasks: that one may wait for the very task that ends now, and would then be
+        # first.
         free = values.free(line.key, head.rule, 0 if line.passed else self.ending.get(line.key, 0))
         offset = next(iter(line.tasks))
         if free and self.strays.hold_back(line.key, head.piece, offset, self.wall_ms):
             return 0
-        # A former owner of the partition may have asked for the head since we put it into the line.
+        # Even if no permit is free, the head may have one: a former owner of the partition may have asked for it
+        # since we put the head into the line.
         return free or head.piece.id_at(offset) in values.permits
 
     def may_replace(self, permit: Permit) -> bool:
-        """Whether later tasks wait to replace this debounced one, and ``debounce_max`` still lets them."""
+        """With ``debounce``, a newer task replaces the one that has the permit. Whether newer tasks wait in the
+        line to do so, and ``debounce_max`` is not over yet."""
         left_ms = permit.first_ms + permit.rule.debounce_max_ms - self.wall_ms
         if not (permit.is_open and 0 < left_ms <= permit.rule.debounce_max_ms):
             return False

@@ -1,16 +1,17 @@
 """Loads the lines of values (value_lines.py) from the store, and sweeps for those that are only there (pure).
 
-A *line* lists the waiting tasks of one value of ``per``, such as one customer, by their offsets in the log. A
-listed task is *absent* while it is elsewhere in the node. The *store* is a table of waiting tasks beside the log.
-It finds a line's rows by a short hash of the value. A *sweep* goes through the range of hashes of one handler, and
-loads the first tasks of each hash.
+A *line* lists the waiting tasks of one value of ``per``, such as one customer, by their offsets in the log. Each
+needs a *permit* to run, which the *ledger* (the cluster's replicated record of tasks) gives. A listed task is
+*absent* while it is elsewhere in the node, and holds back those behind it. The *store* is a table of waiting tasks
+beside the log. It finds a line's rows by a short hash of the value. A *sweep* goes through the range of hashes of
+one handler, and loads the first tasks of each hash.
 
-A line does not pass a row that this node has not read from the log yet. The partition's former owner may have
-stored the later tasks of a line, and lost the first ones with its memory. Those are only in the log. This does not
-apply to a row beyond the end of the log, which no read will reach. Such rows are left when Kafka's topic is created
-again.
+A load may bring a task at an offset to which this node has not read the log yet. Its line must wait for that read.
+The partition's former owner may have stored the later tasks of a line, and lost the first ones with its memory, so
+those are only in the log. A row beyond the end of the log is the exception, because no read will reach it. Such
+rows are left when Kafka's topic is created again.
 
-Nor does it pass a row whose encryption key is missing. That row holds back only its own line.
+A line also stops before a row whose encryption key is missing. That row holds back no other line.
 """
 
 from __future__ import annotations
@@ -41,31 +42,33 @@ from oncekeeper.node.coordinator.waiting.value_line import UNKNOWN, ValueLine
 from oncekeeper.node.coordinator.waiting.value_lines import OwnedLines, ValueLines
 from oncekeeper.node.coordinator.waiting.value_store import FIRST_TASKS
 
-LINES_MAX = 64  # of one load; the event loop may have to decode a batch for each
-EMPTY_LINES_MAX = 512  # while few lines have rows
+LINES_MAX = 64
+"""Lines in one load. The event loop may have to decode a batch for each."""
+EMPTY_LINES_MAX = 512  # the same while the last load found few rows, so that loads are cheap
 HOLDERS_MAX = 16  # of one load: tasks with a permit that are looked for by id
 ABSENT_MS = 10  # how often lines are checked for absent tasks that have left the node
 ABSENT_LINES = 128  # of a partition in one such check
 CROWDED_SWEEP_MS = 1_000
-"""A sweep waits while a handler has too many lines in memory. It still makes a step in this time, because its range
-may have other handlers' lines."""
+"""A sweep pauses while one of its handlers has too many lines in memory. It still makes one step in this time,
+because its range may have other handlers' lines."""
 
 
 @define(eq=False, slots=False)
 class ValueLoads:
     _settings: ValueSettings
     _ledger: LedgerReads
-    _partitions: Partitions
-    _store: Delays
-    _lines: ValueLines
-    _cache: ValueCache
+    _partitions: Partitions  # the partitions that this node owns, and how far it has read each
+    _store: Delays  # knows which tasks of the store are in memory, and fetches single rows
+    _lines: ValueLines  # all lines in memory, with the lists of those that need a load
+    _cache: ValueCache  # says how many tasks a line may keep in memory, and moves lines to the store
 
     _crowded_sweep_ms = 0
-    """When a sweep that waits for room may make its next step all the same."""
+    """When a sweep that pauses for lack of memory may make its next step all the same (monotonic clock)."""
     _absent_ms = 0
-    """When the absent tasks are next checked."""
+    """When the node next checks whether it still has the absent tasks (monotonic clock)."""
 
     def _running(self) -> list[OwnedLines]:
+        """Returns the partitions that have any work on lines, and are not paused."""
         used = (
             each
             for each in self._lines.owned.values()
@@ -84,11 +87,12 @@ class ValueLoads:
                 yield owned.partition, offset
 
     def hurry(self) -> None:
-        """Tasks may just have gone to the store."""
+        """Has the absent tasks checked at once, because some may just have gone to the store."""
         self._absent_ms = 0
 
     def release_absent(self) -> None:
-        """An absent task that the node no longer has is in the store, or has ended. The next load tells which."""
+        """Takes absent tasks off their lines if the node no longer has them. They are in the store, or have ended,
+        and the line's next load tells which."""
         if self._lines.now_ms < self._absent_ms:
             return
         self._absent_ms = self._lines.now_ms + ABSENT_MS
@@ -106,7 +110,8 @@ class ValueLoads:
 
     @property
     def is_behind(self) -> bool:
-        """Whether reading must pause. A new line cannot go to the store before it has asked what waits there."""
+        """Whether reading the log must pause, because too many new lines wait for their first load. Such a line
+        takes memory until then: it cannot go to the store before it knows what waits there."""
         most = self._settings.ready_max
         wanted = [owned.wanted for owned in self._running()]
         if sum(map(len, wanted)) <= most:
@@ -114,7 +119,8 @@ class ValueLoads:
         return sum([line.known_to == UNKNOWN for lines in wanted for line in lines.values()]) > most
 
     def found(self, partition: int, short_hash: int) -> None:
-        """The store has a row with this hash, perhaps of a former owner."""
+        """A scan has found a row with this hash, perhaps stored by a former owner. So its range must be swept,
+        unless this node has done that."""
         self._lines.has_met_rules = True
         hash_range = self._cache.hash_range(partition, short_hash)
         hash_range.is_due |= not hash_range.was_swept
@@ -122,6 +128,7 @@ class ValueLoads:
     def loads(self) -> Iterator[LoadLines]:
         """Yields what to ask the store for now: one load at a time for each partition."""
         for owned in self._running():
+            # The line of ``_read_whole`` leaves the memory when it has loaded all rows. Then the next hash is read.
             if owned.to_read_whole and key_of_no_value(owned.to_read_whole[0]) not in owned.lines:
                 owned.to_read_whole.popleft()
                 if owned.to_read_whole:
@@ -174,9 +181,11 @@ class ValueLoads:
     def loaded(
         self, event: LinesLoaded, found: list[TaskSlice], sort: Callable[[list[TaskSlice]], None]
     ) -> None:
-        """``sort`` gets the tasks, and must put each into the line of its value, or list it as absent.
+        """Takes the answer to a load. ``found``: its tasks. ``sort`` gets those of them that this node has read the
+        log for, and must put each into the line of its value, or list it as absent.
 
-        If the event ``has_dependents``, the ledger's replica must have been confirmed to be up to date since."""
+        A line may overtake a task that waits for other tasks only if that one really still waits. So if the event
+        ``has_dependents``, the caller must first bring its replica of the ledger up to date."""
         lines = self._lines
         owned = self._lines.owned[event.load.partition]
         wanted = owned.loading or {}
@@ -203,7 +212,9 @@ class ValueLoads:
             lines.changed[line] = None
             if line.known_to == locked.get(line.short_hash) and line.needs_load():
                 self._cache.evict(line, needs_sweep=False)
-        for short_hash in locked.keys() & (event.ends | event.swept):  # the others were wanted as holders
+        # A hash in ``locked`` has a row whose encryption key is missing, so sweep for it again soon. Not if the row
+        # was wanted only by its id, because its task has a permit.
+        for short_hash in locked.keys() & (event.ends | event.swept):
             hash_range = self._cache.hash_range(owned.partition, short_hash)
             hash_range.next_sweep_ms = min(hash_range.next_sweep_ms, lines.now_ms + self._settings.sweep_ms)
             hash_range.is_urgent = True
@@ -213,18 +224,26 @@ class ValueLoads:
             self._swept(owned, owned.hash_ranges[range_start_of(event.load.sweep[0])], event)
 
     def _list_reservations(self, line: ValueLine, known_to: int, missed: int, event: LinesLoaded) -> None:
-        """An ordered task that waits in the store for a time or for other tasks has a *reservation* in its line. It
-        is listed as absent, and so holds back the later ones, unless it is known to be still waiting."""
+        """Sets how far the line is known after a load. ``known_to``: the offset up to which the load has all its
+        rows. ``missed``: the lowest offset that the load may have missed.
+
+        An ordered task that waits in the store for a time or for other tasks has a *reservation* in its line. It is
+        listed as absent, and so holds back the later ones, unless it is known to be still waiting."""
         cleared_to, reservations = event.reserved.get(line.short_hash, (ALL, ()))
         passed = []
         for each in reservations:
+            # The short hash may be shared with another value. The tag tells them apart.
             is_ours = each.tag == tag_of(line.key)
             row = part_of(each.row, each.offset, 1)
             if row.reason is WaitsFor.VALUE:
                 if is_ours and each.offset not in line.tasks and any(self._store.not_in_hand([row])):
-                    known_to = min(known_to, each.offset)  # a former owner may have moved it into the line
+                    # The task's wait is over, and its row has the line's hash now, perhaps written by a former
+                    # owner. This load lacks it, so the line must load again from there.
+                    known_to = min(known_to, each.offset)
             elif self._lines.is_waiting(each) or event.load.until_ms < each.row.due_ms < WHEN_RESUMED_MS:
-                passed.append(each)  # if its time has come since the load, the line is loaded again
+                # It was still waiting at the load. If its time has come since, the line notices that before it
+                # asks, and loads again.
+                passed.append(each)
             elif is_ours:
                 self._store.hurry(each.row)
                 line.put(each.offset, None)
@@ -250,7 +269,7 @@ class ValueLoads:
     def _read_whole(self, owned: OwnedLines) -> None:
         """Reads all rows of the first hash in ``to_read_whole``.
 
-        Two values may have the same hash, and a sweep reads only a hash's first tasks. If their value is stuck, the
-        other one would never be found. So this opens a line with that hash which belongs to no value. It loads all
-        rows, and each task goes to its own line."""
+        Two values may have the same hash, and a sweep reads only a hash's first tasks. If the value of those tasks
+        is stuck, the other value would never be found. So this opens a line with that hash which belongs to no
+        value. It loads all rows, and each task goes to its own line."""
         self._lines.release(self._lines.open(owned, key_of_no_value(owned.to_read_whole[0])), [0])

@@ -20,23 +20,26 @@ from oncekeeper.node.coordinator.waiting.delays import DEFERRING_MAX, Delays
 from oncekeeper.node.coordinator.waiting.value_lines import ValueLines
 
 STEP_MS = 100
-"""The time between two writes. A write for each batch would keep the submits of all other values from the log."""
+"""The time between two writes. A write for each batch would keep the log so busy that the submits of all other
+values would have to wait."""
 WITHOUT_COPIES = 32
-"""The stores of the other logs are quick, because they copy no task. So there ``overflows_bytes_max`` is divided by
-this."""
+"""Only Kafka's store copies each task. The others are quick, so overflows need less memory there:
+``overflows_bytes_max`` is divided by this."""
 
 
 @define(eq=False, slots=False)
 class ValueOverflows:
     _settings: ValueSettings
-    _partitions: Partitions
+    _partitions: Partitions  # knows whether the log's store needs copies
     _lines: ValueLines
-    _store: Delays
+    """All lines in memory. Its ``overflows`` lists those that have one."""
+    _store: Delays  # writes to the store, and says whether that keeps up
 
     _step_ms = 0
-    """When the next write may begin."""
+    """When the next write may begin (monotonic clock)."""
     _writing: TaskSlice | None = None
-    """The piece that was sent to the store last. The next step waits until it is written."""
+    """The tasks that were sent to the store last; None before the first. The next step waits until they are
+    written."""
 
     def next_look_ms(self) -> int | None:
         return self._step_ms if self._lines.overflows else None

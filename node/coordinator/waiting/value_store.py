@@ -20,11 +20,14 @@ from oncekeeper.log.delay_port import FetchedRows, LogPosition, WaitReads, WaitR
 from oncekeeper.node.coordinator.base.store_requests import ALL, LinesLoaded, LineWanted, LoadLines
 from oncekeeper.node.coordinator.waiting.due_queue import part_of
 
-FIRST_TASKS = 16  # of a line's first load; few, because the line may be blocked
+FIRST_TASKS = 16
+"""Tasks in a line's first load, and of each hash in a sweep. Few, because the line may have to wait for long."""
 _offset_of = attrgetter("offset")
 
 
 def load_lines(store: WaitReads, load: LoadLines) -> LinesLoaded:
+    """Answers a LoadLines. In the offsets that say how far a line was read, ALL means that it has no further
+    row."""
     firsts, swept, sweep_from = _sweep(store, load, *load.sweep) if load.sweep else ([], {}, None)
     ends = {each.short_hash: ALL for each in load.lines}
     stored = store.lines(load.partition, [*(ends | swept)])
@@ -68,10 +71,12 @@ def _rows(store: WaitReads, partition: int, first: tuple[int, int], last: int, l
 def _sweep(
     store: WaitReads, load: LoadLines, first: int, last: int
 ) -> tuple[FetchedRows, dict[int, int], int | None]:
-    """Returns the first tasks of the next hashes, the offsets up to which these are all, and where to go on."""
+    """Makes one step of a sweep over the hashes from ``first`` to ``last``. Returns the first tasks of each hash,
+    for each hash the offset up to which these are all its tasks, and the hash with which to go on (None: the sweep
+    is over)."""
     page = _rows(store, load.partition, (first, 0), last, load.rows_max + 1)
-    # A full page may end within a line. That line is not known at all then, because it may have earlier rows under
-    # its odd number.
+    # A full page may end within a line. Rows are sorted by number first, so that line may have rows with earlier
+    # offsets under its odd number. Therefore it counts as read only up to offset 0.
     cut = page[-1].line if len(page) > load.rows_max else None
     rows = []
     ends = {}
@@ -90,7 +95,7 @@ def _of_line(store: WaitReads, partition: int, wanted: LineWanted) -> tuple[list
     short_hash = wanted.short_hash
     offset = wanted.offset
     limit = wanted.tasks_max + 1
-    # The rows of tasks that may have run have the odd number.
+    # Read both numbers of the line: the even one, and the odd one of tasks that may have run.
     even, odd = (
         _rows(store, partition, (each, offset), each, limit) for each in (short_hash, short_hash + 1)
     )
@@ -104,7 +109,8 @@ def _of_line(store: WaitReads, partition: int, wanted: LineWanted) -> tuple[list
 
 
 def _first_tasks(rows: Sequence[WaitRow], end: int, count: int) -> tuple[list[WaitRow], int]:
-    """Returns the rows of the first ``count`` tasks, and the offset up to which these are all."""
+    """Returns the rows of the first ``count`` tasks, and the offset up to which the line has no others. ``end``:
+    that offset for all ``rows``."""
     first: list[WaitRow] = []
     for row in sorted(rows, key=_offset_of):
         if row.count > count:
