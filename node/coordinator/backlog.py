@@ -5,8 +5,9 @@ in order. A task that it reads and does not keep is *left* there: the node notes
 *second read*. The *store* is a table of waiting tasks beside the log, from which the node *fetches* them. A *piece*
 is some neighbouring tasks of one batch; ``piece.row`` is its row in the store, or None if it came from the log.
 
-A node has room for ``ready_max`` tasks that wait for a claim. The tasks of one handler in one queue are a *stream*.
-No stream may take all of the room, or the node would not even read the tasks that stand behind it. So a stream's
+A node has room for ``ready_max`` tasks that wait only for a worker and their *claim*, the grant of the *ledger*
+(the cluster's replicated record of tasks) to run them. The tasks of one handler in one queue are a *stream*. No
+stream may take all of the room, or the node would not even read the tasks that stand behind it. So a stream's
 *share* is only as large as the room that is still unused (Choudhury and Hahne, "Dynamic Queue Length Thresholds for
 Shared-Memory Packet Switches", IEEE/ACM Transactions on Networking 6 (2), 1998).
 
@@ -23,15 +24,17 @@ Thus the oldest tasks of all partitions are in memory.
     if it came from the store           in the store   by another fetch
     if it has been in memory            in the store   by a fetch, once the node has written it there
 
-A retry takes its turn like a new task. So it waits in the store while older tasks of its stream are not in memory.
-Otherwise tasks that are tried again and again would keep their room for ever, and the others would never be read.
+A retry queues up behind the tasks that wait already, like a new task. So it waits in the store while older tasks of
+its stream are not in memory. Otherwise tasks that are tried again and again would keep their room for ever, and the
+others would never be read.
 
 Tasks with large arguments (*bodies*) are *heavy*, and are bounded by their bytes, too (base/body_room.py).
 ``piece.weight`` is the size of a heavy piece's batch, and 0 for all other pieces.
 
 A partition's *position* is the offset at which its next owner would begin to read. It cannot pass a task that waits
-only in the log. That owner would read all later tasks again, and the ledger must then still know that they have
-run. So tasks that have waited for a day are *old*: they go to the store, and the position moves on.
+only in the log. The next owner would read all later tasks again, and only the ledger keeps those from running
+twice. But it forgets executed tasks after some weeks. So tasks that have waited for a day are *old*: they go to the
+store, and the position moves on.
 """
 
 from __future__ import annotations
@@ -59,12 +62,12 @@ PRIORITY_PART = 256
 """The least share of a stream with a priority is only 1 / PRIORITY_PART of all room. A handler may have many such
 streams, and together they must not fill the room."""
 SLOW_TASKS_MIN = 2
-"""A slow stream's least share in each partition: one task to claim, and one more that the limit refuses. That
-refusal gives the node a place in the ledger's queue of those who wait for the limit."""
+"""A slow stream's least share in each partition: one task to claim, and one more for the limit to refuse. The node
+needs that refusal, because only a refused claim gives it a place among those who wait for the limit."""
 OLD_MS = 86_400_000
 OLD_LOOKS = 288
 """How often in OLD_MS a node looks for tasks that have waited so long."""
-OLD_LOOK_MS_MIN = 100
+OLD_LOOK_MS_MIN = 100  # the least time between two such looks
 
 
 @define(eq=False, slots=False)
@@ -87,11 +90,13 @@ class Backlog:
     """The node's access to the store. Its ``left`` lists the rows that wait there only for room. None while the
     ledger's version is so old that other nodes might not fetch such rows."""
     _old_ms: int = field(default=0, init=False)
-    """Tasks that have been ready to run since before this time (wall clock) go to the store."""
+    """Tasks that have been ready to run since before this time (wall clock) are old. 0: none are, as after the
+    node's start."""
     _old_look_ms: int | None = field(default=None, init=False)
-    """When to look for such tasks again. None before the first call of ``take_old``."""
+    """When to look for old tasks again (monotonic clock). None before the first call of ``take_old``."""
     _stored_bytes: dict[StreamName, int] = field(factory=dict, init=False)
-    """For each stream whose heavy tasks were fetched and found no room: the average bytes of one such task."""
+    """For each stream whose heavy tasks were fetched and found no room: the average bytes of one such task. It says
+    how many to fetch next time."""
 
     @property
     def _may_store(self) -> bool:
@@ -104,8 +109,9 @@ class Backlog:
     def free(self) -> int:
         """Returns how many more tasks may be read or fetched.
 
-        Slow streams must not stop the reading for all others. So together they count for at most half of the room,
-        unless the list of rows in the store is full, and their further tasks would have to stay in memory.
+        Slow streams must not stop the reading for all others. So together they count for at most half of the room.
+        The exception is when no more tasks may wait in the store (``_may_store``): then further tasks of slow
+        streams would have to stay in memory, so all count.
         """
         if self._bodies.free <= 0:
             return 0
@@ -117,7 +123,9 @@ class Backlog:
         return min(self._settings.ready_max, free + max(0, slow - half))
 
     def _unused(self) -> int:
-        """If queues have partitions of their own, those of a paused queue are not read. Its tasks that were read
+        """Returns how much of ``ready_max`` is unused.
+
+        If queues have partitions of their own, those of a paused queue are not read. Its tasks that were read
         before the pause do not count here, so that other queues can still be read."""
         return self._settings.ready_max - self._lanes.ready_tasks(self._partitions.unread_queues)
 
@@ -126,7 +134,8 @@ class Backlog:
         return self._gate.is_limited(stream[0], stream[1]) or self._lanes.is_slow(stream[1])
 
     def _share(self, stream: StreamName, partition: int) -> tuple[int, int]:
-        """Returns how many tasks the stream may keep in memory, and how many it has."""
+        """Returns how many tasks the stream may keep in memory, and how many it has. For a slow stream both numbers
+        are of this partition, else of the whole node."""
         unused = self._unused()
         counts = self._lanes.counts
         coming = self._copies.looked_up_of(stream, partition)
@@ -152,8 +161,8 @@ class Backlog:
         return wanted
 
     def wanted_from_log(self, stream: StreamName, partition: int, left: LeftStream) -> int:
-        """Like ``wanted``. But if the tasks that it has ``left`` are old, all are read, to move them to the
-        store."""
+        """Like ``wanted``. ``left``: the tasks that the stream has left in this partition. If they are old, it
+        wants a full read whatever room it has, to move them to the store."""
         return self._settings.read_max if self._is_old(left.since_ms) else self.wanted(stream, partition)
 
     # --- tasks in the log -------------------------------------------------------------------------------------
@@ -170,9 +179,9 @@ class Backlog:
         rooms: dict[StreamName, int] = {}
         for piece in pieces:
             stream = stream_name(piece.batch)
-            # If only the handler's code has a rule of ``per``, and not the message, the tasks are kept, too. But
-            # not once their stream has left tasks: a second read takes all from the first left one on, and would
-            # get these twice.
+            # Tasks with a rule of ``per`` are not left in the log (see ``_may_be_left``). That also holds if only
+            # their handler's code has the rule, and not their message. But once their stream has left tasks, these
+            # are left, too: a second read takes all tasks from the first left one on, and would bring them twice.
             if not _may_be_left(piece) or (stream not in left and self._lanes.rule_of(piece) is not None):
                 yield piece
                 continue
@@ -200,8 +209,8 @@ class Backlog:
         left = self._partitions.left(partition).streams[stream]
         share, waiting = self._share(stream, partition)
         # The read was no larger than the free room. So a stream that is not slow takes all its tasks, and none is
-        # read a third time. A slow one asked when half of its share was free (``wanted``). It gets that half, even
-        # if tasks from the store have filled it meanwhile.
+        # read a third time. A slow stream asked for this read when half of its share was free (``wanted``). It gets
+        # that half, even if tasks from the store have filled it meanwhile.
         room = max(share - waiting, share // 2) if self._is_slow(stream) else self._settings.ready_max
         since_ms = left.since_ms
         first = left.first
@@ -242,11 +251,13 @@ class Backlog:
         return True
 
     def divide(self, piece: TaskSlice) -> tuple[TaskSlice | None, TaskSlice | None]:
-        """Divides tasks that may be claimed into those that wait in memory, and those that wait in the store.
-        Retries among the former wait like new tasks."""
+        """Divides tasks that may be claimed into those that wait in memory, and those that wait in the store. None:
+        there are no such tasks."""
         if self._must_go(piece):
             return None, piece
-        if piece.sort_key is not None:  # it has its place already, as after a claim that a limit refused
+        # The piece was in memory and has kept its place in the order, for example after a limit has refused its
+        # claim.
+        if piece.sort_key is not None:
             return piece, None
         is_retry = any(is_retry for _, is_retry in self._ledger.retries(piece.ids))
         if (is_retry or is_delayed(piece.batch)) and self._would_pass_left(piece):
@@ -259,8 +270,8 @@ class Backlog:
     def _would_pass_left(self, piece: TaskSlice) -> bool:
         """Whether the piece must wait in the store, because older tasks of its stream wait on disk.
 
-        Not if it was just fetched because its turn has come. Nor if it has waited for other tasks (``after``), or
-        under a rule of ``per``: that wait was its turn."""
+        That does not apply if the piece was just fetched because it is the oldest. Nor if it has waited for other
+        tasks (``after``), or under a rule of ``per``: such tasks have queued once already."""
         if self.store is None or not self._may_store or self.store.was_wanted(piece):
             return False
         if piece.batch.after or self._lanes.rule_of(piece) is not None or not self._partitions.is_ours(piece):
@@ -287,8 +298,8 @@ class Backlog:
         return piece.part(0, room), piece.part(room, piece.count - room)
 
     def _must_go(self, piece: TaskSlice) -> bool:
-        """Whether the tasks are old and only in the log, so that they keep the position from moving. That does no
-        harm in a paused partition, because no later task runs there."""
+        """Whether the tasks are old and only in the log, so that they keep the position from moving. In a paused
+        partition they may stay: no later task runs there, so the ledger has nothing to forget."""
         is_old = piece.row is None and self._is_old(piece.ready_ms)
         return is_old and not self._partitions.is_paused(piece.partition)
 
@@ -312,7 +323,8 @@ class Backlog:
 
 
 def _may_be_left(piece: TaskSlice) -> bool:
-    """Delayed tasks may not be left: they must be found in the store. Nor may those whose message has a rule of
-    ``per``, such as one task at a time for each customer: one customer's backlog would hide all other customers. An
-    entry without a handler could not be decoded, and becomes a dead letter."""
+    """Whether the tasks may be left in the log. Delayed tasks may not, because the node would not notice when they
+    are due. Nor may those whose message has a rule of ``per``, such as one task at a time for each customer: one
+    customer's backlog would hide all other customers. Nor may an entry without a handler, which could not be
+    decoded, and becomes a dead letter."""
     return bool(piece.batch.handler) and not piece.batch.per and not is_delayed(piece.batch)

@@ -1,13 +1,18 @@
-"""Decides what to propose to the ledger, and passes each answer on to the tasks that it concerns (pure).
+"""Decides what to propose to the *ledger* (the cluster's replicated record of tasks), and passes each answer on to
+the tasks that it concerns (pure).
 
 One proposal carries all settlements, rulings and claims that have gathered, and at most ``proposals_max``
 proposals are unanswered. So batches are small when the node is idle, and grow under load.
 
 A *claim* asks for the right to run tasks, and a *settlement* tells how their attempt has ended; a *closing* is a
-settlement that the ledger has not answered yet. A *ruling* resolves tasks in doubt. An *admit* asks for permits,
-which tasks with ``per`` need for their value, such as one customer. A *piece* is some neighbouring tasks of one
-batch, and a *lane* has those that wait for one pool of workers. A *guest* is a task that this node has borrowed
-from another one. A *scope* is a queue or handler that has a limit.
+settlement that the ledger has not answered yet. A *ruling* decides whether a task *in doubt*, whose worker or node
+was lost, took effect. With ``per="customer"``, each customer is a *value* with limits of its own. A task then needs
+a *permit* for its value before its claim. It waits for that in the value's *line*, and an *admit* asks for it. With
+``unique`` or ``debounce``, an admit may instead *merge* the task into another, so that only one of them runs.
+
+A *piece* is some neighbouring tasks of one batch, and a *lane* has those that wait for one pool of workers. A
+*guest* is a task that this node has borrowed from another one. A *scope* is a queue or handler that has a limit of
+rate or concurrency.
 """
 
 from __future__ import annotations
@@ -47,8 +52,10 @@ from oncekeeper.raft.ledger.commands import (
 from oncekeeper.raft.ledger.limits import Scopes
 from oncekeeper.raft.ledger.value_table import EXPIRED, SUBMITS_SINCE
 
-CLAIMS_MAX = 1_000  # in one proposal; there is one for each remote worker
-EXPIRED_MAX = 256  # about so many in one proposal; a whole backlog at once would stall every node
+CLAIMS_MAX = 1_000
+"""Claim commands in one proposal. There can be many, because each remote worker needs its own."""
+EXPIRED_MAX = 256
+"""About how many expired tasks one proposal cancels. A whole backlog at once would stall every node."""
 _Claims = dict[tuple[int, Scopes, bool, int, int | None, int, bool, bool], Claiming]
 """The claims of one proposal, by all that their tasks must have in common (``alike`` in ``_add_to``)."""
 
@@ -56,33 +63,40 @@ _Claims = dict[tuple[int, Scopes, bool, int, int | None, int, bool, bool], Claim
 class Claimer:
     def __init__(self, state: CoordinatorState, intake: Intake, dispatcher: Dispatcher) -> None:
         self._state = state
-        self._lanes = state.lanes
-        self._ledger = state.ledger
+        self._lanes = state.lanes  # the tasks that are ready for a claim, by pool of workers
+        self._ledger = state.ledger  # this node's replica, which may lag
         self._settings = state.settings
-        self._numbers = state.numbers
+        self._numbers = state.numbers  # gives out the numbers of proposals
         self._claimed_ids = state.claimed_ids
-        self._working = state.working
-        self._closings = state.closings
-        self._suspects = state.suspects
+        """The ids that this node has claimed or is claiming. If the log has a task twice, this keeps the second
+        copy from being claimed at the same time."""
+        self._working = state.working  # the tasks that workers have got, and not reported on yet
+        self._closings = state.closings  # the settlements for the next proposal
+        self._suspects = state.suspects  # this node's tasks in doubt, with the rulings for the next proposal
         self._dependents = state.dependents
+        """The tasks that wait for other tasks (``after``), and those to cancel because such a task has failed."""
         self._gate = state.gate
+        """Says how much the limits let this node claim, and which limits the application declares."""
         self._borrower = state.borrower
-        self._intake = intake
+        """Hears which tasks other nodes offer, asks for some, and keeps the guests until they are claimed."""
+        self._intake = intake  # gets the tasks that were not granted, and decides where they wait next
         self._dispatcher = dispatcher
+        """Gets the granted tasks for the workers, and the answers to settlements."""
         self.tickets: dict[int, Ticket] = {}
-        """The proposals without an answer, by number. Numbers grow from one proposal to the next."""
+        """What each proposal without an answer has asked for, by its number. Numbers grow from one proposal to the
+        next."""
         self._learned: list[PutClass] = []
         """What this node has found out about handlers: whether their tasks are short or long, and whether they
         compute. The next proposal tells the ledger."""
         self._stuck_look_ms = 0
-        """When to look again for handlers whose tasks do not come back from the workers. Such a handler is claimed
-        like one with long tasks."""
+        """When to look again for handlers whose tasks do not come back from the workers (monotonic clock). Such a
+        handler's tasks are claimed only for free slots, as long tasks are, and not ahead."""
         self.may_delay_settlements = False
         """Each proposal costs all nodes a write to the disk. So a settlement may wait a moment, and go with the
         next claim. That is allowed only while proposals come steadily, and nobody waits for a task's end. The Raft
         replica decides this, and the event ``EconomyChanged`` tells it."""
         self._next_claim_ms = 0
-        """Until when settlements wait for the next claim at most."""
+        """Until when settlements wait for the next claim at most (monotonic clock)."""
 
     def pieces(self) -> Iterator[TaskSlice]:
         return (piece for ticket in self.tickets.values() for piece in ticket.pieces())
@@ -94,16 +108,21 @@ class Claimer:
         if fleet.look_ms is not None and (
             self._state.draining or not (self._state.session and self._lanes.counts)
         ):
-            fleet.begin(self._state.now_ms)  # this node wants nothing, so the others may have its share
+            # This node has told the others that it lacks room at the remote workers, and so gets a share of these.
+            # Now it has nothing to claim. A round in which it asks for nothing gives up that share.
+            fleet.begin(self._state.now_ms)
             fleet.end()
 
     @property
     def _has_business(self) -> bool:
         """Whether there may be anything to propose. After most events there is not, and ``_propose`` is slow."""
+        # ``permit_watch.changes``: permits that must get their handler's new rule after a deploy.
         if self._lanes.counts or self._closings or self._learned or self._state.permit_watch.changes:
             return True
         if self._borrower.has_business:
             return True
+        # If any task has used ``per``: lines may want permits, and the ledger may have to hear of ordered tasks
+        # that stand in the wrong partition.
         if self._state.lines.has_met_rules and (
             self._state.admissions.has_business or self._state.strays.notes
         ):
@@ -111,12 +130,14 @@ class Claimer:
         return self._gate.has_business or self._suspects.has_rulings or self._dependents.has_cancels
 
     def looks_ms(self) -> Iterator[int | None]:
-        """Yields the times at which there may be something new to propose."""
+        """Yields the times at which there may be something new to propose (monotonic clock; None: no such time)."""
         if self._working:
             yield self._stuck_look_ms
         if self._closings and not self.tickets:
             yield self._next_claim_ms
         if self._may_claim:
+            # A limit may allow more; the pause after a refused admit ends; a remote worker may have room; another
+            # node's offer may be asked for.
             yield self._gate.look_ms
             yield self._state.admissions.rest_ms
             yield self._state.fleet.look_ms
@@ -141,7 +162,9 @@ class Claimer:
 
     @property
     def _awaits_claim(self) -> bool:
-        """Whether the settlements should go with the next claim, which will probably come soon."""
+        """Whether the settlements should go with the next claim, which will probably come soon. Only successes may
+        wait, and only if no task here waits for another one. Any other result has a next step, which the wait would
+        delay."""
         is_soon = self.may_delay_settlements and self._state.now_ms < self._next_claim_ms
         return is_soon and self._may_claim and self._closings.are_done and not self._dependents
 
@@ -157,6 +180,7 @@ class Claimer:
             self._state.fleet.begin(self._state.now_ms)
             claims, expired = self._gather_claims()
             self._state.fleet.end()
+            # Expiries and cancels count as rulings in the ticket, because their answers are handled alike.
             for pieces in expired:
                 commands.append(self._expiry(pieces))
                 ticket.rulings.append(pieces)
@@ -169,9 +193,13 @@ class Claimer:
                 else []
             )
             claims += self._claims_at_once(admits)
-            if claims or not self.tickets:  # else the settlements wait for more: see below
+            # ``_claims_of_next`` needs the settlements in this proposal. Without other claims, they wait for the
+            # proposal before (see below).
+            if claims or not self.tickets:
                 claims += self._claims_of_next()
             ticket.admits = admits
+            # Before the claims: the admits of tasks that this proposal claims, and those with ``unique``, whose
+            # tasks may still be merged into a task that it claims.
             commands += [self._admit(each) for each in admits if each.goes_first]
             for claiming in claims:
                 ids = gather_ids(claiming.pieces)
@@ -186,6 +214,7 @@ class Claimer:
                     Claim(
                         self._state.session,
                         ids,
+                        # The attempt: 0 asks for the next one, whatever its number.
                         0,
                         *limited,
                         claiming.lease,
@@ -196,7 +225,9 @@ class Claimer:
                     )
                 )
                 ticket.claims.append(claiming)
-            # After the claims, or a debounced task that is due could be replaced again and again.
+            # The other admits stand after the claims. With ``debounce``, an admit replaces the waiting task by a
+            # newer one. If it came first, a task that is due could be replaced again and again, and never be
+            # claimed.
             commands += [self._admit(each) for each in admits if not each.goes_first]
             declared = self._gate.declarations()
             ticket.declares = len(declared)
@@ -207,8 +238,8 @@ class Claimer:
         if ticket.claims:
             self._next_claim_ms = self._state.now_ms + self._settings.next_claim_ms
         # Each proposal costs all nodes a write to the disk. So settlements alone wait until the proposal before
-        # them is answered, as in Nagle's algorithm (RFC 896). They do not wait while claims count against a limit,
-        # because other tasks may need their slots.
+        # them is answered, as in Nagle's algorithm (RFC 896). They do not wait while open claims count against a
+        # limit (``charged``), because other tasks may be waiting for that room.
         if commands or not (self.tickets or self._awaits_claim) or self._ledger.limits.charged:
             settles: list[Command] = []
             for session, settlements, closings in self._closings.gather():
@@ -254,9 +285,12 @@ class Claimer:
         return list(claims.values()), list(expired.values())
 
     def _in_turn(self, enough: set[str]) -> Iterator[TaskSlice]:
-        """Gives the free slots to guests, to more urgent tasks of other nodes, to this node's tasks, and to any
-        tasks of other nodes, in this order. Yields what may be claimed now. The caller adds to ``enough`` the
-        handlers of which it wants no more tasks."""
+        """Gives out the free slots of this node's workers, and yields what may be claimed now.
+
+        Guests that have arrived are first. Then slots are kept for tasks that other nodes offer, if those are more
+        urgent than this node's own. Then come its own tasks, and last any other offered ones. For offered tasks,
+        this sends a request (a *wish*), and yields nothing yet. The caller adds to ``enough`` the handlers of which
+        it wants no more tasks."""
         state = self._state
         borrower = self._borrower
         yield from borrower.guests(state.paused, state.now_ms)
@@ -268,7 +302,7 @@ class Claimer:
 
     def _claims_at_once(self, admits: list[Admitting]) -> list[Claiming]:
         """Claims tasks in the proposal that asks for their permits, if workers are free for them and no other task
-        waits for these. That saves an entry of the ledger."""
+        waits for those workers. That saves an entry of the ledger."""
         claims: _Claims = {}
         for admitting in admits:
             pieces = admitting.pieces
@@ -282,8 +316,9 @@ class Claimer:
         return list(claims.values())
 
     def _claims_of_next(self) -> list[Claiming]:
-        """Claims dependents in the proposal that settles the task before them, if workers are free for them and no
-        other task waits for these. So a step of a chain needs one entry of the ledger."""
+        """Claims a task that waits for others (``after``) in the proposal that settles those, if workers are free
+        for it and no other task waits for those workers. So each step of a chain needs only one entry of the
+        ledger."""
         if not self._dependents.tasks or self._ledger.version < AFTER_SINCE:
             return []
         claims: _Claims = {}
@@ -301,6 +336,7 @@ class Claimer:
         lease = piece.seat.lease if piece.seat is not None else 0
         rule = self._lanes.rule_of(piece)
         window_ms = None if rule is None else rule.window_ms
+        # How long the tasks may run on if their node or worker loses its lease.
         grace_ms = grace_ms_of(self._state, piece, scopes, rule)
         later_submits = self._state.later_submits
         free, others = self._claimed_ids.take(piece)
@@ -310,6 +346,8 @@ class Claimer:
             part.enter(SliceState.CLAIMING)
             self._lanes.claimed(part)
             self._gate.claimed(lane, scopes, part.count)
+            # If the log may have several submits of these ids, the claim names a checksum (*fingerprint*) of each
+            # task, and the ledger grants only the first submit.
             is_compared = later_submits.is_compared(part)
             has_fingerprints = is_compared and later_submits.needs_fingerprints(part)
             alike = lane, scopes, is_keyed(part), lease, window_ms, grace_ms, is_compared, has_fingerprints
@@ -332,8 +370,8 @@ class Claimer:
         before_ms = self._state.wall_ms - expires_ms
         if not 0 < expires_from_ms(piece) < before_ms:
             return False
-        # If a newer task was merged into this one (``unique``, ``debounce``), it must still run for that one. Such
-        # a task is alone in its piece, so the first id is enough.
+        # If a newer task was merged into this one, this one must still run, because the newer one has not expired.
+        # A task into which others were merged is alone in its piece, so the first id is enough.
         return not self._ledger.values.stands_for_newer(next(iter(piece.ids)), before_ms)
 
     def _expiry(self, pieces: list[TaskSlice]) -> Expire | Cancel:
@@ -377,6 +415,8 @@ class Claimer:
         spans = self._state.admissions.answered(admitting, answer, self._state.now_ms)
         for piece, span in share_out(admitting.pieces, spans) if spans else ():
             piece.enter(SliceState.SORTING)
+            # For an admit, SETTLED means that the task has its permit, and LIMITED that its value has none free.
+            # UNALLOCATED: the task's id is a number that the cluster has never given out.
             if span.outcome is Outcome.SETTLED:
                 admitted.append(piece)
             elif span.outcome is Outcome.LIMITED:
@@ -388,9 +428,12 @@ class Claimer:
         self._intake.admitted(admitted, admitting.rule)
 
     def _refused(self, claiming: Claiming, piece: TaskSlice) -> None:
-        """The claim was refused for a reason that is not about the tasks."""
+        """The claim was refused for a reason that is not about the tasks, such as the end of this node's
+        session."""
         if claiming.is_at_once:
-            self._intake.line_up(piece)  # it may have got no permit, and then its line waits for it
+            # The admit in the same proposal may have failed, too. Then the task's line is waiting for it to come
+            # back.
+            self._intake.line_up(piece)
         else:
             self._intake.wait(piece, self._settings.held_look_ms, Outcome.HELD)
 
@@ -414,6 +457,8 @@ class Claimer:
                     self._dispatcher.granted(part, span, past, session, claiming, asked_ms)
                 continue
             self._closed(piece)
+            # LIMITED: a limit allows no more now. UNALLOCATED: the id is a number that the cluster has never given
+            # out. LAPSED: the session or the remote worker's lease has ended.
             if span.outcome is Outcome.LIMITED:
                 self._intake.line_up(piece)
                 continue
@@ -429,5 +474,6 @@ class Claimer:
 def _spans(answer: object, closings: list[Closing]) -> list[Span]:
     if isinstance(answer, Answered):
         return list(answer.spans)
-    # The whole command was refused, so nothing was settled. FENCED makes the coordinator ask the ledger again.
+    # The whole command was refused, so nothing was settled. Answer as if the claims were no longer ours (FENCED).
+    # The tasks are then looked up in the ledger again.
     return [Span(sum(closing.piece.count for closing in closings), Outcome.FENCED)]

@@ -8,10 +8,11 @@
                      suspect -> (testimony, check, policy: suspects.py) -> ready | settled
 
 The *log* has the submitted tasks, and the *store* beside it those that wait for long. A partition's *position* is
-the offset at which its next owner would begin to read. The *ledger* grants the *claim* to run a task, under a
-number, the *fence*. To *settle* is to tell the ledger how the attempt has ended; until then the task is *closing*.
-A *suspect* is a task that may or may not have taken effect, and a *ruling* decides that. A task that needs a person
-is *parked*: stored outside of the partitions. A *piece* or *slice* is some neighbouring tasks of one batch.
+the offset at which its next owner would begin to read. The *ledger* (the cluster's replicated record of tasks)
+grants the *claim* to run a task, under a number, the *fence*. To *settle* is to tell the ledger how the attempt has
+ended; until then the task is *closing*. A *suspect* is a task that may or may not have taken effect, and a *ruling*
+decides that. A task that needs a person is *parked*: stored outside of the partitions. A *piece* or *slice* is some
+neighbouring tasks of one batch. A *session* is this node's registration in the ledger.
 
 ``on(event)`` returns effects. The node performs them (node/effects/performer.py) and passes their outcomes back as
 events. This class only passes each event on to one of five duties, which share a ``CoordinatorState``:
@@ -61,13 +62,14 @@ from oncekeeper.node.coordinator.waiting.value_line import ValueLine
 from oncekeeper.raft.ledger.commands import Result
 
 _ROUTINE = frozenset({m.WasRead, m.Answers, m.Reported})
-"""The events that each task causes. After them the coordinator does not look for what has become due: a Tick comes
-for that, and a ``MoreToRead`` for all partitions comes every second."""
+"""The events that come all the time while tasks flow. To keep them cheap, the coordinator does not check its timers
+after them. A Tick comes for that, and so does a ``MoreToRead`` for all partitions, every second."""
 
 
 class Coordinator:
     def __init__(self, ledger: LedgerReads, settings: CoordinatorSettings) -> None:
         self._state = CoordinatorState(ledger, settings)
+        """The clocks, the session, and all places where tasks wait."""
         self.lanes = self._state.lanes
         """The pools of workers, each with the tasks that are ready for it."""
         self._intake = Intake(self._state)
@@ -77,19 +79,23 @@ class Coordinator:
         self._lender = Lender(self._state, self._intake)
         state = self._state
         self._queued: tuple[TaskHolder, ...] = state.lanes, state.forwarding, state.dependents, state.copies
-        """The parts whose tasks people see as "waiting"."""
+        """The parts whose tasks people see as "waiting": in a pool's queue, on their way to another node, behind
+        other tasks, or in a check for an earlier submit."""
         waiting = state.partitions, *self._queued, state.suspects, state.delays, self._lender
-        # The running slices come last, because they list their finished tasks until all of them have ended.
+        # The running slices come last. Such a slice still lists its finished tasks until all have ended, and
+        # ``where`` must find their later state first.
         self._holders: tuple[TaskHolder, ...] = (
             *waiting, state.closings, self._claimer, state.parking, self._intake, state.working
         )  # fmt: skip
-        """All parts that have tasks in memory, except the lines of values."""
+        """All parts that have tasks in memory, except those that wait for a permit under ``per``
+        (``value_lines``)."""
         self._owes_poll = False
-        """Events come in batches, and ``_poll`` acts on them only after the last one. Whether an event of such a
-        batch was handled, and the last one has not come yet."""
+        """Whether an event was handled, and ``_poll`` has not run since. Events come in batches, and it runs only
+        after the last one of each."""
         self._tells_load = False
-        """Whether the node was asked to tell the others what it uses of the remote workers (``TellLoad``), and has
-        not fetched the numbers yet (``take_load``). It is not asked twice."""
+        """Whether the coordinator has asked its node to tell the others how much it uses the remote workers
+        (``TellLoad``), and the node has not fetched the numbers yet (``take_load``). Until then it does not ask
+        again."""
         self._is_routine = True  # whether all events since the last poll were in _ROUTINE
 
     # --- events -------------------------------------------------------------------------------------------------
@@ -103,7 +109,8 @@ class Coordinator:
         """
         state = self._state
         if type(event) is m.MoreToRead and not (state.partitions.more(event.partitions) or self._owes_poll):
-            return []  # a node may be told of every task, so this must be quick
+            # None of these partitions is ours. A node may be told of every submit, so this must be quick.
+            return []
         state.set_clocks(now_ms, wall_ms)
         if type(event) is m.MoreToRead and event.partitions is not None and not self._owes_poll:
             self._reading.read_more(is_routine=True)  # nothing has changed for the other duties
@@ -250,16 +257,19 @@ class Coordinator:
         return self._state.fleet.load()
 
     def offers(self, now_ms: int) -> Offers:
-        """Returns what the next heartbeat must offer."""
+        """Returns the ready tasks for which this node has no room, and which its next heartbeat offers to the
+        others."""
         return self._state.offering.for_heartbeat(self._state.paused, now_ms)
 
     def heeds(self, session: int, offers: Offers) -> bool:
-        """Whether the node must send an ``Offered`` event for this heartbeat. Most of them offer nothing."""
+        """Whether the offers in this heartbeat of another ``session`` are worth an ``Offered`` event: it offers
+        tasks, or did so before. Most heartbeats offer nothing."""
         is_news = bool(offers.offers) or self._state.borrower.heard.offers_any(session)
         return is_news and session != self._state.session
 
     def lend(self, wish: Wish, now_ms: int, wall_ms: int) -> Loan:
-        """Returns ready tasks for another node. Send a Tick after it."""
+        """Returns ready tasks for another node that has asked for them. Send a Tick after it, so that the
+        coordinator plans when to look at the lent tasks again."""
         self._state.set_clocks(now_ms, wall_ms)
         self._intake.look_at_pauses()
         return self._lender.lend(wish)
@@ -317,7 +327,7 @@ class Coordinator:
         return not (is_writing or state.working or state.closings or self._claimer.tickets)
 
     def unsettled(self) -> list[tuple[Result, Ids]]:
-        """Returns how the tasks have ended whose settlements the ledger has not confirmed."""
+        """Returns how the tasks have ended whose settlements the ledger has not answered yet."""
         proposed = (
             each for ticket in self._claimer.tickets.values() for some in ticket.settles for each in some
         )
@@ -359,9 +369,10 @@ class Coordinator:
         return self._state.fleet.is_at_work(queue, handler)
 
     def where(self, task_id: TaskId) -> str:
-        """Returns what this node does with an open task now, as the end of a sentence; "" if it has not read it.
+        """Returns what this node does with an unfinished task now, as the end of a sentence; "" if it does not have
+        the task in memory.
 
-        Goes through all slices that the node has in hand, as ``partition_views`` does.
+        This goes through all slices in memory, so it is slow.
         """
         found = next((piece for piece in self.in_hand() if piece.holds(task_id)), None)
         return found.state.value if found is not None else ""
@@ -388,8 +399,8 @@ class Coordinator:
         return self._state.lines.all()
 
     def absent_from_lines(self) -> Iterator[tuple[int, int]]:
-        """Yields partition and offset of the earliest task for which a line waits, while it is elsewhere in this
-        node."""
+        """A line cannot go on while one of its tasks is elsewhere in this node. Yields each partition that has such
+        a task, with the lowest such offset."""
         return self._state.line_loads.longest_absent()
 
     def outside_of_lines(self) -> Iterator[TaskSlice]:
@@ -416,7 +427,7 @@ class Coordinator:
 
     @property
     def newest_ticket(self) -> int:
-        """The number of the newest proposal without an answer, for ``answered_up_to``."""
+        """The number of the newest proposal without an answer, for ``answered_up_to``; 0 if there is none."""
         return max(self._claimer.tickets, default=0)
 
     def forwarding(self) -> set[TaskSlice]:

@@ -1,8 +1,10 @@
-"""Chooses the *grace* of a claim: how long its tasks may run on when their holder is cut off from the ledger
-(pure).
+"""Chooses the *grace* of a claim: how long its tasks may run on after their node or remote worker has lost its
+lease (pure).
 
-A longer grace lets more tasks finish during a pause. But if the holder is dead, its tasks are in doubt only when
-the grace is over. So it is long only where that delay costs little. docs/internals/pauses.md gives the reasons."""
+A *claim* is the grant of the *ledger* (the cluster's replicated record of tasks) to run tasks. A longer grace lets
+more tasks finish while the cluster pauses. But if their node is dead, the tasks are put in doubt, and can be
+decided, only when the grace is over. So it is long only where that delay costs little. docs/internals/pauses.md
+gives the reasons."""
 
 from __future__ import annotations
 
@@ -14,6 +16,8 @@ from oncekeeper.raft.ledger.limits import Scopes
 
 
 def grace_ms_of(state: CoordinatorState, piece: TaskSlice, scopes: Scopes, rule: ValueRule | None) -> int:
+    """``scopes``: the queues and handlers whose limits hold for the tasks. ``rule``: their limits for each customer
+    or other value of ``per``, if any."""
     ledger = state.ledger
     settings = state.settings
     info = state.lanes.info(piece)
@@ -21,8 +25,9 @@ def grace_ms_of(state: CoordinatorState, piece: TaskSlice, scopes: Scopes, rule:
         return 0
     if settings.began_alone and piece.seat is None and len(ledger.sessions) == 1:
         return settings.grace_ms_max  # no other node could take the tasks over
-    # A task with "hold" would only wait for a person, so it may as well use its whole time limit. Not under a limit
-    # of concurrency, where it would keep other tasks from starting.
+    # With ``on_doubt="hold"``, a task in doubt would only wait for a person. So it may as well get its whole time
+    # limit to finish. Not under a limit of concurrency, where a dead node's task would keep others from starting
+    # for that long.
     if info.on_doubt != "hold" or (rule is not None and rule.concurrency):
         return settings.grace_ms
     if scopes and any(ledger.limits.by_scope[scope].running for scope in scopes):

@@ -3,8 +3,9 @@
 - ``ClaimedIds``: the ids that this node has claimed or is claiming, until their settlement is answered.
 - ``Ticket``: a proposal to the ledger that is not answered yet.
 
-A *claim* is the ledger's grant to run a task, and a *settlement* tells the ledger how the attempt has ended. With
-``per``, a task also needs a *permit* for its value, such as one customer.
+A *claim* is the grant of the *ledger* (the cluster's replicated record of tasks) to run a task, and a *settlement*
+tells the ledger how the attempt has ended. With ``per``, a task also needs a *permit* for its value, such as one
+customer. A *piece* is some neighbouring tasks of one batch.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ class ClaimedIds:
 
     def __init__(self) -> None:
         self._open: RunMap[int] = RunMap()
-        """The ids. Only their presence counts."""
+        """The ids, as keys of a map that keeps ranges compact. The values are all 1."""
 
     def __len__(self) -> int:
         return len(self._open)
@@ -69,23 +70,25 @@ class Claiming(msgspec.Struct):
     asked_ms: int
     """When the claim was proposed (monotonic clock)."""
     start_within_ms: int
-    """Under a rate, a task that starts late would crowd the next window. So it is given back unless it starts
-    within this time after ``asked_ms``. 0: it may start at any time."""
+    """Under a limit of rate, a task that starts late would add to the starts of the next window. So it is given
+    back unless it starts within this time after ``asked_ms``. 0: it may start at any time."""
     lane: int = 0
-    """If a limit refuses the claim, the node gets a place in a queue in the ledger, one for each of its pools of
-    workers. This is the pool's number; 0 without limits."""
+    """The number of the pool of workers for which the tasks are claimed. If a limit refuses the claim, the ledger
+    queues this pool up for that limit. It is 0 and unused without limits."""
     sort_key: tuple[int, int] = (0, 0)
-    """How urgent the first task is. It decides the place in that queue."""
+    """How urgent the first task is: since when it is ready (wall clock, made earlier by a priority), and a number
+    that breaks ties. The lowest is first in that queue."""
     lease: int = 0
-    """The remote worker that shall hold the claim; 0: this node's session."""
+    """The lease of the remote worker that shall hold the claim; 0: this node holds it, for its own workers."""
     needs_permit: bool = False
-    """Whether the tasks have a rule for their value, so that each needs a permit."""
+    """Whether the tasks have a rule of ``per``, so that the ledger grants each only if it has a permit."""
     grace_ms: int = 0
     """How long the tasks may run on after their holder's lease has ended."""
     is_at_once: bool = False
     """Whether the same proposal asks for the permits of the tasks."""
     after: Ids | None = None
-    """The tasks before these, if the same proposal settles them."""
+    """The tasks for which these wait, if the same proposal settles them. The ledger rejects the claim unless they
+    are executed. None: there is no such condition."""
     pieces: list[TaskSlice] = msgspec.field(default_factory=list)
     """The tasks, in the order of the command's ids."""
 
@@ -99,16 +102,17 @@ class Ticket(msgspec.Struct):
     tasks that it claims at once, claims, other permits."""
 
     session: int
-    """This node's session when it made the proposal."""
+    """This node's session, its registration in the ledger, when it made the proposal."""
     settles: list[list[Closing]] = msgspec.field(default_factory=list)
     """The tasks of each Settle."""
     rulings: list[list[TaskSlice]] = msgspec.field(default_factory=list)
-    """The tasks of each Rule, Expire or Cancel. They are sorted anew, whatever the answer is."""
+    """The tasks of each command that decides a doubt (Rule), or cancels tasks (Expire, Cancel). Whatever the answer
+    is, the node then looks them up in the ledger again."""
     claims: list[Claiming] = msgspec.field(default_factory=list)
     admits: list[Admitting] = msgspec.field(default_factory=list)
     """The tasks of each request for permits."""
     declares: int = 0
-    """How many limits it declares."""
+    """How many commands it has that set or remove limits which the application declares."""
 
     def pieces(self) -> Iterator[TaskSlice]:
         yield from (closing.piece for closings in self.settles for closing in closings)

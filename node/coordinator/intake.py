@@ -1,16 +1,17 @@
 """Decides where each task that was read (reading.py) waits until it is claimed (pure).
 
-``sort`` routes each slice by what our replica of the ledger says of it: it has ended, it is in doubt, it waits for
-a time or in the store, or it is queued for a claim (``line_up``). A slice that has waited, or that the ledger has
-refused, comes ``back`` and is sorted again. A *guest* (a task that another node has lent) is forgotten instead,
-because its owner has it, too.
+``sort`` routes each slice by what our replica of the *ledger* (the cluster's replicated record of tasks) says of
+it: it has ended, it is in doubt, it waits for a time or in the store, or it is queued (``line_up``) for a *claim*,
+the ledger's grant to run it. A slice that has waited, or that the ledger has refused, comes ``back`` and is sorted
+again. A *guest* (a task that another node has lent) is forgotten instead, because its owner has it, too.
 
 A *piece* or *slice* is some neighbouring tasks of one batch. The *store* is a table of waiting tasks beside the
 log; ``piece.row`` is set for tasks that came from there. A partition's *position* is the offset at which its next
 owner would begin to read, so it passes only tasks that have ended, or are on disk elsewhere. A *lane* has the tasks
 that wait for one pool of workers. A *dependent* waits for other tasks (``after``). With ``per``, a task needs a
-*permit* for its *value*, such as one customer, and waits for it in the value's *line*. A *suspect* is a task in
-doubt. A *Confirm* waits until our replica is up to date.
+*permit* for its *value*, such as one customer, and waits for it in the value's *line*. With ``debounce``, it then
+waits a while, in which a newer task may replace it. A *suspect* is a task in doubt: it may or may not have taken
+effect. A *Confirm* waits until our replica is up to date.
 """
 
 from __future__ import annotations
@@ -44,18 +45,19 @@ from oncekeeper.runs.names import MESSAGE
 DUE_LOOK_MS = 10_000
 """A task that waits in memory for a time of the wall clock is looked at again after at most so long."""
 RETRY_LOOK_MS = 20_000
-"""A retry that waits in the store for a limit of its value comes back so often, because the rule may change. Nobody
-can fetch it earlier: its row looks like one that a person has rescheduled."""
+"""A retry may wait in the store for a limit of its value. It comes back at least this often, because a deploy may
+change that limit. Nothing else would fetch it early: its row looks like one that a person has rescheduled."""
 EARLY_LOOK_MS = 50
-"""A node looks at retries that wait for their time only at multiples of this, and so at many together.
+"""A node looks at retries that wait for their time only at multiples of this, so that it handles many together.
 
-The ledger's clock moves in steps of half a second. Until the step that makes a retry due, its node would otherwise
-look at it again and again, down to each millisecond."""
+The ledger decides by its own clock whether a retry is due, and that clock moves in steps of half a second. Without
+this rounding, a node would look at a retry again and again until the next step, down to each millisecond."""
 STORES_PAUSED = 2
 """From this version of the ledger on, tasks of paused queues go to the store. Nodes that speak only an older
 version do not know how to get them back."""
 _NOT_FINAL = (Outcome.DEAD, Outcome.CANCELLED, Outcome.MERGED)
-"""The position may pass such a task, but somebody may have retried it since our replica has seen that."""
+"""The position may pass a task with one of these outcomes (MERGED: another task runs in its place). But a person
+may have retried it, which a lagging replica does not show. So the node believes them only after a Confirm."""
 
 
 def _make_ready(piece: TaskSlice) -> None:
@@ -70,19 +72,26 @@ class Intake:
     def __init__(self, state: CoordinatorState) -> None:
         self._state = state
         self._lanes = state.lanes
-        self._ledger = state.ledger
+        """The tasks that are ready for a claim, by pool of workers. It also knows the handlers."""
+        self._ledger = state.ledger  # this node's replica, which may lag
         self._settings = state.settings
         self._partitions = state.partitions
+        """The partitions that this node owns, with their positions and the pieces that wait in memory for a
+        time."""
         self._other_apps = state.other_apps
+        """Knows whether another node has a handler that this one lacks, or has with other parameters."""
         self._forwarding = state.forwarding
-        self._suspects = state.suspects
-        self._dependents = state.dependents
-        self._lines = state.lines
-        self._delays = state.delays
+        """Moves the tasks of queues that this node does not serve to nodes that do."""
+        self._suspects = state.suspects  # this node's tasks in doubt
+        self._dependents = state.dependents  # the dependents that wait in memory or in the store
+        self._lines = state.lines  # the line of each value
+        self._delays = state.delays  # puts tasks into the store, and gets them back
         self._copies = state.copies
+        """Finds second submits of a task that has not been claimed yet, in logs that store every submit."""
         self._later_submits = state.later_submits
-        self._gate = state.gate
-        self._backlog = state.backlog
+        """The same after the first claim: compares a task with the checksum that the ledger has for its id."""
+        self._gate = state.gate  # knows which queues and handlers have a limit of rate or concurrency
+        self._backlog = state.backlog  # decides which ready tasks stay in memory
         self._stores_paused = False
         """Whether the ledger's version lets the tasks of paused queues go to the store."""
         self._unsure: list[TaskSlice] = []
@@ -105,6 +114,8 @@ class Intake:
         self.sort_now(self._state.permit_watch.found.take())
 
     def session_opened(self) -> None:
+        """Call it when this node has a session in the ledger again. Dependents that were to be cancelled are sorted
+        anew."""
         for _, pieces in self._dependents.take_cancels():
             for piece in pieces:  # somebody may have retried the failed task while we had no session
                 self.back(piece)
@@ -129,7 +140,8 @@ class Intake:
     def reached(self, event: m.WorkerReached) -> None:
         """A remote worker has come, changed or gone."""
         if self._state.fleet.know(event.lease, event.worker) and self._settings.served:
-            # The tasks of other queues stay here only while remote workers serve them.
+            # If this node serves only some queues, it keeps the tasks of others only while a remote worker serves
+            # them.
             self._forwarding.look_at_unserved()
             for piece in self._lanes.take_out(lambda piece: not self._forwarding.serves(piece.batch.queue)):
                 self.back(piece)
@@ -182,17 +194,21 @@ class Intake:
             self.sort(piece)
 
     def may_join(self, piece: TaskSlice) -> bool:
-        """Whether such tasks may share one slice if they were submitted one by one: nothing depends on their submit
-        times or their exact order."""
+        """Whether tasks like these, if they were submitted one by one, may be joined into one slice. That saves
+        work, but is allowed only if nothing depends on their submit times or their exact order."""
         queue = piece.batch.queue
         handler = piece.batch.handler
         info = self._lanes.info(piece)
         if info is None or info.expires_ms or self.may_have_run(piece):
             return False
         if handler.endswith(MESSAGE):
-            return False  # its own time tells whether it has come before its run's timeout
+            # A message to a workflow. Its own submit time tells whether it has come before the workflow's wait for
+            # it timed out.
+            return False
         if piece.batch.traceparent and not info.takes:
-            return False  # workers in other languages know only one trace for all tasks of a Work
+            # A worker that tells no parameter types is in another language. It takes only one trace for all tasks
+            # that it gets together.
+            return False
         return not (self._lanes.is_slow(handler) or self._gate.is_limited(queue, handler))
 
     def sort(self, piece: TaskSlice) -> None:
@@ -245,7 +261,8 @@ class Intake:
                 self._put_away(piece, fate)
 
     def refuse(self, piece: TaskSlice, why: str) -> None:
-        """Makes a dead letter of each task, under another id."""
+        """Makes a dead letter of each task. The letter gets another id, because the task's own id belongs to
+        another task, or is invalid."""
         for at in range(piece.count if piece.epoch != GUEST else 0):
             self.sort(refused(piece.part(at, 1), why))
 
@@ -257,13 +274,15 @@ class Intake:
             return
         match span.outcome:
             case Outcome.NEW | Outcome.UNALLOCATED | Outcome.GRANTED:
-                # UNALLOCATED may only mean that this replica is behind. The answer to the claim is final.
+                # UNALLOCATED says that the id was never given out, but this replica may just be behind. So the task
+                # is queued, and the answer to its claim decides.
                 wait_ms = due_by_message(piece) - self._state.wall_ms
                 if wait_ms > 0:
                     # Look again after DUE_LOOK_MS at the latest:
                     # the wall clock may be wrong now, and set right soon.
                     self.wait(piece, min(wait_ms, DUE_LOOK_MS), Outcome.NEW)
                 elif piece.row is None and piece.is_delayed:
+                    # Its message says that it is due. But if somebody has rescheduled it, only the store knows.
                     self._delays.look_up(piece)
                 else:
                     self.line_up(piece)
@@ -280,22 +299,28 @@ class Intake:
                 for part in self._suspects_with_turn(piece):
                     self._suspects.add(part, span.fence, self._state.now_ms)
             case Outcome.EARLY:
+                # The ledger grants the tasks only after ``span.detail`` milliseconds, as for a retry.
                 due_ms = self._state.now_ms + max(1, span.detail)
                 look_ms = -(-due_ms // EARLY_LOOK_MS) * EARLY_LOOK_MS
                 self._partitions.wait(piece, look_ms, Outcome.EARLY)
             case Outcome.HELD if span.detail in self._state.fleet.workers:
-                # A remote worker has the claim, and perhaps no node waits for its report any more.
+                # ``span.detail`` names who has the claim. It is a remote worker, and perhaps no node waits for its
+                # report any more. So this node will ask it.
                 piece.enter(SliceState.HELD)
                 self._state.orphans.append(piece)
             case _:  # claimed by a live session, or an outcome that may be different at the next look
                 self.wait(piece, self._settings.held_look_ms, Outcome.HELD)
 
     def _suspects_with_turn(self, piece: TaskSlice) -> Iterator[TaskSlice]:
-        """Yields the suspects that may be decided now. A recovery puts all waiting tasks in doubt. If they have an
-        order, they first wait for their turn, or they would run in the order in which they are decided."""
+        """Yields the suspects that may be decided now, and lets the others wait.
+
+        A recovery from a backup puts all waiting tasks in doubt. If they must keep an order, each first waits for
+        its permit. Otherwise they would run in the order in which their doubts are decided."""
         rule = self._lanes.rule_of(piece)
         if rule is None or not rule.keeps_order or (piece.row is None and piece.is_delayed):
-            yield piece  # only its row can tell that a delayed task is due
+            # Without an order there is nothing to wait for. A delayed task from the log cannot take its turn yet,
+            # because only a row in the store could tell that it is due.
+            yield piece
             return
         for some in piece.unjoined():
             if some.batch.after and not any(self._ledger.values.of(some.ids)):
@@ -313,26 +338,29 @@ class Intake:
                 yield part
 
     def _is_near_retry(self, piece: TaskSlice, span: Span) -> bool:
-        """Such a task waits by the ledger's time, so that a wrong wall clock cannot make it late."""
+        """Whether the tasks are retries that are due soon. The ledger keeps their time by its own clock. It is not
+        written to the store, where a wrong wall clock could make them late."""
         return not is_far_retry(span.detail) and all(
             self._ledger.describe(each).why == "retry" for each in piece.ids
         )
 
     def _is_held(self, piece: TaskSlice) -> bool:
         """Whether the ledger refuses the tasks only because of a *hold*, which a reschedule sets while it works.
-        Unlike a retry, such a task does not go to the store, however long the hold is: with a row, a task that is
-        in its queue already could be rescheduled."""
+        Unlike a retry, such a task does not go to the store, however long the hold is. The reschedule takes a row
+        as proof that a task is still delayed, and would then move one that is in its queue already."""
         return all(self._ledger.describe(each).why == "held" for each in piece.ids)
 
     def _is_for_store(self, piece: TaskSlice, span: Span) -> bool:
         if span.outcome is Outcome.EARLY and is_far_retry(span.detail) and not self._is_held(piece):
-            # An ordered task without a permit has not run, so this is no retry: a reschedule holds it back. If it
-            # were stored with that later time, the tasks behind it would pass it.
+            # The ledger wants a long wait, which is usually a retry's. But an ordered task without a permit has not
+            # run, so there a reschedule has set the time. If the task were stored with that later time, the tasks
+            # behind it would overtake it.
             return not has_order(piece.batch) or any(self._ledger.values.of(piece.ids))
         closed = span.outcome is Outcome.EXECUTED or span.outcome in _NOT_FINAL
         if piece.row is not None or closed or not always_goes_to_store(piece.batch):
             return False
-        # A row in the store proves that its task has not run. So a task that may have run must not get a row.
+        # A row with a due time is taken as proof that its task has not run. So a task that is due, and may have run
+        # long ago, must not get one.
         return due_by_message(piece) > self._state.wall_ms or not self.may_have_run(piece)
 
     def back(self, piece: TaskSlice) -> None:
@@ -350,7 +378,8 @@ class Intake:
         self._partitions.wait(piece, self._state.now_ms + wait_ms, why)
 
     def settled(self, piece: TaskSlice) -> None:
-        """The position may pass the piece: the ledger has it executed, dead or cancelled, or it was parked."""
+        """Lets the position pass the piece, or has its rows deleted. Call it when the tasks have ended, or are on
+        disk elsewhere."""
         if piece.row is None:
             self._partitions.settled(piece)
         else:
@@ -366,8 +395,9 @@ class Intake:
         if not piece.batch.after:
             self._line_up_for_value(piece)
             return
-        # A task with a permit has its wait behind it. If it waited again for a task that somebody has retried, that
-        # one could be waiting for the permit.
+        # A dependent that has a permit was free to start when it got it, so it does not wait for other tasks again.
+        # If somebody has retried one of those since, that one may need the same permit, and each would wait for the
+        # other.
         lined_up = self._ledger.values.have_lined_up(piece.ids, bool(piece.batch.per))
         for part, has_permit in divided(piece, lined_up):
             if has_permit or not self._waits_for_tasks(part):
@@ -396,8 +426,8 @@ class Intake:
             self.back(piece)
 
     def ready_at_once(self, pieces: list[TaskSlice]) -> list[TaskSlice]:
-        """Returns tasks of one partition and handler, which are asking for permits, ready for a claim. Returns none
-        of them if one may have to wait for more than its permit."""
+        """These tasks of one partition and handler are asking for permits. Prepares them for a claim in the same
+        proposal, and returns them. Returns none of them if one may have to wait for more than its permit."""
         if self._other_apps.unfit or any(map(self.may_have_run, pieces)):
             return []
         joined = join_admitted(pieces, self.may_join)
@@ -433,15 +463,18 @@ class Intake:
         is_due_by_row = piece.row is not None and piece.row.reason is WaitsFor.TIME
         debounce_ms = permit.debounce_left_ms(wall_ms, self._ledger.now_ms)
         due_ms = min(permit.due_ms, wall_ms)
-        # If the row and the permit disagree, another owner may know of a shorter debounce.
+        # Two cases need an up-to-date replica. The permit may be from before a cancel and a retry. Or the task's
+        # row was due, but our replica's permit says that the debounce goes on: another node may know of a shorter
+        # one.
         if may_be_stale(permit, piece, piece.offset) or (is_due_by_row and debounce_ms and not piece.is_sure):
             self.doubt_our_replica(piece)
             return
         if wait_ms := self._ledger.values.wait_ms(permit):
-            # Look less often as the wait goes on, and so in the end from the store. In memory, ``freed`` usually
-            # ends the wait before that.
+            # A limit of the value holds the task back. Look at it less often the longer it has waited, so that in
+            # the end it waits in the store. In memory, ``freed`` usually ends the wait before that time.
             wait_ms = max(wait_ms, min((self._ledger.now_ms - permit.since_ms) // 10, RATE_LOOK_MS_MAX))
         if not debounce_ms and self._lines.may_replace(permit):
+            # The debounce is over, but newer tasks wait in the line to replace this one. Give them a moment.
             debounce_ms = EARLY_LOOK_MS
         wait_ms = debounce_ms or wait_ms
         if is_far_retry(wait_ms):
@@ -452,13 +485,14 @@ class Intake:
             look_ms = self._state.now_ms + min(wait_ms, DUE_LOOK_MS)
             self._partitions.wait(piece, look_ms, Outcome.NEW, b"" if debounce_ms else permit.key)
         elif due_ms and not (is_due_by_row or permit.was_claimed or self.may_have_run(piece)):
-            # A debounced task starts from its row. A former owner may have stored one for a longer debounce, and
-            # a retry would otherwise wait for that time.
+            # The debounce is over. The task still goes through the store, with its due time. A former owner may
+            # have stored a row for a longer debounce, and a retry of the task would otherwise wait for that row's
+            # time.
             self._delays.hand_on(piece, due_ms)
         else:
             if due_ms:
-                # It takes the place of the tasks that it has replaced. Otherwise a steady stream of submits would
-                # keep it from ever getting a busy worker.
+                # A debounced task queues as of its due time, and not as of now. Otherwise each newer task that
+                # replaces it would begin at the end, and under steady submits none would ever get a busy worker.
                 piece.ready_ms = due_ms
                 piece.sort_key = self._gate.own_ms(due_ms), -piece.offset
             self._line_up_free(piece)
@@ -471,6 +505,8 @@ class Intake:
             for part in piece.unjoined():
                 self.line_up(part)
             return
+        # Divide the piece by two things: whether its tasks need a process of their own, after a crash, and whether
+        # a worker here has refused their arguments (``unfit``).
         unfit = self._other_apps.unfit
         for some, past in by_past(self._ledger, piece):
             some.is_apart = past.runs_apart and self._lanes.info(some) is not None
@@ -495,7 +531,8 @@ class Intake:
         if is_paused and self._stores_paused:
             self._delays.until_resumed(piece, self.may_have_run(piece))
         elif not is_for_others:
-            # The store could not keep the bytes of an entry that has no handler.
+            # A log entry without a handler could not be decoded. The store could not keep its bytes, so it stays in
+            # memory.
             here, stored = self._backlog.divide(piece) if handler else (piece, None)
             if here is not None:
                 self._lanes.push(here, self._state.now_ms, self._gate.since_ms(here, self._state.wall_ms))
@@ -540,15 +577,16 @@ class Intake:
         # If partitions have queues of their own, that of the partition counts.
         if self._forwarding.serves(self._partitions.queue_of(piece.partition, piece.batch.queue)):
             return False
-        # If we forwarded a task that may have run, the next node could not see how old it is. So this node claims
-        # it, and puts it in doubt. When the doubt is over, the ledger knows the task, and another node may run it.
+        # A task may be so old that the ledger has forgotten its run. If we forwarded it, the copy would look new to
+        # the next node. So this node claims it, and puts it in doubt. When the doubt is over, the ledger knows the
+        # task, and another node may run it.
         if not self.may_have_run(piece):
             return True
         return all(self._ledger.describe(task_id).state != "new" for task_id in piece.ids)
 
     def may_have_run(self, piece: TaskSlice) -> bool:
-        """Whether the tasks may have run so long ago that the ledger has forgotten it.
-        It forgets only keyed ids."""
+        """Whether the tasks may have run so long ago that the ledger has forgotten it. It forgets only tasks that
+        have an idempotency key."""
         return is_keyed(piece) and self._partitions.may_have_run(piece)
 
     # --- asking whether our replica is up to date ---------------------------------------------------------------
@@ -559,7 +597,8 @@ class Intake:
         self._unsure.append(piece)
 
     def confirm(self) -> None:
-        """Asks for a Confirm, or for a search, for all pieces that need one. Only one of each is under way."""
+        """Asks for a Confirm for the pieces that need one, and for a search of the log for those that may repeat an
+        earlier submit. Only one of each is under way."""
         if self._later_submits.tasks:
             self._state.effects += self._later_submits.searches()
         if self._unsure and not self._confirming:
@@ -573,7 +612,8 @@ class Intake:
         return itertools.chain(confirming, self._state.orphans, self._later_submits.pieces())
 
     def unconfirmed(self) -> list[TaskSlice]:
-        """Returns the pieces that wait for a Confirm, unless the store counts them."""
+        """Returns the pieces that wait for a Confirm, except those that were just written to the store, which are
+        counted as delayed."""
         stored = set(self._delays.pieces())
         return [each for each in self.pieces() if each.state is SliceState.CONFIRMING and each not in stored]
 

@@ -1,13 +1,14 @@
 """Joins tasks that were submitted one by one into slices, so that they cost as little as a batch (pure).
 
 A *slice* or *piece* is a group of tasks that the node handles as one. Each single submit is a row of the log, with
-a header of its own. Rows of one read are joined if they differ only in id, key, body, ``traceparent``, and in when
-and by whom they were submitted. The cost for the ledger, the work journal and the history grows with the number of
-runs of consecutive ids. Each program counts its ids up, so a joined slice has its tasks in the order of their ids.
-Keyed tasks stay in the order of the log.
+its own options (its *header*). Rows of one read are joined if they differ only in id, idempotency key, arguments
+(*body*), trace (``traceparent``), and in when and by whom they were submitted. A task's id is a number, or the hash
+of its key. What the cluster records of a slice costs the more, the more ranges of consecutive numbers it has. Each
+program counts its numbers up, so a joined slice has its tasks in the order of their numbers. Tasks with keys stay
+in the order of the log.
 
-Rows of one fetch from the store of waiting tasks are joined in the same way, if they have only waited for their
-queue.
+Tasks that wait for long are in the *store*, a table beside the log. Rows of one fetch from there are joined in the
+same way, if they have only waited for a paused queue or for room in memory.
 
 Joining must not change what users see:
 
@@ -36,7 +37,7 @@ AGE_PART = 8
 """Old tasks are also joined if they were stored within 1 / AGE_PART of their age."""
 JOINED_TASKS_MAX = 1024
 SPLIT_TASKS_MAX = 16
-"""A piece with more tasks than this is cheap enough by itself."""
+"""``join_admitted`` does not take a piece apart if it has more tasks than this: it is cheap enough by itself."""
 TASK_BYTES_MAX = 8 << 10
 """Larger tasks are not joined, because a slice keeps all bodies in memory until its last task has ended."""
 HEAVY_BYTES_MAX = 1 << 20
@@ -52,10 +53,10 @@ class _Group(msgspec.Struct):
     members: dict[TaskId, TaskSlice]
     """Each task as a piece of its own, by id."""
     from_ms: int
-    """With ``until_ms``: a further task may join if it was stored between these times."""
+    """With ``until_ms``: a further task may join if it was stored between these times (wall clock)."""
     until_ms: int
     weight: int = 0
-    """The bytes of the members that are large."""
+    """The bytes of those members' bodies that are large enough to count against the node's memory."""
 
 
 def join(
@@ -76,7 +77,9 @@ def join(
         ids = batch.ids
         has_times = batch.due_ms or batch.after.runs or batch.after.keys or (ids.keys and scheduled_ms(batch))
         if len(batch.bodies) > 1 or has_times:
-            seen.update(ids.keys)  # copies without a key are equal, so their order does not matter
+            # Note the keys, so that a later copy of one is not joined, and so moved ahead of this one. Copies
+            # without a key are equal, so their order does not matter.
+            seen.update(ids.keys)
             found.append(piece)
             continue
         task_id = ids.keys[0] if ids.keys else ids.runs[0][0]
@@ -115,8 +118,9 @@ def join(
 
 
 def join_admitted(pieces: Sequence[TaskSlice], may_join: Callable[[TaskSlice], bool]) -> list[TaskSlice]:
-    """Joins tasks of one partition that have just got permits for their values. Their order does not matter any
-    more, and they may come from any batches."""
+    """Joins tasks of one partition that have just got *permits*, which let a task start under the order or limits
+    of its customer or other value of ``per``. So their order does not matter any more, and they may come from any
+    batches."""
     if len(pieces) < 2 or not may_join(pieces[0]):
         return list(pieces)
     found: list[TaskSlice] = []
@@ -155,8 +159,8 @@ def _joined(group: _Group) -> TaskSlice:
         ids=ids,
         bodies=tuple([member.batch.bodies[member.at] for member in members]),
         keys=(),
-        # Use the newest time. A node records up to which submit time tasks may have started
-        # (node/session/reach.py), and that must hold for all members.
+        # Use the newest submit time. For the case of a crash, a node records up to which submit time its tasks may
+        # have started (node/session/reach.py), and that must hold for all members.
         submitted_ms=max([member.batch.submitted_ms for member in members]),
         submitted_by="",
     )

@@ -1,10 +1,12 @@
 """Lends ready tasks to a node that wishes for them, and follows them until they are back (pure).
 
 A loan promises nothing: the task stays this node's, and its partition's committed offset cannot pass it yet. The
-node only leaves it alone for a moment, and then reads in the ledger what has become of it. Nobody reports back.
+node only leaves it alone for a moment, and then reads in the *ledger* (the cluster's replicated record of tasks)
+what has become of it. Nobody reports back. A task cannot run twice, because either node must first *claim* it in
+the ledger, which grants only one claim.
 
 A *wish* asks for tasks of one queue and handler. A *piece* is some neighbouring tasks of one batch. The outcome
-HELD means that a node or remote worker has claimed them.
+HELD means that a node or remote worker has claimed them. NEW means that nobody has.
 """
 
 from __future__ import annotations
@@ -23,23 +25,26 @@ from oncekeeper.raft.ledger.commands import Outcome, Span
 from oncekeeper.raft.ledger.steering import STEERING_SINCE
 
 LOAN_BYTES_MAX: Final = 1 << 20
-"""A loan ends with the task that makes its bodies this large."""
+"""A loan ends with the task that makes the arguments of its tasks this large."""
 KEPT_MAX: Final = 64
-"""So many pieces that must not be lent are passed over, to find one that may."""
+"""The most pieces that are passed over in search of one that may be lent."""
 LOOK_MS_MIN: Final = 50
 LOOK_MS_MAX: Final = 250
+"""With LOOK_MS_MIN: the bounds of the time between two looks at a lent task. It grows with the age of the loan."""
 
 
 class Lender:
     def __init__(self, state: CoordinatorState, intake: Intake) -> None:
         self._state = state
-        self._ledger = state.ledger
-        self._lanes = state.lanes
+        self._ledger = state.ledger  # this node's replica, which may lag
+        self._lanes = state.lanes  # the ready tasks, by pool of workers
         self._intake = intake
+        """Gets the tasks that have come back or ended, and decides what happens to them next."""
         self._serials = itertools.count()
         """Orders the pieces that are due for a look at the same time."""
         self._lent: list[tuple[int, int, int, TaskSlice]] = []
-        """A heap of (when to look at it, serial, when it was lent, piece)."""
+        """The lent pieces: a heap of (when to look at it, serial, when it was lent, piece), by the monotonic
+        clock."""
 
     def pieces(self) -> list[TaskSlice]:
         return [piece for _, _, _, piece in self._lent if self._state.partitions.is_ours(piece)]
@@ -92,11 +97,12 @@ class Lender:
             self._intake.back(piece)
 
     def _may_lend(self, piece: TaskSlice) -> bool:
-        """Tasks that are so old that the ledger may have forgotten their run must be put in doubt. Only the owner
-        knows that, so they are not lent."""
+        """A task may be so old that the ledger has forgotten whether it ran. Then it must be put in doubt, and not
+        run. A borrower could not see that, so such tasks are not lent."""
         if self._intake.may_have_run(piece):
             return False
-        # An older ledger does not know the time of a rescheduled task, and only its owner is told to forget it.
+        # A delayed task may be rescheduled while it is lent. An older ledger does not know the new time, and only
+        # the task's owner is told, so the borrower would run it early.
         return not piece.is_delayed or self._ledger.version >= STEERING_SINCE
 
     # --- following ----------------------------------------------------------------------------------------------
@@ -117,6 +123,8 @@ class Lender:
     def _look_at(self, piece: TaskSlice, span: Span, lent_ms: int) -> None:
         state = self._state
         is_early = state.now_ms < lent_ms + LOAN_MS + ANSWER_TIME_FACTOR * state.gate.answer_ms
+        # If a remote worker has the claim, the task goes to the intake below, which has that worker asked for its
+        # report.
         if span.outcome is Outcome.HELD and span.detail not in state.fleet.workers:
             piece.enter(SliceState.HELD)
             self._follow(piece, lent_ms)
@@ -125,7 +133,8 @@ class Lender:
         elif span.outcome is Outcome.EXECUTED:
             self._intake.sort_now((piece,))
         else:
-            # A task that has run loses its place, as it does when it runs here.
+            # A task that has run loses its place in the order of the waiting tasks, as it does when it runs here.
+            # One that nobody has claimed keeps it.
             if span.outcome is not Outcome.NEW or any(each for _, each in self._ledger.retries(piece.ids)):
                 piece.sort_key = None
             self._intake.back(piece)

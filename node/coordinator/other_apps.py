@@ -5,7 +5,8 @@ handler waits on an old node until that node is restarted, or another one gets i
 dead letter only if no node has the handler.
 
 The same holds for a task whose arguments a worker here has refused, as long as another node has the handler with
-other arguments. Such a task has not started, so its claim is given back, and it uses up no retry.
+other arguments. Such a task has not started, so it uses up no retry. Such tasks are *unfit*. Times are by the
+monotonic clock.
 """
 
 from __future__ import annotations
@@ -16,12 +17,12 @@ from dataclasses import dataclass
 from oncekeeper.dedup.ids import Ids
 from oncekeeper.dedup.runmap import RunMap
 
-ASKING_LOOK_MS = 50
-KNOWN_LOOK_MS = 1_000
+ASKING_LOOK_MS = 50  # how long a task waits while the other nodes are being asked
+KNOWN_LOOK_MS = 1_000  # how long it waits if another node has its handler, or may have
 LOOK_US = 200
-"""The time between two *looks*: checks whether a waiting task of one handler may go on now. A look takes some 10
-µs. After a rollback to older code, programs may submit tasks of a new handler for hours. To look at 100,000 each
-second would take that whole second, and the node would lose its lease."""
+"""The least time between two *looks*, each of which checks whether one waiting task of a handler may go on now. A
+look takes some 10 µs. After a rollback to older code, programs may submit tasks of a new handler for hours. Looking
+at 100,000 of them each second would take that whole second, and the node would lose its lease."""
 TRUSTED_MS = 5_000
 """How long an answer holds: the other nodes may be restarted with another application, too."""
 UNSURE_MS_MAX = 60_000
@@ -64,8 +65,8 @@ class OtherApps:
         return True
 
     def unfit_wait_ms(self, handler: str, ids: Ids, now_ms: int) -> int:
-        """As ``wait_ms``, for tasks of a handler that this node has. All ``ids`` must have the same value in
-        ``unfit``."""
+        """As ``wait_ms``, for tasks of a handler that this node has. Returns 0 unless they are unfit and another
+        node has other code. All ``ids`` must have the same value in ``unfit``."""
         if not self.unfit or not self.unfit.spans(ids)[0][1]:
             return 0
         wait_ms = self.wait_ms(handler, now_ms)
@@ -111,8 +112,8 @@ class OtherApps:
         not answer."""
         self._asking = frozenset()
         self._last_look_us = {name: us for name, us in self._last_look_us.items() if us > 1000 * now_ms}
-        # Old answers are forgotten. Otherwise a node that was silent long ago would shorten the wait for a node
-        # that is silent now.
+        # Forget old answers. Otherwise the ``unsure_since_ms`` of a node that was silent long ago would shorten the
+        # wait for a node that is silent now.
         self._answers = {
             handler: answer
             for handler, answer in self._answers.items()

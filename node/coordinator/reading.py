@@ -1,9 +1,11 @@
-"""Reads tasks as far as there is room, and gives them to the intake (intake.py), which sorts them (pure).
+"""Reads tasks as far as there is room in memory, and gives them to the *intake* (intake.py), which *sorts* them: it
+decides where each waits (pure).
 
 Tasks come from the *log*, to which they were submitted, and from the *store*, a table beside it in which waiting
 tasks have *rows*. A *piece* is some neighbouring tasks of one batch. A *second read* gets back the tasks of one
 stream (queue, handler and priority) that were left in the log for lack of room. A *line* has the tasks of one value
-of ``per``, such as one customer, that wait for the ledger's permit to run."""
+of ``per``, such as one customer, that wait for a *permit* to run from the *ledger* (the cluster's replicated record
+of tasks). A *Confirm* waits until this node's replica of the ledger is up to date."""
 
 from __future__ import annotations
 
@@ -27,20 +29,22 @@ from oncekeeper.node.coordinator.waiting.second_copies import may_have_copies
 class Reading:
     def __init__(self, state: CoordinatorState, intake: Intake) -> None:
         self._state = state
-        self._intake = intake
+        self._intake = intake  # gets the tasks that were read, and decides where each waits
         self._backlog = state.backlog
-        self._bodies = state.bodies
-        self._copies = state.copies
+        """Decides how many tasks there is room for, and leaves the others on disk."""
+        self._bodies = state.bodies  # counts the bytes of tasks with large arguments
+        self._copies = state.copies  # finds second submits of a key, in logs that store every submit
         self._forwarding = state.forwarding
-        self._lanes = state.lanes
-        self._ledger = state.ledger
-        self._lines = state.lines
-        self._loads = state.line_loads
-        self._delays = state.delays
-        self._partitions = state.partitions
+        """Has the tasks that are on their way to a node that serves their queue. They take room."""
+        self._lanes = state.lanes  # knows the handlers, and has the tasks that wait for a worker
+        self._ledger = state.ledger  # this node's replica, which may lag
+        self._lines = state.lines  # the line of each value
+        self._loads = state.line_loads  # loads lines from the store
+        self._delays = state.delays  # puts tasks into the store, and gets them back
+        self._partitions = state.partitions  # the partitions that this node owns, and how far each is read
         self.unconfirmed: dict[int, m.LinesLoaded] = {}
-        """A line may pass a task that still waits for other tasks, but a lagging replica of the ledger cannot tell
-        that. So loads with such tasks wait here until ours is up to date, by the ticket of that Confirm."""
+        """Loads of lines that wait for a Confirm, by its ticket. Each has found a task that waits for other tasks.
+        Later tasks of its line may overtake that task only if it still waits, and a lagging replica cannot tell."""
 
     def was_read(self, event: m.WasRead) -> None:
         if not self._partitions.was_read(event):
@@ -58,12 +62,15 @@ class Reading:
                 batch = item.batch
                 stored_ms = item.stored_ms
                 if 0 < stored_ms < old_ms:
+                    # The ledger forgets executed keys after ``kept_ms``, so it cannot tell whether these tasks have
+                    # run.
                     self._partitions.distrust_up_to(item)
             else:
                 batch = batch_of(item)
                 stored_ms = 0
             piece = TaskSlice(event.partition, event.epoch, item.base, batch, 0, len(batch.bodies))
-            # The wait counts from when the task was stored, not submitted: a retry of a dead task stores it anew.
+            # The wait counts from when the task was stored, or is due. Not from its submit: if a person retries a
+            # dead task, it is stored anew with the old submit time.
             piece.ready_ms = stored_ms if stored_ms > batch.due_ms else batch.due_ms
             piece.weight = weight_of(batch)
             if pieces and batch.after.is_same(pieces[-1].batch.ids):
@@ -89,7 +96,8 @@ class Reading:
             if piece.is_delayed or not any(map(itemgetter(1), retries := self._ledger.retries(piece.ids))):
                 self._intake.sort(piece)
                 continue
-            # A former owner may have stored a retry. If somebody has rescheduled it, only its row has its time.
+            # Some of the tasks are retries, which the partition's former owner may have put into the store. If
+            # somebody has rescheduled one since, only its row has its time. So ask the store first.
             for part, is_retry in divided(piece, retries):
                 for each in part.unjoined():
                     (self._delays.look_up if is_retry else self._intake.sort)(each)
@@ -147,8 +155,8 @@ class Reading:
             for part in self._delays.take_in_hand(row):
                 piece = whole.part(part.offset - row.offset, part.count)
                 if row.reason is WaitsFor.TIME:
-                    # Only a task with a permit is loaded from such a row. Its debounce is over, whatever time the
-                    # row has.
+                    # A load brings a row with a due time only if its task has a permit, and the node has looked for
+                    # it by id. Its wait (a debounce) is over, whatever time the row has. So make the row due now.
                     self._delays.hand_on(piece, min(row.due_ms, self._state.wall_ms))
                 else:
                     self._bodies.add(piece)
@@ -167,7 +175,8 @@ class Reading:
     def delays_changed(self, partitions: frozenset[int]) -> None:
         for piece in self._lanes.take_out(lambda piece: piece.is_delayed and piece.partition in partitions):
             self._delays.again(piece)
-        # A reschedule has held these tasks in the ledger. It may have left their due times as they were.
+        # While a reschedule works, the ledger refuses the tasks concerned, so these have been set to wait. The
+        # reschedule is over now, and may have left them as they were. So sort them again at once.
         for piece in self._partitions.take_early(partitions):
             self._intake.back(piece)
         self._delays.changed(partitions)
@@ -176,8 +185,8 @@ class Reading:
     # --- reading on ---------------------------------------------------------------------------------------------
 
     def read_more(self, is_routine: bool) -> None:
-        """Asks for the next reads of the log, and the next reads and writes of the store. With ``is_routine``, what
-        only waits for a time is left to a later call."""
+        """Asks for the next reads of the log, and the next reads and writes of the store. ``is_routine``: only the
+        usual events of running tasks have come. Then work that waits only for a time is left to a later call."""
         skips_store = is_routine and not self._lines.has_met_rules and self._delays.is_idle
         if skips_store and self._partitions.are_read:
             return

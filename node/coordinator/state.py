@@ -1,8 +1,11 @@
-"""What the duties of the coordinator share: the clocks, the session, and the places where tasks wait (pure).
+"""What the five main parts of the coordinator (listed in coordinator.py) share: the clocks, the session, and the
+places where tasks wait (pure).
 
-The *session* is this node's registration in the ledger, and its *lease* the time for which it may start tasks
-without another confirmed heartbeat. The *store* is a table of waiting tasks beside the log. With ``per``, a task
-needs a *permit* for its *value*, such as one customer, and waits for it in the value's *line*.
+The *ledger* (the cluster's replicated record of tasks) grants the *claim* to run a task, and a *settlement* tells
+it how the attempt has ended. The *session* is this node's registration in the ledger, and its *lease* the time for
+which it may start tasks without another confirmed heartbeat. The *store* is a table of waiting tasks beside the
+log. With the option ``per``, a task needs the ledger's *permit* for its *value*, such as one customer, and waits
+for it in the value's *line*. A *slice* is some neighbouring tasks of one batch.
 """
 
 from __future__ import annotations
@@ -65,17 +68,17 @@ class CoordinatorState:
         self.session = 0
         """The session that is open; 0: none."""
         self.leased_at = 0
-        """The index of the ledger's last entry when this node's present lease began. A claim from before then may
-        have been put in doubt while the node had no lease, so it starts no task."""
+        """The index of the ledger's last entry when this node's present lease began. The ledger may have put an
+        earlier claim in doubt while the node had no lease, so the node starts no task under such a claim."""
         self.draining = False
         """Whether the node is about to stop, and so claims nothing more."""
         self.paused: frozenset[str] = frozenset()
         """The queues that are paused, or that no live node serves."""
         self.effects: list[m.Effect] = []
-        """What was decided since the coordinator last returned effects."""
+        """The actions that were decided since the last event, and that the node has yet to get and perform."""
         self.numbers = itertools.count(1)
-        """Gives out the numbers by which answers name their effect, and a worker's reports the tasks that it
-        got."""
+        """Gives out the numbers of requests and of messages to workers. An answer repeats the number of its
+        request."""
 
         self.partitions = Partitions(settings)
         """The partitions that this node owns, and how far each is read and settled."""
@@ -84,17 +87,18 @@ class CoordinatorState:
         self.lanes = Lanes(settings, self.fleet)
         """The pools of workers, each with the tasks that are ready for it."""
         self.gate = LimitGate(ledger)
-        """How much the limits of queues and handlers let this node claim."""
+        """How much the limits of rate and concurrency, of queues and handlers, let this node claim."""
         self.bodies = BodyRoom(settings.bodies_bytes_max)
         """Bounds the memory of large tasks."""
         self.copies = SecondCopies(ledger, self.partitions, self.numbers)
-        """Finds second submits of a waiting task's key, in logs that store every submit."""
+        """Some logs store every submit of an idempotency key. This finds the later submits of a task that still
+        waits for its first claim."""
         self.backlog = Backlog(
             settings, ledger, self.lanes, self.gate, self.partitions, self.bodies, self.copies
         )
         """Decides which waiting tasks stay in memory."""
         self.later_submits = LaterSubmits(ledger)
-        """Keeps a later submit of an id from running in place of the first."""
+        """The same from the first claim on: keeps a later submit of an id from running in place of the first."""
         self.dependents = Dependents(ledger, self.partitions)
         """The tasks that wait for other tasks (``after``)."""
         due = DueQueue(DueSettings(), 0)
@@ -115,13 +119,13 @@ class CoordinatorState:
         self.line_overflows = ValueOverflows(settings.values, self.partitions, self.lines, self.delays)
         """Moves the ends of very long lines to the store."""
         self.line_cache = ValueCache(settings.values, ledger, self.bodies, self.lines)
-        """Decides which lines stay in memory, and what each does next."""
+        """Decides which lines stay in memory, and whether each asks for a permit or loads tasks from the store."""
         self.line_loads = ValueLoads(
             settings.values, ledger, self.partitions, self.delays, self.lines, self.line_cache
         )
         """Loads lines from the store."""
         self.permit_watch = ValueHolders(settings.values, ledger, self.lanes, self.lines, self.delays)
-        """Looks for tasks that hold a permit and do not go on."""
+        """Looks for tasks that hold a permit but are not claimed, and so keep their whole value waiting."""
         self.admissions = Admissions(settings.values, ledger, self.lines, self.line_cache)
         """Asks the ledger for permits."""
         self.forwarding = Forwarder(settings.served, self.numbers, self.fleet.serves)
@@ -137,7 +141,8 @@ class CoordinatorState:
         self.working = Working(self.numbers)
         """The tasks that workers have got, and not reported on yet."""
         self.orphans: Mailbox[TaskSlice] = Mailbox()
-        """Tasks that a remote worker holds, and for whose end perhaps no node waits."""
+        """Tasks of our partitions that a remote worker has claimed through another node. That node may be gone, so
+        this one asks the worker how they end."""
         self.stops = Stops(ledger)
         """The tasks that somebody has cancelled while this node runs them."""
         self.closings = Closings()
@@ -145,7 +150,8 @@ class CoordinatorState:
         self.suspects = Suspects(ledger, settings, self.numbers, self.other_apps)
         """The tasks in doubt."""
         self.parking = Parking(self.numbers)
-        """The dead letters and tasks in doubt that the log is storing for a person."""
+        """The dead letters and tasks in doubt that are being written outside of the partitions, where they wait for
+        a person."""
 
     def set_clocks(self, now_ms: int, wall_ms: int) -> None:
         self.now_ms = now_ms

@@ -1,8 +1,8 @@
 """Tasks that somebody has cancelled while this node runs them (pure).
 
-The ledger knows them, too, and cancels each task that would run again (``Cancel.running``). But a worker may give a
-task back that it has not started, and the claim is still valid. Then this node must not hand the task to another
-worker.
+The *ledger* (the cluster's replicated record of tasks) knows of the cancel, too, and allows such a task no further
+attempt. But the node's *claim*, its right to run the task, is still open. A worker may give back a task that it has
+not started, and normally another worker then gets it under the same claim. For these tasks that must not happen.
 """
 
 from __future__ import annotations
@@ -29,7 +29,8 @@ class Stops:
         return any(piece.holds(task_id) for task_id in self._stopped)
 
     def poll(self) -> None:
-        """Forgets the tasks whose claim has ended. Call it at each event."""
+        """Forgets the tasks whose claim has ended, which the ledger shows by another outcome than HELD. Call it at
+        each event."""
         self._stopped = {
             task_id
             for task_id in self._stopped

@@ -1,8 +1,9 @@
 """Decides what becomes of the tasks in doubt (``Suspect``) in this node's partitions (pure).
 
-A task is in doubt if the node or worker that had claimed it was lost before it settled the claim: the task may
-have run. A *ruling* tells the ledger whether it counts as executed. A *fence* is the number of a claim, and a
-*piece* is some neighbouring tasks of one batch. Evidence is gathered in this order:
+A node or worker runs a task under a *claim*, a grant of the *ledger* (the cluster's replicated record of tasks). If
+it is lost before it has reported the result, the task is in doubt (a *suspect*): it may have run. A *ruling* tells
+the ledger whether it counts as executed. A *fence* is the number of a claim, and a *piece* is some neighbouring
+tasks of one batch. Evidence is gathered in this order:
 
 1. *The crash report* (*testimony*): the lost node starts again, reads its workers' journals and tells the ledger
    "never started" or "finished", which closes the suspect, or "started". We wait ``testimony_wait_ms`` for that,
@@ -22,8 +23,9 @@ have run. A *ruling* tells the ledger whether it counts as executed. A *fence* i
 
 Each ruling names the fence of the claim that was lost, so it can never decide about a later claim.
 
-A task may be the cause of its own loss. So the next attempt waits for the handler's retry delay if a shared process
-has crashed, or if the task was lost more than once. After such a crash the check also runs in a process of its own.
+A task may be the cause of its own loss. So its next attempt waits for the handler's retry delay, if it was in a
+shared process that crashed, or if it was lost more than once. After such a crash its check also runs in a process
+of its own.
 """
 
 from __future__ import annotations
@@ -64,33 +66,38 @@ class _Doubt:
     since_ms: int
     """When this node learned of the doubt."""
     look_ms: int
-    """When it looks at the evidence next."""
+    """When this node looks at the evidence next."""
     tries: int = 0
     """How often the check could not tell."""
     unsure_until_ms: int = 0
-    """Until when such a check is asked again. Then a person is asked."""
-    began_ms: int = 0  # when the doubt began (ledger time)
+    """Until when a check that cannot tell is asked again. Then a person is asked. 0: no check has failed to tell
+    yet."""
+    began_ms: int = 0
+    """When the doubt began, by the ledger's own clock, which outlasts a restart of this node."""
     reason: str = ""
     """Why a person must decide, once that is clear."""
     past: Past = NO_PAST
     """What the ledger remembers of the tasks' earlier attempts."""
-    is_stopped: bool = False  # somebody has cancelled it while it ran
-    is_apart: bool = False  # its check must not share a process
+    is_stopped: bool = False  # whether somebody has cancelled the tasks while they ran
+    is_apart: bool = False
+    """Whether their check must run in a process of its own, because they may have crashed a shared one."""
 
     def is_early(self, absent_ms: int) -> bool:
-        """Whether a request of the lost attempt may still be on its way when the check begins, so that its "no
-        effect" proves nothing yet. ``absent_ms``: for how long the handler expects that."""
+        """The lost attempt may have sent a request that is still on its way. The handler says for how long
+        (``absent_ms``). Returns whether the check begins within that time, so that its "no effect" proves nothing
+        yet."""
         return self.look_ms < self.since_ms + absent_ms
 
 
 @dataclass(slots=True)
 class _Ruling:
-    """A decision for the next proposal. Beside ``piece``, its fields are those of the ledger's command ``Rule``."""
+    """A decision for the next proposal."""
 
     piece: TaskSlice
-    fence: int
-    verdict: Verdict
+    fence: int  # the claim that was lost
+    verdict: Verdict  # whether the tasks count as executed, may run again, or are held for a person
     by: str
+    """With ``reason``: who has decided, such as "check" or "policy:rerun", and why. Both are for people."""
     reason: str
     delay_ms: int = 0
     """How long the next attempt waits."""
@@ -98,12 +105,14 @@ class _Ruling:
     """Whether it does no harm if the lost attempt finishes after all."""
 
 
-LOOK_MS = 50
-AWAY_LOOK_MS = 500  # for a late answer of the program that has pulled the task
+LOOK_MS = 50  # how soon to look again while testimony is awaited, or after a check could not start
+AWAY_LOOK_MS = 500
+"""How often to look while an outside program may still run the task, because it may report late."""
 # The delay before a check that could not tell is asked again. It doubles each time.
 CHECK_AGAIN_MS = 500
 CHECK_AGAIN_MS_MAX = 30_000
-LOOKS_MAX = 500  # of one poll; a bug may put thousands of tasks in doubt, and heartbeats must go on
+LOOKS_MAX = 500
+"""Doubts in one poll. A bug may put thousands of tasks in doubt, and heartbeats must go on."""
 RULINGS_MAX = 1_000  # of one proposal, which has room for 4,096 commands
 
 
@@ -119,7 +128,7 @@ class Suspects:
     handlers: Mapping[str, HandlerInfo] = field(factory=dict, init=False)
     """What the application registers, by name."""
     _undecided: dict[_Doubt, None] = field(factory=dict, init=False)
-    """The doubts without a ruling. Each of them is in one of the next three."""
+    """An ordered set of the doubts without a ruling. Each of them is in one of the next three."""
     _waiting: list[tuple[int, int, _Doubt]] = field(factory=list, init=False)
     """A heap of those that wait for testimony, or for the next check: by ``look_ms``, and then by serial."""
     _parking: dict[TaskSlice, _Doubt] = field(factory=dict, init=False)
@@ -131,17 +140,19 @@ class Suspects:
     _rulings: deque[_Ruling] = field(factory=deque, init=False)
     """The decisions that were not proposed yet."""
     _submitted_ms: dict[int, int] = field(factory=dict, init=False)
-    """A check needs a time before which the lost attempt cannot have begun. For each fence in doubt, this is the
-    earliest submit of its tasks. A task's own time will not do: we may have read a second copy of it, which was
-    submitted after the claim."""
+    """A check may search for a task's effect from some time on, so it needs a time before which the lost attempt
+    cannot have begun. For each fence in doubt, this is the earliest submit of its tasks (wall clock). A task's own
+    time will not do: we may have read a second copy of it, which was submitted after the claim."""
     returned: Mailbox[TaskSlice] = field(factory=Mailbox, init=False)
-    """The pieces that are not suspects any more."""
+    """The pieces that are not suspects of that claim any more. The caller empties this list and the next three, and
+    acts on them."""
     to_park: Mailbox[tuple[TaskSlice, str, int]] = field(factory=Mailbox, init=False)
     """The pieces that a person must decide about, each with the reason and the fence of the lost claim."""
     held: Mailbox[TaskSlice] = field(factory=Mailbox, init=False)
-    """The pieces that are held for a person. They were parked before, so the position may pass them."""
+    """The pieces that the ledger shows as held for a person. They were parked before, so the position may pass
+    them."""
     unsure: Mailbox[m.CheckUnsure] = field(factory=Mailbox, init=False)
-    """One effect for each piece whose check has just failed to tell for the first time."""
+    """A message for people about each piece whose check has just failed to tell for the first time."""
 
     def add(self, piece: TaskSlice, fence: int, now_ms: int) -> None:
         piece.enter(SliceState.IN_DOUBT)
@@ -230,7 +241,8 @@ class Suspects:
             case "rerun":
                 self._rule(doubt, Verdict.NOT_EXECUTED, "policy:rerun", "the handler may run more than once")
             case "skip" if doubt.is_stopped:
-                # The ledger cancels such a task instead of letting it run again.
+                # "Not executed" would usually allow another attempt. But somebody has cancelled this task, so the
+                # ledger cancels it instead.
                 reason = "it was stopped before it ended, and may have had a part of its effect"
                 self._rule(doubt, Verdict.NOT_EXECUTED, "policy:skip", reason)
             case "skip" | "hold" if info is not None and self._has_restored_step(doubt, info):
@@ -242,8 +254,8 @@ class Suspects:
             case "hold":
                 self._park(doubt, "the handler asks for a person where a task may have run")
             case _:
-                # This node lacks the handler, so wait while another node may have it. A container (a node without
-                # journals) always expects one with newer code, so its wait needs an end.
+                # This node lacks the handler, so wait while another node may have it. A node without a disk (it
+                # keeps no journals) always assumes that one with newer code has it. So its wait needs an end.
                 may_wait = (
                     self._settings.keeps_journals or now_ms < doubt.since_ms + self._settings.check_wait_ms
                 )
@@ -253,14 +265,18 @@ class Suspects:
                     self._park(doubt, f"handler={handler!r} is not registered any more")
 
     def _has_restored_step(self, doubt: _Doubt, info: HandlerInfo) -> bool:
+        """Whether a task is a step of a workflow whose run was restored from a backup, so that it may have run
+        before the restore."""
         parts = restored_steps(self._ledger, doubt.piece, doubt.fence, doubt.attempt, info)
         return any(is_restored for _, is_restored in parts)
 
     def _away_ms(self, doubt: _Doubt, suspect: Suspect, info: HandlerInfo) -> int:
-        """Returns how long a program that has pulled the task may still run it."""
+        """Returns for how much longer an outside program that has pulled the task may still run it; 0 or less: it
+        cannot."""
         until_ms = doubt.past.away_until_ms if doubt.past.away_fence == suspect.fence else 0
         if info.kind == "pulled" and suspect.why != "doubt":
-            # The node may have given it out just before its session ended.
+            # The doubt comes from a lost node, and not from a report. That node may have given the task to a
+            # program just before it was lost, so wait for the task's whole time limit.
             until_ms = max(until_ms, suspect.since_ms + (doubt.piece.batch.ttr_ms or info.ttr_ms))
         return until_ms - self._ledger.now_ms
 
@@ -281,8 +297,8 @@ class Suspects:
         info = self.handlers.get(doubt.piece.batch.handler)
         delay_ms = 0
         if verdict is Verdict.NOT_EXECUTED and info is not None and (past.lost or past.runs_apart):
-            # The jitter is computed from the fence and not from the task, so that the tasks of one claim share a
-            # command.
+            # The delay has a random part. It is computed from the fence and not from the task, so that all tasks of
+            # one claim get the same delay, and share a command.
             delay_ms = retry_delay_ms(Ids(((doubt.fence, 1),)), past.lost + 1, info)
         may_repeat = info is not None and (info.on_doubt == "rerun" or info.stops_repeats)
         self._rulings.append(_Ruling(doubt.piece, doubt.fence, verdict, by, reason, delay_ms, may_repeat))
@@ -335,7 +351,8 @@ class Suspects:
 
     def _unsure_check(self, doubt: _Doubt, reason: str, now_ms: int) -> None:
         if not doubt.tries:
-            # The ledger's time outlasts a restart of this node. But a check that begins late gets a few tries.
+            # Count the wait from the start of the doubt by the ledger's clock, so that a restart of this node does
+            # not prolong it. But a check that begins late still gets a tenth of the time.
             wait_ms = self._settings.check_wait_ms
             in_doubt_ms = self._ledger.now_ms - doubt.began_ms
             doubt.unsure_until_ms = now_ms + max(wait_ms - in_doubt_ms, wait_ms // 10)
@@ -353,8 +370,8 @@ class Suspects:
             return False
         del self._undecided[doubt]
         piece.enter(SliceState.IN_DOUBT)
-        # The text of an error follows the colon. If the ledger must not store such texts, only the parked task
-        # keeps it.
+        # The reason may end with a colon and the text of an error. The ledger is not encrypted, so the settings may
+        # forbid such texts there. Then only the parked task keeps it.
         told = doubt.reason if self._settings.tells_errors else doubt.reason.partition(":")[0]
         self._rulings.append(_Ruling(piece, doubt.fence, Verdict.HELD, "policy:hold", told))
         return True

@@ -2,7 +2,9 @@
 
 A worker gets tasks in a message, a *Work*, and answers with one or more *reports*. A *piece* is some neighbouring
 tasks of one batch; its *seat* names the remote worker that gets them, if any. A *fence* is the number of the claim
-under which they run. To *follow* tasks is to wait for their report, in order to tell the ledger how they ended."""
+under which they run. To *follow* tasks is to wait for their report, in order to tell the ledger how they ended. A
+handler is *stuck* if some of its tasks do not come back in time. The node then claims its tasks only for free
+workers, as it does for long tasks."""
 
 from __future__ import annotations
 
@@ -19,7 +21,7 @@ from oncekeeper.node.coordinator.base.slices import SliceState, TaskSlice
 from oncekeeper.worker.messages import Ended, Report, Work
 
 STUCK_MS: Final = 250
-"""How long a task of a short handler may run before it counts as one that does not end."""
+"""After this time at the workers, tasks that have not ended may count as stuck (``Working.stuck``)."""
 
 
 class _Running(msgspec.Struct):
@@ -28,15 +30,16 @@ class _Running(msgspec.Struct):
     piece: TaskSlice
     work: Work
     session: int
-    """The holder of their claim: this node's session, or the lease of a remote worker."""
+    """Who holds the tasks' claim: this node's session, or the lease of a remote worker."""
     claimed_ms: int
-    """When they were handed over, by the wall clock."""
+    """When the tasks were handed over, by the wall clock."""
     handed_ms: int
     """The same by the monotonic clock."""
     remaining: int
     """How many of the tasks were not reported on yet."""
     is_overtaken: bool = False
-    """Whether ``stuck`` has found this work unfinished after later work of its handler had come back."""
+    """Whether ``Working.stuck`` has found this Work unfinished after a later one of its handler had come back. If
+    it is still out at the next call, it is stuck."""
 
     @property
     def stream(self) -> tuple[str, int]:
@@ -48,14 +51,14 @@ class Working:
     """The work that was handed to workers, each under the fence of its claim."""
 
     def __init__(self, numbers: Iterator[int]) -> None:
-        self._numbers = numbers
+        self._numbers = numbers  # gives out the number of each Work
         self._running: dict[int, _Running] = {}
-        """By the Work's number, in the order in which they were handed over."""
+        """The Works that are out, by their number, in the order in which they were handed over."""
         self._fronts: dict[tuple[str, int], int] = {}
         """For each handler and remote worker (``_Running.stream``): the number of the newest Work of which a report
         has come. An older Work that is still out has been overtaken."""
         self._reported_ms: dict[str, int] = {}
-        """When the last report about each handler came."""
+        """When the last report about each handler came (monotonic clock)."""
 
     def __bool__(self) -> bool:
         return bool(self._running)
@@ -63,8 +66,8 @@ class Working:
     def hand_over(
         self, piece: TaskSlice, whole: Work, session: int, chunk: int, now_ms: int, wall_ms: int
     ) -> Iterator[m.Dispatch]:
-        """Splits a piece that the ledger granted into chunks, and dispatches each. ``whole``: the work for all of
-        it. ``session``: the holder of the claim, which is a lease if the piece has a seat."""
+        """Splits a claimed piece into Works of up to ``chunk`` tasks, and yields the effect that sends each.
+        ``whole``: one Work for all of it. ``session``: as in ``_Running``."""
         for at in range(0, piece.count, chunk):
             part = piece.part(at, min(chunk, piece.count - at))
             part.enter(SliceState.RUNNING)
@@ -95,12 +98,12 @@ class Working:
     def stuck(self, now_ms: int) -> frozenset[str]:
         """Returns the handlers with tasks that do not end. Call it every STUCK_MS.
 
-        Workers begin the work of a handler in the order in which they got it, and there may be more than they can
-        run in STUCK_MS. So work that only waits is not stuck. Work is stuck if later work came back before the last
-        look, or if nothing of the handler has come back for STUCK_MS.
+        Workers begin the Works of a handler in the order in which they got them, and there may be more than they
+        can run in STUCK_MS. So a Work that is only queued is not stuck. It is stuck if the last call already found
+        that a later one had come back, or if nothing of its handler has come back for STUCK_MS.
 
-        Only work of the same remote worker counts as later work. Otherwise a worker that is cut off would make the
-        handler long for all others, until its lease has lapsed.
+        Only a Work of the same remote worker counts as a later one. Otherwise a single worker that is cut off would
+        make the handler stuck for all others, until its lease has lapsed.
         """
         oldest = next(iter(self._running), inf)
         self._fronts = {stream: number for stream, number in self._fronts.items() if number >= oldest}
@@ -139,7 +142,8 @@ class Working:
         ran = sum(part.count for part in report.parts if part.ended is not Ended.NOT_STARTED)
         claimed_ms = running.claimed_ms
         if running.piece.seat is not None and report.started_ms:
-            # An adopted task began before this node knew of it.
+            # If this node has taken the task over from another (``adopt``), the task began before this node knew of
+            # it.
             claimed_ms = min(claimed_ms, report.started_ms)
         return [
             (
