@@ -118,9 +118,9 @@ class SecondCopies:
     """The questions that the store has not answered yet, by ticket."""
     _looking: Counter[tuple[StreamName, int]] = field(factory=Counter, init=False)
     """How many tasks ``_looks`` has, by stream and partition."""
-    _suspected: dict[TaskSlice, Mapping[TaskId, bytes | None]] = field(factory=dict, init=False)
+    _unconfirmed: dict[TaskSlice, Mapping[TaskId, bytes | None]] = field(factory=dict, init=False)
     """Possible second copies that wait until our replica of the ledger is up to date, each with the fingerprints of
-    the first copies. This has nothing to do with tasks in doubt."""
+    the first copies."""
 
     def __contains__(self, ticket: int) -> bool:
         return ticket in self._looks
@@ -220,7 +220,7 @@ class SecondCopies:
 
         firsts, others = _divided(look.pieces, is_first)
         fingerprints = {**look.fingerprints, **event.elsewhere, **event.stored}
-        self._suspected |= dict.fromkeys(others, fingerprints)
+        self._unconfirmed |= dict.fromkeys(others, fingerprints)
         return firsts, others
 
     def _forget_at_rows(self, look: _Look, rows: Iterable[WaitRow]) -> None:
@@ -251,7 +251,7 @@ class SecondCopies:
     def confirmed(self, piece: TaskSlice) -> Iterable[tuple[TaskSlice, Fate]]:
         """Call it after a Confirm. Divides a piece by what becomes of its tasks: those that are no second copies go
         on."""
-        if (firsts := self._suspected.pop(piece, None)) is None:
+        if (firsts := self._unconfirmed.pop(piece, None)) is None:
             return ((piece, Fate.GOES_ON),)
         fates = []
         for task_id, fingerprint in zip(piece.ids, fingerprints_of(piece.batch, piece.bodies), strict=True):
