@@ -1,8 +1,9 @@
-"""A Bloom filter (Bloom 1970). It says of a key that it was surely not added, or that it was perhaps added.
+"""A Bloom filter (Bloom 1970). It says of a key that it was surely not added, or perhaps added.
 
 Double hashing (Kirsch & Mitzenmacher 2006): one 128-bit MurmurHash3 of a key gives two 64-bit numbers a and b, and
-the key's k positions are (a + i*b) mod m. This is asymptotically as good as k independent hashes, and needs only
-one. Each cluster has its own seed, so that a stranger cannot prepare keys that collide.
+the key's k positions among the m bits are (a + i*b) mod m. A *probe* tests one of them. Double hashing is
+asymptotically as good as k independent hashes, and needs only one. Each cluster has its own seed, so that a
+stranger cannot prepare keys that collide.
 
 Sizing: with n keys in m bits the error rate is p = (1 - e^(-k*n/m))^k, so m = -k*n / ln(1 - p^(1/k)). The filter is
 smallest at k = log2(1/p). But near there its size hardly depends on k, while the time of a query is linear in k. So
@@ -12,6 +13,8 @@ and 10.5 bits a key, instead of 7 probes and 9.6 bits.
 Keys come in batches, because C code is much faster than Python loops: one ``struct.unpack`` splits all hashes, and
 a bitarray reads and writes a whole list of positions at once. A query makes the first probe for all keys, the
 second for those that are still possible, and so on. So a batch of new keys costs about two probes a key at any k.
+
+A *view* shows the filter as it was at one moment, so that a thread can write a snapshot while keys are added.
 """
 
 from __future__ import annotations
@@ -33,6 +36,7 @@ SEED_MAX = 2**64 - 1
 PROBES_MAX = 64
 
 _SIZE_SLACK = 1.15
+"""The filter may be so many times as large as the smallest one, if that saves probes."""
 _WORD = 64  # m is a multiple of this
 _SNAPSHOT = struct.Struct("<QQBQ")  # m, capacity, k, added
 
@@ -77,11 +81,13 @@ class BloomFilter:
             raise ValueError(f"capacity={capacity} must be at least 1")
         if not 0 < error_rate < 1:
             raise ValueError(f"error_rate={error_rate} must be between 0 and 1, both exclusive")
+        # ``_probes`` is k, the number of bits that each key sets.
         size, self._probes = bits_and_probes(capacity, error_rate)
         self._bits = clear_bits(size)
         """The filter's m bits."""
         self._views: Views[FilterView] = Views()
-        """The snapshots that are still being written. They must hear of each bit before it is set."""
+        """The views from which snapshots are still being written. Each must be told before a bit is set, so that it
+        can leave that bit out."""
         self.capacity = capacity
         self.added = 0
         """How many keys were added; a key that was added twice counts twice."""
@@ -95,7 +101,7 @@ class BloomFilter:
         bits = self._bits
         views = list(self._views)
         bit_indices = [x % size for x in hashes.a]
-        steps = [y % size for y in hashes.b]  # small numbers are added faster
+        steps = [y % size for y in hashes.b]  # reduced first, because Python adds small numbers faster
         for probe in range(self._probes):
             if probe:
                 bit_indices = [(bit + step) % size for bit, step in zip(bit_indices, steps, strict=True)]
@@ -173,12 +179,14 @@ class FilterView:
         self.size = len(header) + len(bits) // 8
         """How many bytes all ``pieces`` have together."""
         self._header = header
+        """The filter's numbers, packed as ``_SNAPSHOT``."""
         self._source = bits
         """The filter's own bits, which go on changing."""
         self._bits = None if grows else bits
         """The bits as they were at that moment; None: not copied yet."""
         self._set_since: list[list[int]] = []
-        """The bits that the filter has set since that moment, until they are copied."""
+        """The positions of the bits that the filter has set since that moment, a list for each call. They are
+        collected until ``pieces`` has made ``_bits``."""
 
     def about_to_set(self, bit_indices: list[int]) -> None:
         """The filter calls this before it changes these bits from 0 to 1."""

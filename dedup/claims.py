@@ -1,16 +1,19 @@
 """The states of a task that is neither new nor executed, and ``IdIndex``, which lists ids by fence.
 
-The ledger has one map from ids to these states (dedup/task_states.py), so an id is in at most one state. States
-are frozen and compared by content: ids that one command moved together share one state and are one entry of the
-map. A *claim* is the right to run a task, its *fence* is its number, and to *settle* is to close it with a result.
-The fence of a state is that of the last claim (0: never claimed). It stays when the claim is closed. So the ledger
-can tell a repeated settle from a late one, and no entry of the journal can grant an id twice.
+The *ledger* is the replicated record of tasks. It has one map from ids to these states (dedup/task_states.py), so
+an id is in at most one state. States are frozen and compared by content: ids that one command moved together share
+one state and are one entry of the map. A *claim* is the right to run a task, held by a *session* (a node's
+registration). A claim's *fence* is its fencing token, and to *settle* is to close a claim with a result. The fence
+of a state is that of the last claim (0: never claimed). It stays when the claim is closed. So the ledger can tell
+whether a settlement repeats the last one, or is about an older claim. A fence is the index of a Raft entry, so it
+also shows if the entry that is being applied has granted the id already.
 
-``attempt`` counts a task's attempts from 1, and ``at_ms`` is the ledger time at which the task got its state.
+``attempt`` counts a task's attempts from 1, and ``at_ms`` is when the task got its state. Times are *ledger time*,
+the clock that all replicas share. A *suspect* is a task in doubt: its claim was lost, and it may have taken effect.
 
 ``IdIndex`` finds the ids under a fence without a walk over the whole map. So closing a session takes time for its
-own claims only, not for those of the whole cluster. The index may also list ids that have left the fence; the map
-decides.
+own claims only, not for those of the whole cluster. The index may also list ids that have another fence or state by
+now, so its user must check each id in the map.
 """
 
 from __future__ import annotations
@@ -30,10 +33,11 @@ class OpenClaim(msgspec.Struct, frozen=True, array_like=True, tag="o", gc=False)
 
     fence: int
     session: int
-    """The session of a node, or the lease of a remote worker."""
+    """The number of the claim's holder: the session of a node, or the lease of a remote worker."""
     attempt: int
     grace_ms: int = 0
-    """How long the task may run on after its holder's lease has ended. Snapshots have it from version 7 on."""
+    """If the holder goes silent: how long after the end of its lease the task may still run. Only then is the task
+    in doubt. Snapshots have this field from version 7 of the ledger on."""
 
 
 class Waiting(msgspec.Struct, frozen=True, array_like=True, tag="w", gc=False):
@@ -42,7 +46,11 @@ class Waiting(msgspec.Struct, frozen=True, array_like=True, tag="w", gc=False):
     fence: int
     attempt: int
     due_ms: int
-    how: str  # why it waits: "retry", "released", "testimony", "ruled", "revived", or "held" by the command Hold
+    how: str
+    """How it came to wait. "retry": an attempt has failed. "released": its holder gave the claim back unstarted.
+    "testimony": it was in doubt, and its holder has reported that it never started, or failed. "ruled": it was in
+    doubt, and a check, a policy or a person has said "not executed". "revived": it was dead or cancelled, and a
+    person has retried it. "held": it was new, and a reschedule has delayed it for a moment."""
     at_ms: int  # since when it waits
 
 
@@ -64,19 +72,21 @@ class Cancelled(msgspec.Struct, frozen=True, array_like=True, tag="x", gc=False)
 
 
 class Closed(Cancelled, frozen=True, array_like=True, tag="z", gc=False):
-    """The task was a dead letter, and a person has closed it. It counts as cancelled, and cannot be revived."""
+    """The task was a dead letter, and a person has given it up for good. It counts as cancelled, and a person can
+    no longer retry it."""
 
     reason: str
     """Why the person has closed it."""
 
 
 class MergedTask(msgspec.Struct, frozen=True, array_like=True, tag="m", gc=False):
-    """The task never runs, because another one stands for it (raft/ledger/values.py). It ends with that task."""
+    """The task never runs, because another one of the same customer or the like runs in its place (the options
+    ``unique`` and ``debounce``). It ends when that task does."""
 
     fence: int
     merge: int
-    """The ledger finds the other task by this number. It is not that task's id, because with debounce a newer task
-    may take its place."""
+    """The ledger finds the other task by this number. It is not that task's id, because with ``debounce`` a newer
+    task may take over, and then no merged task need be changed."""
 
 
 class _Listed(msgspec.Struct, eq=False):
@@ -155,7 +165,8 @@ class IdIndex:
 
 
 def merged(parts: Sequence[Ids]) -> Ids:
-    """Returns every id of the parts once, in canonical order: runs joined and ascending, then keys ascending."""
+    """Returns every id of the parts once: first the numbers, in ascending runs (start, count), and then the keys,
+    ascending. All replicas get the same order. This has nothing to do with ``MergedTask``."""
     runs = joined([run for part in parts for run in part.runs])
     keys = [key for part in parts for key in part.keys]
     return Ids(runs, tuple(sorted(set(keys))) if len(keys) > 1 else tuple(keys))
@@ -183,7 +194,8 @@ def _runs_overlap(ids: Ids) -> bool:
 def cut(ids: Ids, spans: Sequence[tuple[int, V]]) -> Iterator[tuple[Ids, int, V]]:
     """Divides ``ids`` into one part for each of ``spans``, and yields (part, count, value).
 
-    ``spans`` must cover the ids in their order. Takes time in the number of runs, keys and spans."""
+    A span is (how many ids in a row, their common value). The spans must cover the ids in their order. The time
+    grows with the number of runs, keys and spans, not with that of the ids."""
     if len(spans) == 1:
         yield ids, spans[0][0], spans[0][1]
         return

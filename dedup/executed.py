@@ -1,19 +1,20 @@
 """The executed set: the ids of all tasks that were executed.
 
-A *range id* is a number, and a *keyed id* (here also: a *key*) is the hash of an idempotency key. Range ids stay in
-the set for ever, because a *run* of consecutive ones needs next to no memory (dedup/ranges.py). Keyed ids stay for
-a set time, the *retention*. It must be longer than the time in which the task could be delivered again: log
-retention, longest delay and all retries together.
+A *range id* is a number, and a *keyed id* (here also: a *key*) is the hash of an idempotency key. A task's id is
+one of the two. Range ids stay in the set for ever, because a *run* of consecutive ones needs next to no memory
+(dedup/ranges.py). Keyed ids stay for a set time, the *retention*. It must be longer than the time in which the task
+could be delivered again: log retention, longest delay and all retries together.
 
-Keyed ids are kept in *generations*, one for each period of the ledger's own clock (dedup/key_generation.py). A
-generation takes new keys for a quarter of the retention, and is removed as a whole once its newest key is older
-than the retention. So a key is remembered for at least the retention and at most a quarter longer, and there are at
-most six generations.
+Keyed ids are kept in *generations*, one for each period of *ledger time*, the clock that all replicas share
+(dedup/key_generation.py). A generation takes new keys for a quarter of the retention, and is removed (*retired*) as
+a whole once its newest key is older than the retention. So a key is remembered for at least the retention and at
+most a quarter longer, and there are at most six generations.
 
 Answers are always exact. The Bloom filters only save the exact look-up of ids that are surely new.
 
-The ledger is replicated, so the set depends on nothing but the calls that change it: no clock, no randomness, no
-order of a hash table. Equal calls give equal snapshot bytes, even if a replica restored a snapshot in between.
+The set is a part of the *ledger*, the state that Raft replicates. So the set depends on nothing but the calls that
+change it: no clock, no randomness, no order of a hash table. Equal calls give equal snapshot bytes, even if a
+replica restored a snapshot in between.
 """
 
 from __future__ import annotations
@@ -62,12 +63,16 @@ class ExecutedSet:
                 f"keyed_retention_ms={keyed_retention_ms} must be {GENERATIONS_PER_RETENTION} or more"
             )
         self._seed = seed
+        """The seed of the keys' hashes. Each cluster has its own."""
         self.keyed_retention_ms = keyed_retention_ms
         self._error_rate = error_rate
+        """The share of new keys that a Bloom filter may take for known ones."""
         self._ranges = RangeSet()
         """The executed range ids."""
         self._generations: list[KeyGeneration] = []  # oldest first
-        self._garbage: list[KeyGeneration] = []  # retired; each call frees a few of their buckets
+        self._garbage: list[KeyGeneration] = []
+        """Generations that are no longer part of the set, and whose memory is not freed yet. Each ``add`` and
+        ``retire`` frees a few of their buckets."""
 
     def __contains__(self, task_id: TaskId) -> bool:
         if isinstance(task_id, int):
@@ -85,6 +90,7 @@ class ExecutedSet:
 
     @property
     def range_containers(self) -> int:
+        """In how many blocks the range ids are stored. The work for a snapshot grows with this number."""
         return self._ranges.containers
 
     @property
@@ -124,7 +130,8 @@ class ExecutedSet:
         return new + len(keys)
 
     def fading(self, keys: Sequence[bytes], now_ms: int) -> list[bytes]:
-        """Returns those of the keys that are in the set, and may be removed within half of the retention."""
+        """Returns those of the keys that are in the set, and may be removed within half of the retention. If other
+        tasks still wait for these, the caller should ``renew`` them."""
         keys = list(dict.fromkeys(keys))
         if not keys:
             return []
@@ -175,10 +182,10 @@ class ExecutedSet:
         return b"".join(self.view().pieces())
 
     def succeed(self, other: ExecutedSet) -> None:
-        """Takes over the keys of ``other`` in order to free them, a few in each later call.
+        """Makes this set free the memory of ``other``, which it replaces after a snapshot was loaded.
 
-        This set replaces ``other``, which must not be used any more. Freeing all keys at once would stall the node.
-        """
+        The keys of ``other`` do not become members, and ``other`` must not be used any more. They are freed a few
+        at a time, because freeing all at once would stall the node."""
         self._garbage += other._garbage + other._generations
 
     @classmethod
@@ -212,7 +219,7 @@ class ExecutedSet:
     def _known(self, keys: Sequence[bytes], hashes: Hashes) -> bitarray:
         """Returns one bit for each key: whether it is in the set.
 
-        Searches the newest generation first, because most duplicates come soon after the first one."""
+        Searches the newest generation first, because most duplicates come soon after the task that they repeat."""
         known = zeros(len(keys), endian="little")
         missing: Sequence[int] = range(len(keys))  # positions of the keys that are not found yet
         for generation in reversed(self._generations):
@@ -247,7 +254,9 @@ class ExecutedView:
 
     def __init__(self, header: bytes, ranges: RangeSet, generations: list[GenerationView]) -> None:
         self._header = header
+        """The set's settings, packed as ``_HEADER``."""
         self._ranges = ranges
+        """A copy of the range ids, which does not change."""
         self._generations = generations
 
     @property
@@ -266,7 +275,8 @@ class ExecutedView:
         yield _CHECKSUM.pack(checksum)
 
     def free(self) -> None:
-        """Frees the old values that the view has kept. The caller must ask for no more pieces."""
+        """Frees the old contents of hash buckets, which the view has kept while the set changed. The caller must
+        ask for no more pieces."""
         for view in self._generations:
             view.free()
 

@@ -1,14 +1,16 @@
-"""The tasks that have ended without being executed: dead letters, and cancelled, expired and closed tasks.
+"""The tasks that have ended without being executed: dead letters, and cancelled, expired and closed tasks. A
+*closed* task is a dead letter that a person has given up for good.
 
-The ledger remembers them for weeks, so there may be millions. This map answers as a ``RunMap`` does, but keeps its
-entries as bytes (dedup/sorted_records.py). An entry is a *key* (an id that is the hash of an idempotency key), or a
-*run* of consecutive *range ids* (numbers) with an equal state. Its *record* is a name, by which it is sorted, then
-the time of the task's end, then the rest of its state. The name of a run's record is (end, start), so the first
-record from an id on is the only one that can hold this id. Runs that touch have unequal states, so equal content
-has exactly one representation.
+The ledger (the replicated record of tasks) remembers them for weeks, so there may be millions. This map from ids to
+states therefore keeps its entries as sorted bytes (dedup/sorted_records.py). An entry is a *key* (an id that is the
+hash of an idempotency key), or a *run* of consecutive *range ids* (numbers) with an equal state. Its *record* is a
+name, by which it is sorted, then the time of the task's end, then the rest of its state. The name of a key's record
+is the key, and that of a run's record is (end, start). So only the first run that ends after an id can hold this
+id. Runs that touch have unequal states, so equal content has exactly one representation.
 
 Nearly all ids that are looked up are those of new tasks, and need no search. Their range ids lie above all entries.
-For keys, a bitmap tells with which prefixes the entries begin. Unlike a Bloom filter it can forget a key.
+For keys, a bitmap has one bit for each possible *prefix* (a key's first bits), and a key whose bit is 0 is not
+here. Unlike a Bloom filter, this bitmap can forget a key.
 """
 
 from __future__ import annotations
@@ -34,7 +36,7 @@ Failure = Dead | Cancelled | Closed
 
 _RUN = Struct(">QQ")  # end (exclusive), start
 _PREFIX_BITS = 25  # 4 MiB; with two million keys here, 6 % of all others need a search
-_SHIFT = 8 * NAME_BYTES - _PREFIX_BITS
+_SHIFT = 8 * NAME_BYTES - _PREFIX_BITS  # a key as a number, shifted by this, is its prefix
 _BEYOND = RANGE_ID_MAX + 2
 """Above the end of every possible run."""
 _encode = msgspec.msgpack.Encoder().encode
@@ -49,7 +51,7 @@ class FailedMap:
         """A record for each keyed id."""
         self._end = 0  # no range id from here on has an entry
         self.entries = 0
-        """How many records both have."""
+        """How many records ``_runs`` and ``_keys`` have together."""
 
     @cached_property
     def _prefixes(self) -> bitarray:
@@ -88,6 +90,7 @@ class FailedMap:
             self._keys.add([key + encoded for key in ids.keys])
             self._prefixes[_prefixes_of(ids.keys)] = 1
         if ids.runs:
+            # Join the new runs with the stored ones that touch them and have an equal state.
             alike = [record for record in self._touching(ids.runs) if record[NAME_BYTES:] == encoded]
             self._runs.remove(map(name_of, alike))
             runs = joined([*ids.runs, *map(_run_in, alike)])
@@ -98,6 +101,7 @@ class FailedMap:
     def remove(self, ids: Ids) -> None:
         self._keys.remove(ids.keys)
         for prefix in _prefixes_of(ids.keys):
+            # The prefix's bit stays set if another key begins with it.
             following = islice(self._keys.onwards((prefix << _SHIFT).to_bytes(NAME_BYTES)), 1)
             self._prefixes[prefix] = _prefixes_of(map(name_of, following)) == [prefix]
         for start, count in ids.runs:
@@ -115,8 +119,8 @@ class FailedMap:
         self._count()
 
     def older(self, before_ms: int, entries_max: int) -> list[tuple[Ids, Failure]]:
-        """Returns the first entries, in canonical order, of the tasks that ended before this time. Those with an
-        equal state come as one batch."""
+        """Returns up to ``entries_max`` entries of the tasks that ended before this time: runs ascending, then keys
+        ascending, so that all replicas choose the same ones. Those with an equal state come as one batch."""
         time = max(0, before_ms).to_bytes(TIME_BYTES)
         found: dict[bytes, tuple[list[tuple[int, int]], list[bytes]]] = {}
         runs = list(islice(self._runs.older(time), entries_max))
@@ -153,7 +157,8 @@ class FailedMap:
 
     def _read_runs(self, runs: Runs) -> list[tuple[int, Failure | None]]:
         spans: list[tuple[int, Failure | None]] = []
-        # A stretch of ids that is known to have no entry. The next run usually lies in it, and needs no search.
+        # The ids ``free_from .. free_to - 1`` are known to have no entry. The next run usually lies among them, and
+        # needs no search.
         free_from = self._end
         free_to = _BEYOND
         unknown = 0  # ids without an entry that are not in ``spans`` yet

@@ -1,14 +1,15 @@
 """Fingerprints of first submits, for ids that several records may have. Ledger version 8.
 
-A *record* is one submit in the task log. Some logs store every submit of an idempotency key, and in each log a
-producer may name a number (a *range id*) that is not its own. Then several records have one id, in any partitions,
-and they may differ. The first ``Claim``, ``Admit`` or ``Revive`` that names a fingerprint binds the id to it. From
-then on, a record with another fingerprint gets no claim and no permit. So all attempts of a task have the same
+The *ledger* is the replicated record of who may run which task. Here a *record* is one submit in the task log. Some
+logs store every submit of an idempotency key, and in each log a producer may name a number (a *range id*) that is
+not its own. Then several records have one id, in any partitions, and they may differ. A *fingerprint* is a checksum
+of a record. The first command that asks to run the task *binds* the id to its record's fingerprint, and a person's
+retry binds it anew. The ledger lets no record with another fingerprint run. So all attempts of a task have the same
 arguments and options.
 
 A fingerprint has a checksum of handler and arguments, and then one of the options (oncekeeper/log/fingerprints.py).
-It is kept until its task is executed or forgotten. The first checksum is kept a while longer, so that a later
-submit with other arguments is still reported.
+It is kept until its task is executed or forgotten. For an executed task, the checksum of handler and arguments is
+kept a while longer. So people can still be told if a later submit of the id had other arguments.
 """
 
 from __future__ import annotations
@@ -23,12 +24,13 @@ from oncekeeper.dedup.ids import Ids, TaskId, ids_of
 from oncekeeper.dedup.runmap import RunMap
 
 FIRSTS_SINCE: Final = 8
-ARGUMENTS_BYTES: Final = 4
+"""The first version of the ledger's rules that keeps fingerprints."""
+ARGUMENTS_BYTES: Final = 4  # the first part of a fingerprint: the checksum of handler and arguments
 FINGERPRINT_BYTES: Final = 8
 RECENT_MS: Final = 86_400_000
 RECENT_MAX: Final = 2_000_000
-"""The arguments of an executed task are remembered for RECENT_MS, or until so many others were executed."""
-_NAME_BYTES: Final = 8
+"""A period of ``RecentArguments`` ends after RECENT_MS, or after so many tasks. Two periods are kept."""
+_NAME_BYTES: Final = 8  # of the hash that stands for an id in RecentArguments
 _BUCKETS: Final = 16_384
 
 
@@ -45,7 +47,8 @@ class Likeness(Enum):
 
 
 def compared(first: bytes | None, fingerprint: bytes) -> Likeness:
-    """``first`` may lack the checksum of the options."""
+    """Compares a record's fingerprint with that of the first submit. ``first`` is None if that is unknown, and
+    lacks the checksum of the options if the task was executed."""
     if first is None:
         return Likeness.UNKNOWN
     if fingerprint.startswith(first):
@@ -58,7 +61,7 @@ class RecentArguments(msgspec.Struct, array_like=True):
     """The checksums of the arguments of the tasks that were executed in one period, in 12 bytes each."""
 
     start_ms: int = 0
-    """When the period began (ledger time)."""
+    """When the period began, by the ledger's own clock."""
     count: int = 0
     """How many tasks were added."""
     buckets: dict[int, bytes] = {}
@@ -100,15 +103,17 @@ class FirstSubmits:
     def __init__(self, row: FirstSubmitsRow | None = None) -> None:
         row = row or FirstSubmitsRow()
         self.unknown_until = row.unknown_until
-        """Claims from before version 8, and those of a recovery, name no fingerprints. So if the number of a task's
-        last claim (its *fence*) is at most this one, a missing fingerprint proves nothing."""
+        """Some claims (grants to run a task) name no fingerprints: those before version 8, and those of a recovery
+        from a backup. This is the index of the last Raft entry that may have granted such a claim. If a task's last
+        claim has at most this index (its *fence*), the task may have run although it has no fingerprint here."""
         self.unknown_until_ms = row.unknown_until_ms
         """The same limit as a time (wall clock), for executed tasks: the ledger does not keep their fences."""
         self.bound = dict(row.bound)
         """The fingerprint of each id's first submit, until its task is executed or forgotten."""
         self.numbers: RunMap[bool] = RunMap()
-        """The range ids that have ever had a fingerprint here, also if it is forgotten by now. The tasks of
-        Python's clients usually need none."""
+        """The range ids that have ever had a fingerprint here, also if it is forgotten by now. The value is always
+        True. Python's clients use only numbers that the cluster has given to them, so their tasks usually need no
+        fingerprint."""
         self._recent = list(row.recent)
         """The arguments of executed tasks, for at most two periods, the newest first."""
         for ids in row.numbers:
@@ -144,6 +149,7 @@ class FirstSubmits:
         return next(filter(None, (each.get(task_id) for each in self._recent)), None)
 
     def executed(self, ids: Ids, now_ms: int) -> None:
+        """Ends the binding of these executed tasks, and keeps only the checksums of their arguments."""
         if not self.has_any(ids):
             return
         newest = self._recent[0] if self._recent else None

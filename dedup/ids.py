@@ -23,10 +23,12 @@ import msgspec
 RANGE_ID_MAX = 2**63 - 1
 KEY_BYTES = 16
 SERIAL_BYTES = 4
-"""A client that reaches no node makes random keyed ids. It counts them in so many bytes at their end."""
+"""A client that reaches no node gets no range ids, and makes random keyed ids instead. So many bytes at the end of
+such an id are a counter, which keeps the order of the client's submits."""
 _SHOWN_CHARS = 80  # how much of a wrong id an error shows
 ORDERED_PARTS_MAX = 1000
-"""The most runs and keys that a task message may name in ``after``."""
+"""A task may wait for other tasks, which it names in ``after``. Its message may name at most so many runs and keys
+there."""
 
 TaskId = int | bytes
 
@@ -59,7 +61,8 @@ class Ids(msgspec.Struct, frozen=True, array_like=True):
         yield from self.keys
 
     def is_same(self, other: Ids) -> bool:
-        """Unlike ``==``, this also compares with a subclass."""
+        """Whether both have the same runs and keys. Unlike ``==``, this also works between an Ids and a
+        MixedIds."""
         return self.runs == other.runs and self.keys == other.keys
 
     def part(self, at: int, count: int) -> Ids:
@@ -90,7 +93,7 @@ def keyed_id(queue: str, key: str) -> bytes:
     return hasher.digest()
 
 
-@lru_cache(maxsize=256)  # a copy takes half as long as a new one
+@lru_cache(maxsize=256)  # copying a prepared hasher takes half as long as making a new one
 def _hasher_of(queue: str) -> hashlib.blake2b:
     name = queue.encode()
     # Put the length of the queue's name in front, so that ("ab", "c") and ("a", "bc") get different ids.
@@ -130,7 +133,8 @@ def _shown(text: str) -> str:
 
 
 class MixedIds(Ids, frozen=True):
-    """Ids whose keys were named before or between the runs. ``parts_of`` returns that order; iteration does not."""
+    """A batch that remembers in which order a user has named its runs and keys, if a key came before a run.
+    ``parts_of`` returns that order; iteration does not."""
 
     key_places: tuple[int, ...] = ()
     """For each key, the number of runs before it."""
@@ -161,8 +165,8 @@ def in_order(parts: Sequence[tuple[int, int] | bytes]) -> Ids:
     If the order needs more than ORDERED_PARTS_MAX parts, the ids are sorted, which may need fewer parts."""
     runs: list[tuple[int, int]] = []
     places: dict[bytes, int] = {}
-    bounds: list[int] = []
-    follows_run = False
+    bounds: list[int] = []  # of the range ids seen so far, as in _add_new
+    follows_run = False  # whether the last part taken is a run, so that the next run may join it
     for part in parts:
         if isinstance(part, bytes):
             follows_run = follows_run and part in places

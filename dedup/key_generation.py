@@ -1,7 +1,9 @@
 """The executed keyed ids of one generation: an exact hash table, with a Bloom filter in front of it.
 
-A *keyed id* (here: a *key*) is the 16-byte hash of an idempotency key. A *generation* has those that were executed
-in one period, and is forgotten as a whole. A *view* shows it as it was at one moment, while it goes on changing.
+The cluster must remember which tasks were executed. A *keyed id* (here: a *key*) is a task's id that is the 16-byte
+hash of an idempotency key. A *generation* has those that were executed in one period of *ledger time* (the clock
+that all replicas share), and is forgotten as a whole. A *view* shows a generation as it was at one moment, so that
+a thread can write a snapshot while keys are added.
 
 The table uses linear hashing (Litwin 1980): it grows by one bucket at a time. A bucket is a ``bytes`` object that
 holds its keys end to end, and ``bytes.find`` searches it in C. The low bits of a key's hash select its bucket. The
@@ -9,10 +11,11 @@ hash is seeded, because a client may send any 16 bytes as a keyed id, and could 
 purpose. MurmurHash3 of one 16-byte block is a bijection, so no two keys have the same hash. When the buckets hold
 more than ``_FILL`` keys on average, the next bucket in turn splits in two. Hence:
 
-- No add has to rebuild the whole table. Sorted runs would have to be merged, and a plain hash table rehashed: each
-  takes seconds at ten million keys, and the node could send no heartbeats meanwhile.
-- A key needs 18 bytes in all, because a bucket is as long as its keys. Sorted runs of 16-byte keys would be hardly
-  smaller, and a look-up there is a bisection in Python (23 steps at ten million keys) instead of one ``find``.
+- No add has to rebuild the whole table. Sorted arrays would have to be merged, and a plain hash table rehashed:
+  each takes seconds at ten million keys, and the node could send no heartbeats meanwhile.
+- A key needs 18 bytes in all, because a bucket is as long as its keys. Sorted arrays of 16-byte keys would be
+  hardly smaller, and a look-up there is a bisection in Python (23 steps at ten million keys) instead of one
+  ``find``.
 
 A Bloom filter cannot grow, so it is replaced. When it is three quarters full, we begin a filter of twice its
 capacity. Each add then copies the keys of a few buckets into the new filter, and by the time the old filter is
@@ -38,13 +41,15 @@ from oncekeeper.dedup.ids import KEY_BYTES
 from oncekeeper.dedup.views import PIECE_BYTES, Views, untracked
 
 FILTER_KEYS_MIN = 4096
+"""The capacity of a generation's first Bloom filter."""
 FILTER_ERROR_RATE = 0.01
 
 _KEY_MASK = KEY_BYTES - 1
 _FILL = 64  # mean number of keys in a bucket above which the next bucket splits
 _CARRY = 5  # how many keys are copied to the next filter for each key added
-# An exact look-up costs as much as about eight probes of the filter. So we stop probing when a probe rules out less
-# than an eighth of the keys: with many duplicates that is after the first probe.
+# The Bloom filter tests a batch of keys one bit (a *probe*) at a time. An exact look-up costs as much as about
+# eight probes. So we stop probing when a probe rules out less than an eighth of the keys: with many duplicates that
+# is after the first probe.
 _GAIN_MIN = 1 / 8
 _BUCKETS_PER_PIECE = PIECE_BYTES // (_FILL * KEY_BYTES)
 _keys_of = re.compile(b".{%d}" % KEY_BYTES, re.DOTALL).findall  # divides a bucket
@@ -63,20 +68,28 @@ class KeyGeneration:
         self.count = 0
         """How many keys are here."""
         self._seed = seed
+        """The seed of the keys' hashes. All replicas of a cluster have the same one."""
         self._error_rate = error_rate
+        """The share of new keys that a Bloom filter may take for known ones."""
         self._buckets: list[bytes] = untracked([b""])
         """The table. Each bucket has its keys end to end."""
         self._views: Views[GenerationView] = Views()
-        """The snapshots that are still being written. They must hear of each bucket before it is replaced."""
-        self._mask = 1  # 2**(L+1) - 1 for 2**L <= len(buckets) < 2**(L+1)
+        """The views from which snapshots are still being written. Each must be told before a bucket is replaced, so
+        that it can keep the old content."""
+        self._mask = 1
+        """Selects the low L + 1 bits of a hash, where 2**L <= len(buckets) < 2**(L+1)."""
         self._filter = BloomFilter(FILTER_KEYS_MIN, error_rate)
         """The Bloom filter in use, which has all keys."""
         self._next: BloomFilter | None = None
-        """The larger filter that is being filled to replace it, if any."""
-        self._carried = 0  # the keys of the buckets below this number are in the next filter
+        """The larger filter that is being filled to replace ``_filter``, if any."""
+        self._carried = 0
+        """How many buckets, from the first on, have had their keys copied into ``_next``."""
 
     def find(self, keys: Sequence[bytes], hashes: Hashes) -> bitarray:
-        """Returns one bit for each key: whether it is here. The answer is exact."""
+        """Returns one bit for each key: whether it is here. The answer is exact.
+
+        ``hashes`` has two numbers for each key, ``a`` and ``b``. The filter uses both, and ``a`` selects the
+        bucket."""
         found = self._filter.query(hashes, _GAIN_MIN)
         if not found.any():
             return found
@@ -196,7 +209,8 @@ class KeyGeneration:
             self._mask = 2 * self._mask + 1
 
     def _tend_filter(self, added: int) -> None:
-        """Does the next step in replacing a filter that is nearly full (see above)."""
+        """Copies some more keys into the next filter, in proportion to the ``added`` ones. Begins that filter when
+        the present one is nearly full, and changes to it when it is complete."""
         if self._next is None:
             if 4 * self.count < 3 * self._filter.capacity:
                 return
@@ -221,6 +235,7 @@ class GenerationView:
         self, header: bytes, count: int, buckets: list[bytes], filters: list[tuple[FilterView, bool]]
     ) -> None:
         self._header = header
+        """The generation's numbers, packed as ``_GENERATION``."""
         self._buckets = buckets  # the generation's own list, which goes on changing
         self._total = len(buckets)
         """How many buckets there were at that moment."""
@@ -265,7 +280,9 @@ class GenerationView:
     def _slices(self) -> Iterator[list[bytes]]:
         for start in range(0, self._total, _BUCKETS_PER_PIECE):
             buckets = self._buckets[start : min(self._total, start + _BUCKETS_PER_PIECE)]
-            # Look into ``_replaced`` after copying, not before: a bucket may be replaced in between.
+            # The event loop may replace a bucket while this thread reads. So copy first, and then look into
+            # ``_replaced``. In the reverse order, a bucket that is replaced in between would be read with its new
+            # content.
             known = self._replaced.get
             yield [known(number, bucket) for number, bucket in enumerate(buckets, start)]
 

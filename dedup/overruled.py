@@ -1,8 +1,10 @@
 """What the ledger remembers of claims that were resolved as "not executed" while their holder was silent.
 
-Such a claim is *overruled*. Its *holder*, the node or remote worker that had it, may only have been frozen, and may
-still report that the task has finished (raft/ledger/late_reports.py). Without this record, that report would look
-like the repetition of an old settlement.
+A *claim* is the right to run a task, and the *ledger* is the replicated record of claims. If a claim is lost, its
+task is in doubt (a ``Suspect``). A check, a policy or a person may then say "not executed", and the claim is
+*overruled*. Its *holder*, the node or remote worker that had it, may only have been frozen, and may still report
+that the task has finished (raft/ledger/late_reports.py). Without this record, that report would look like the
+repetition of an old settlement.
 """
 
 from __future__ import annotations
@@ -26,20 +28,24 @@ class Overruled(msgspec.Struct, frozen=True, array_like=True):
 
     suspect: Suspect  # as it was when it was resolved
     at_ms: int  # when that was (ledger time)
-    may_repeat: bool  # a second run of the task does no harm
+    may_repeat: bool
+    """Whether a second run of the task does no harm. Then a late report makes no ``LateEffect``."""
 
 
 class LateEffect(msgspec.Struct, frozen=True, array_like=True):
     """An overruled attempt has gone on after all, so its task may have taken effect twice."""
 
     fence: int
-    """With ``node`` and ``attempt``: the overruled claim, and who held it."""
+    """With ``node`` and ``attempt``: the fencing token of the overruled claim, its holder's name, and which attempt
+    it was."""
     node: str
     attempt: int
-    has_finished: bool  # else it has only run on, and nobody knows how far it came
-    at_ms: int  # when the ledger heard of it, or when it was dismissed (ledger time)
+    has_finished: bool
+    """True: the attempt has succeeded. False: it has run past its deadline, and nobody knows how far it came."""
+    at_ms: int
+    """When the ledger heard of the effect, or when a person dismissed it, by the ledger's own clock."""
     dismissed_by: str = ""
-    """The person who has dealt with it. Empty until then."""
+    """The person who has dealt with the effect, so that it needs no more attention. Empty until then."""
     reason: str = ""  # why it was dismissed
 
 
@@ -48,7 +54,8 @@ class OverruledClaims:
 
     def __init__(self, rows: Iterable[tuple[Ids, Overruled]] = ()) -> None:
         self.by_holder: dict[int, RunMap[Overruled]] = {}
-        """The claims of each session or lease, by its number."""
+        """The overruled claims by task id, under the number of the session (of a node) or lease (of a remote
+        worker) that held them."""
         self._nodes: dict[int, str] = {}
         """The name of the node or remote worker, by the same number."""
         for ids, claim in rows:
@@ -56,7 +63,7 @@ class OverruledClaims:
 
     @property
     def entries(self) -> int:
-        """How many runs and keys are stored."""
+        """How many entries are stored. Consecutive ids with an equal claim are one entry."""
         return sum(claims.runs for claims in self.by_holder.values())
 
     def add(self, ids: Ids, claim: Overruled) -> None:

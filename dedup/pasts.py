@@ -1,7 +1,8 @@
 """What the ledger remembers of a task's earlier attempts, beyond their number.
 
-This record is the task's *past*, and nearly all tasks have none. It begins when an attempt is lost with its worker
-or node, or when a program outside of the cluster gets more time for the task. It ends when the task is executed or
+The *ledger* is the replicated record of tasks, and *ledger time* is its clock. This record is a task's *past*, and
+nearly all tasks have none. It begins when an attempt is lost with its worker or node, or when a program outside of
+the cluster has fetched (*pulled*) the task and gets more time for it. It ends when the task is executed or
 forgotten.
 """
 
@@ -17,28 +18,31 @@ PASTS_SINCE: Final = 6
 
 class Past(msgspec.Struct, frozen=True, array_like=True, gc=False):
     lost: int = 0
-    """How many attempts were ruled "not executed". The handler has not failed in them, so they use up no retry."""
+    """How many attempts were in doubt, and were then resolved as "not executed". The handler has not failed in
+    them, so they use up no retry."""
     runs_apart: bool = False
-    """The task ran in a shared process that died. It may be the cause, so it never shares a process again."""
+    """The task ran together with others in a process that died. It may have been the cause, so from now on it gets
+    a process of its own."""
     failed: int = 0
-    """Usually the node on which a task fails decides whether it is retried. If that node was lost first, the
-    failure reaches the ledger only as evidence. This is how often the task had failed by then, so that the next
-    node to claim it can decide."""
+    """Usually the node on which a task fails decides whether it is retried. If the task was in doubt first, the
+    ledger learns of the failure only when the doubt ends, and cannot decide: it does not know the handler's
+    retries. This is how often the task had failed by then, so that the next node to claim it can decide. 0: no such
+    case."""
     gave_up: bool = False
-    """At that failure the handler said that another try would not help."""
+    """At the last failure that ``failed`` counts, the handler said that another try would not help."""
     away_fence: int = 0
-    """With ``away_until_ms``: a program outside of the cluster has pulled the task under the claim with this number
-    (its *fence*). It runs on if its node is lost."""
+    """The fencing token of the attempt that a program outside of the cluster has pulled; 0: none. That program runs
+    on even if the node that gave it the task is lost."""
     away_until_ms: int = 0
-    """That program may run the task until then (ledger time). If the task is in doubt, its policy or check waits so
-    long."""
+    """That program may still be running the task until then (ledger time). If the task is in doubt, the handler's
+    policy or check does not resolve it earlier."""
 
     def failures(self, attempt: int) -> int:
         """Returns how often the task has failed, if this attempt fails."""
         return max(1, attempt - self.lost)
 
     def is_given_up(self, retries: int) -> bool:
-        """Whether that failure was the last that the handler allows."""
+        """Whether the failure that ``failed`` counts was the last that the handler allows."""
         return self.gave_up or self.failed > retries
 
 

@@ -1,9 +1,11 @@
 """The executed range ids: an exact set, stored like Roaring bitmaps (Lemire et al. 2016), and made for runs.
 
-A *range id* is a task's number. A *run* is consecutive ids, and a *span* says of the next few ids whether they are
-in the set. The ids are divided into containers of 65,536. What a container holds decides how it is stored:
+A *range id* is a task's number. A *run* is consecutive ids, as (start, count). A question about many ids is
+answered in *spans*: (how many ids in a row, whether they are in the set). The ids are divided into containers of
+65,536. What a container holds decides how it is stored:
 
-- no id, or all ids: it needs no memory of its own. Neighbouring full containers are one run in a ``RunMap``;
+- no id, or all ids: it needs no memory of its own. Neighbouring full containers share one entry of the map that
+  holds the containers;
 - few runs: an array of their bounds, ascending (start, end, start, end, …), with 8 bytes a run. So a client that
   took a range of ids and executed one of them costs some hundred bytes, and not 8 KB;
 - many runs: a bitmap of 8 KB.
@@ -14,7 +16,8 @@ sequence of adds makes a container change to and fro. The bytes in a snapshot de
 on how it is stored, so equal sets give equal bytes.
 
 A task that is never executed leaves a gap for ever, so an old cluster has many containers. A copy of the set shares
-them, and the set replaces a shared container before it changes it. So another thread can write the snapshot.
+them, and the set replaces a shared container before it changes it. So another thread can write a snapshot from the
+copy, while ids are added to the set.
 """
 
 from __future__ import annotations
@@ -40,7 +43,8 @@ Spans = list[tuple[int, bool]]
 
 _SHIFT = 16
 _LOW = CONTAINER_IDS - 1
-# Kind, index of the (first) container, number of full containers or number of runs.
+# In a snapshot, each container begins with: its kind (one of the next three), its index, and its number of runs.
+# For _FULL, the last number says how many full containers follow each other from that index on.
 _ENTRY = struct.Struct("<BQQ")
 _COUNT = struct.Struct("<Q")
 _FULL = 0
@@ -49,14 +53,18 @@ _BITMAP = 2
 
 
 class Container:
-    """65,536 ids, of which at least one is in the set and one is not. ``FULL`` stands for every full container."""
+    """65,536 ids, of which at least one is in the set and one is not. ``FULL`` stands for every full container.
+
+    The arguments ``low`` and ``high`` count from the container's first id."""
 
     __slots__ = ("bits", "bounds", "count", "run_count")
 
     def __init__(self) -> None:
         self.bounds = array("I")
         """Start and end (exclusive) of each run, ascending, counted from the container's first id."""
-        self.bits: bitarray | None = None  # if not None, it holds the ids, and ``bounds`` is empty
+        self.bits: bitarray | None = None
+        """One bit for each id, if the container is a bitmap; ``bounds`` is then empty. None while it is an
+        array."""
         self.count = 0
         """How many of its ids are in the set."""
         self.run_count = 0
@@ -147,7 +155,9 @@ class Container:
             came.append(high)
         bounds[first:last] = came
         self.run_count = len(bounds) // 2
-        # The number of ids in some runs is the sum of their ends minus the sum of their starts.
+        # Count the new ids. The number of ids in some runs is the sum of their ends minus the sum of their starts.
+        # ``before`` is that sum for the removed bounds, if they begin with a start, and ``after`` for the added
+        # ones.
         before = sum(gone[1::2]) - sum(gone[::2])
         after = (high if last % 2 == 0 else 0) - (low if first % 2 == 0 else 0)
         return after - (before if first % 2 == 0 else -before)
@@ -169,7 +179,7 @@ class Container:
     def _starts_in(bits: bitarray, low: int, high: int) -> int:
         """Returns how many runs start in ``low .. high``.
 
-        A run that starts at ``high`` counts, because it is joined."""
+        A run that starts at ``high`` counts, because adding ``low .. high - 1`` joins it to the new run."""
         window = bits[low : high + 1]
         before = bits[low - 1 : high] if low else bitarray("0", endian="little") + bits[: min(high, _LOW)]
         return (window & ~before[: len(window)]).count()
@@ -183,8 +193,10 @@ class RangeSet:
     """A set of range ids to which runs are added."""
 
     def __init__(self) -> None:
-        self._containers: RunMap[Container] = RunMap()  # by index: an id divided by CONTAINER_IDS
-        self._own: dict[int, Container] = {}  # those that no copy shares
+        self._containers: RunMap[Container] = RunMap()
+        """The containers that are not empty, by index: an id divided by CONTAINER_IDS."""
+        self._own: dict[int, Container] = {}
+        """The containers that no copy of the set shares, by index. Only these may be changed in place."""
         self.count = 0
         """How many ids are in the set."""
 
@@ -334,7 +346,7 @@ class RangeSet:
             elif container is not None:
                 known += container.count
         self._containers.set(containers, FULL)
-        self._own.clear()  # some of them may have been replaced
+        self._own.clear()  # FULL may have replaced some of these containers
         return (number << _SHIFT) - known
 
 

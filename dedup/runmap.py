@@ -1,16 +1,18 @@
 """A map from task ids to values, which stores neighbouring ids with an equal value as one entry.
 
-The ledger keeps the state of every task that has not ended in such a map. A *range id* is a number, and 1,000
-consecutive ones are one *run*: it is set, read and removed with a bisection and one splice, not with 1,000 steps. A
-*keyed id* is the hash of an idempotency key. It has no neighbours, so each is an entry of its own.
+The ledger (the replicated record of tasks) keeps the state of every task that has not ended in such a map. A *range
+id* is a number, and 1,000 consecutive ones are one *run*: it is set, read and removed with a bisection and one
+splice, not with 1,000 steps. A *keyed id* is the hash of an idempotency key. It has no neighbours, so each is an
+entry of its own. ``Ids`` is a batch of both kinds: runs as (start, count), and then keys. A *span* is (how many ids
+in a row, their common value).
 
 Range ids are stored in three parallel lists, ascending: the start of each run, its end (exclusive), its value.
 Runs never overlap, none is empty, and two runs that touch have unequal values. So equal content has exactly one
 representation, whatever the order of operations, and ``items`` may feed a digest that replicas compare.
 
-A splice moves all that follows it in three lists. That takes about 14 us at 100,000 runs. Only ids that are
-scattered one by one produce so many runs, so the lists are not divided into chunks. Many runs that lie near each
-other share one such move.
+A *splice*, which inserts or deletes items in the middle, moves all later items of the three lists. That takes about
+14 us at 100,000 runs. Only ids that are scattered one by one produce so many runs, so the lists are not divided
+into chunks. If one call changes many runs that lie near each other, they share one splice (``_section``).
 """
 
 from __future__ import annotations
@@ -32,6 +34,7 @@ MANY_RUNS = 16
 """From this many runs on, ``set`` and ``remove`` change a copy of the section that has them, and splice it in
 once."""
 _SORTED_AT_ONCE = 8192
+"""How many keys one call of ``sorted`` gets in ``each_key``."""
 
 
 class RunMap(Generic[V]):
@@ -132,7 +135,8 @@ class RunMap(Generic[V]):
 
     @contextmanager
     def _section(self, runs: Runs) -> Iterator[RunMap[V]]:
-        """Lends the entries that lie among these runs as a map of their own. So the rest moves only once."""
+        """Yields a small map with the entries that lie among these runs. The caller changes that map, and its
+        entries then replace the original ones. So the later entries move only once."""
         low = bisect_left(self._ends, min(runs)[0])
         high = bisect_right(self._starts, max(map(sum, runs)))
         if high - low > MANY_RUNS * len(runs):  # the copies would cost more than they save
@@ -142,14 +146,14 @@ class RunMap(Generic[V]):
         section._splice(0, 0, self._starts[low:high], self._ends[low:high], self._values[low:high])
         yield section
         self._splice(low, high, section._starts, section._ends, section._values)
-        self._range_ids += section._range_ids  # a section counts only its changes
+        self._range_ids += section._range_ids  # the section's count began at 0, so it is the difference
 
     def _read_runs(self, runs: Runs) -> list[tuple[int, V | None]]:
         spans: list[tuple[int, V | None]] = []
         starts = self._starts
         ends = self._ends
         values = self._values
-        # Ids with one value that are not in ``spans`` yet.
+        # The last ``alike`` ids all have the value ``last``, and are not in ``spans`` yet.
         alike = 0
         last = None
         for start, count in runs:

@@ -2,12 +2,13 @@
 
     record   name 16 | time in ms 6, big-endian | any further bytes
 
-No two records have the same name. A page is a MessagePack array of some dozen records, like a leaf of a B-tree.
-Hence:
+A record's *name* is its sort key, and no two records have the same one. The caller chooses the time, and can ask
+for the records before a time. A page is a MessagePack array of some dozen records, like a leaf of a B-tree. Hence:
 
 - A record is no Python object. It needs little more memory than its bytes, and the garbage collector never sees it.
 - A change decodes one page and replaces it. Nothing is ever rebuilt as a whole.
-- A view shares all pages, so it is quick, and another thread may read it while the original changes.
+- A *view*, from which a snapshot is written, shares all pages. So it is made quickly, and another thread may read
+  it while the original changes.
 
 Where one page ends and the next begins differs between replicas. No result and no stored byte depends on that.
 """
@@ -28,12 +29,13 @@ from oncekeeper.dedup.views import untracked
 NAME_BYTES = 16
 TIME_BYTES = 6
 PAGE_RECORDS = 32
-"""A page with twice as many records is divided."""
+"""The usual number of records in a page. A page with twice as many is divided."""
 BLOCK_RECORDS = 3072
 """How many records a snapshot stores together. This is a part of its format."""
 
 _LENGTH = Struct(">I")
 _NEVER = b"\xff" * TIME_BYTES
+"""A time after all others. It is the earliest time of an empty page."""
 
 name_of: Callable[[bytes], bytes] = itemgetter(slice(NAME_BYTES))
 time_of: Callable[[bytes], bytes] = itemgetter(slice(NAME_BYTES, NAME_BYTES + TIME_BYTES))
@@ -45,11 +47,14 @@ class SortedRecords:
     def __init__(self) -> None:
         self.count = 0
         """How many records there are."""
-        self._pages = untracked([_encode([])])  # only the first one may be empty
-        self._bounds = untracked([])  # the names from _bounds[n] on are behind page n
+        self._pages = untracked([_encode([])])
+        """The encoded pages, in the order of their names. Only the first may be empty. ``untracked`` hides this
+        list and the next two from the garbage collector."""
+        self._bounds = untracked([])
+        """``_bounds[n]`` is the lowest name that belongs into page n + 1."""
         self._oldest = untracked([_NEVER])  # the earliest time in each page
         self._none_before = _NEVER
-        """No record is from before this time. It saves looking at each page."""
+        """No record is from before this time. So ``older`` can often answer without looking at each page."""
 
     @property
     def size(self) -> int:
@@ -121,7 +126,8 @@ class SortedRecords:
         self._none_before = min(self._oldest)
 
     def _by_page(self, items: Iterable[bytes]) -> Iterator[tuple[int, list[bytes]]]:
-        """Groups names or records by their page. The last page comes first, so the caller may replace each."""
+        """Groups names or records by their page's number. The last page comes first, so the caller may divide or
+        delete each page without changing the numbers that follow."""
         ordered = sorted(items, reverse=True)
         at = 0
         for number, same in groupby(list(map(bisect_right, repeat(self._bounds), ordered))):

@@ -1,7 +1,8 @@
 """``SubmitTimes``: what the ledger must know of a submit before it lets another task stand for it.
 
-With ``unique`` or ``debounce``, one task runs in place of others that have the same *value* of ``per``, such as one
-customer. It *stands for* them."""
+The *ledger* is the replicated record of tasks. With a handler's option ``unique`` or ``debounce``, one task runs in
+place of others that have the same *value*: the same arguments where the option ``per`` says, such as one customer.
+It *stands for* them."""
 
 from __future__ import annotations
 
@@ -16,11 +17,14 @@ class SubmitTimes(msgspec.Struct, frozen=True, array_like=True, gc=False):
     at_ms: int
     """When the task was submitted."""
     expires_from_ms: int
-    """From when the handler's ``expires`` counts. If the task stands for others, the latest time of all."""
+    """A task is dropped if it has not started within the handler's ``expires``, counted from this time. If the task
+    stands for others, this is the latest time of them all."""
     has_waited: bool = False
-    """Whether the task had a delay or ``after``, so that later submits may have passed it."""
+    """Whether the task had a delay or waited for other tasks (``after``), so that later submits may have overtaken
+    it."""
     has_moved: bool = False
-    """Whether the task was appended to the log again, so that its offset does not tell when it was submitted."""
+    """Whether the task was appended to the task log again, as by a person's retry. Then its offset does not tell
+    when it was submitted."""
     passes: bool = False
     """Whether this task overtakes an earlier one of its value, which still waits for its time or for other
     tasks."""
@@ -34,10 +38,12 @@ class SubmitOrder(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """When the task was submitted (wall clock)."""
     partition: int
     offset: int | None
-    """With ``partition``: where the task stands in the log. None: it was appended again, so that says nothing."""
+    """With ``partition``: where the task stands in the task log. None if it was appended again, because the new
+    offset does not tell when it was submitted."""
 
     def is_before(self, other: SubmitOrder) -> bool:
-        """The log decides if it can, because the clocks of two submitters may differ."""
+        """Whether this task was submitted first. Offsets decide if both are in one partition, because the clocks of
+        two submitters may differ."""
         if self.partition == other.partition and self.offset is not None and other.offset is not None:
             return self.offset < other.offset
         if self.at_ms == other.at_ms and isinstance(self.id, int) and isinstance(other.id, int):

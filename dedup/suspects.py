@@ -1,13 +1,15 @@
 """Tasks in doubt (``Suspect``), and the evidence about them. Such a task may have run, but its holder was lost.
 
-The *holder* is the node or remote worker that had claimed it, an *incarnation* is one run of that program, and a
-*fence* is the number of a claim. A *range id* is a task's number; a *run* is consecutive ones. Other tasks have the
-hash of a *key* as their id.
+A *claim* is the right to run a task, and its *fence* is its fencing token. Its *holder* is the node or remote
+worker that had it, and an *incarnation* is one life of that program, from its start to its end. *Ledger time* is
+the clock that all replicas share. A *range id* is a task's number; a *run* is consecutive ones. Other tasks have
+the hash of a *key* as their id.
 
 A suspect stays until evidence closes it: *testimony* (the holder's report from its own records), the handler's
-check or policy, or a person's decision. The testimonies "started" and "unknown" close nothing, so they are recorded
-in the suspect. Any other testimony ("never started", "finished", "failed") closes the suspect. Each incarnation of
-a node can testify only once about an id and fence; its later testimonies change nothing.
+check (a user's function that looks for the effect) or its policy for doubts, or a person's decision. The
+testimonies "started" and "unknown" close nothing, so they are recorded in the suspect. Any other testimony ("never
+started", "finished", "failed") closes the suspect. Each incarnation of a node can testify only once about an id and
+fence; its later testimonies change nothing.
 """
 
 from __future__ import annotations
@@ -29,19 +31,24 @@ class Suspect(msgspec.Struct, frozen=True, array_like=True, tag="s"):
     """A claim that was lost with its holder, and the evidence about it. Times are ledger time."""
 
     fence: int
-    """With ``session`` and ``attempt``: as in the claim that was lost."""
+    """With ``attempt``: as in the claim that was lost."""
     session: int
+    """The number under which the holder was registered: a node's session, or a remote worker's lease."""
     node: str
-    """With ``incarnation``: the node or remote worker that held it, and which of its starts."""
+    """With ``incarnation``: the name of the holder, and which of its starts had the claim."""
     incarnation: int
     attempt: int
-    why: str  # how the session ended: "lapsed", "replaced", "left"; or "doubt": only the worker died
+    why: str
+    """How the claim was lost. "lapsed": the holder went silent. "replaced": it has started anew. "left": it has
+    signed off. "doubt": the holder itself has reported that it does not know the result, as when a worker process
+    dies."""
     since_ms: int
     """When the claim became a suspect."""
     testified: tuple[int, ...] = ()
     """The incarnations of ``node`` that testified "started" or "unknown", in the order in which they did."""
     held_by: str = ""
-    """Who ruled that a person must decide about this suspect; empty if nobody did."""
+    """Who has decided that only a person may resolve this suspect, such as the handler's policy; empty if nobody
+    has."""
     held_reason: str = ""
     """Why a person must decide."""
 

@@ -1,7 +1,8 @@
 """The state of each task that is neither new nor executed (dedup/claims.py has the states).
 
-The kind of its state decides where an id is. Tasks that have not ended are few, and change often: ``unended`` keeps
-their states as objects. Failed tasks may be millions, and hardly ever change: ``failed`` keeps theirs as bytes.
+The kind of its state decides which of two maps has an id. Tasks that have not ended are few, and change often:
+``unended`` keeps their states as objects. Failed tasks may be millions, and hardly ever change: ``failed`` keeps
+theirs as bytes.
 """
 
 from __future__ import annotations
@@ -15,15 +16,18 @@ from oncekeeper.dedup.runmap import RunMap
 from oncekeeper.dedup.suspects import Suspect
 
 TaskValue = OpenClaim | Suspect | Waiting | Dead | Cancelled | Closed | MergedTask
+"""A task's state: claimed, in doubt, waiting for an attempt, a dead letter, cancelled, a dead letter that was given
+up for good, or replaced by another task."""
 FAILURES = (Dead, Cancelled)  # Closed is a kind of Cancelled
 
 
 class TaskStates:
     def __init__(self) -> None:
-        self.unended: RunMap[TaskValue] = RunMap()
+        self.unended: RunMap[TaskValue] = RunMap()  # a map from ids to states
         self.failed = FailedMap()
 
     def get(self, task_id: TaskId) -> TaskValue | None:
+        """Returns the task's state, or None if the task is new or executed."""
         value = self.unended.get(task_id)
         return self.failed.get(task_id) if value is None and self.failed.entries else value
 

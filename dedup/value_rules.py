@@ -1,8 +1,9 @@
 """``ValueRule``: what a handler declares for each value of its arguments, such as each customer.
 
-A task's *body* is its arguments, and its *value* is those that ``per`` names. It may start only with the ledger's
-*permit* for that value. Workers, task messages and the ledger all use this one definition. In messages it is a
-text:
+A handler's option ``per`` names some of its arguments, such as ``account_id``. What a task's arguments (its *body*)
+have there is the task's *value*. The task may start only with a *permit* for that value, which the *ledger* (the
+replicated record of tasks) gives as the rule allows. Workers, task messages and the ledger all use this one
+definition. In messages it is a text:
 
     account_id concurrency=2 starts=10 window_ms=60000
 """
@@ -37,26 +38,29 @@ class ValueRule(msgspec.Struct, frozen=True, array_like=True, cache_hash=True, d
     """How many tasks of one value may start in any ``window_ms``."""
     window_ms: _Time = 0
     ordered: str = ""
-    """The name of the order. The tasks of all handlers with the same name run one at a time for each value."""
-    if_dead: Literal["wait", "run"] = "wait"  # what the tasks behind an ordered dead letter do
+    """The name of an order. The tasks of all handlers that name the same order run one at a time for each value, in
+    the order of their submits."""
+    if_dead: Literal["wait", "run"] = "wait"
+    """If an ordered task has failed for good: whether the later tasks of its value wait for a person, or run."""
     unique: Literal["", "waiting", "unfinished"] = ""
-    """A new task is merged into an earlier one of its value while that one has not started ("waiting"), or has not
-    ended ("unfinished")."""
+    """A new task is *merged* into an earlier one of its value: only the earlier one runs, for both. That happens
+    while the earlier one has not started ("waiting"), or has not ended ("unfinished")."""
     debounce_ms: _Time = 0
     """A task waits so long after its submit. A newer task of its value replaces it meanwhile."""
     debounce_max_ms: _Time = 0
-    """The wait ends at the latest so long after the first of these submits."""
+    """New submits may prolong that wait again and again. It ends at the latest so long after the first of them."""
     defaults: str = ""
-    """A JSON object without spaces. It says for names in ``per`` what counts if the body lacks them. With
-    ALL_ARGUMENTS it has only digests of the defaults, because these may be long or secret, and the forms of
-    the arguments (oncekeeper/message/value_forms.py)."""
+    """The function's default arguments, as a JSON object without spaces: what counts for a name in ``per`` if the
+    body lacks it. With ALL_ARGUMENTS it has only digests of the defaults, because these may be long or secret. It
+    then also says which arguments are sets, times or decimals, whose JSON may differ although they are equal
+    (oncekeeper/message/value_forms.py)."""
     call: str = ""
     """Set if the body has the arguments in ``args`` and ``kwargs`` (oncekeeper/message/calls.py). "a,b;c" says that
     the function takes a and b by position or name, and c only by name."""
 
     @cached_property
     def merges(self) -> bool:
-        """Whether one run may stand for several submits."""
+        """Whether one task may run in place of several that were submitted."""
         return bool(self.unique or self.debounce_ms)
 
     @cached_property
@@ -130,9 +134,11 @@ def parse_rule(text: str) -> ValueRule | None:
 
 
 def rule_in_force(declared: str, carried: str) -> str:
-    """Returns the text of the rule that a task obeys. ``declared``: by the code here; ``carried``: by the task.
+    """Returns the text of the rule that a task obeys. ``declared``: the rule in this node's code; ``carried``: the
+    rule that the submitter has put into the task's message.
 
-    During a deploy nobody knows which of the two is newer. So the code's rule counts, unless it promises less."""
+    During a deploy nobody knows which of the two is newer. So the code's rule counts, unless it promises less: an
+    order is more than a debounce, and a debounce more than any other rule."""
     return declared if carried == declared or _strictness(carried) <= _strictness(declared) else carried
 
 

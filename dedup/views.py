@@ -8,10 +8,10 @@ This is safe between two threads, because CPython runs each list, dict and bitar
 object must call its views *before* it changes a value. The reader must first copy the present value, and only then
 look whether the view has kept an old one. In the reverse order it could miss a change in between.
 
-The event loop makes such a view, and a thread writes it to the snapshot's file. We do not fork for that, because
-Python's reference counts would double the memory, and a fork is unsafe in a process with threads. We do not store
-old tables of keys in separate files, because the newest table would still need a view, and such files would need a
-second format and could go missing.
+To store a snapshot of the ids of executed tasks, the event loop makes such a view, and a thread writes it to the
+snapshot's file. We do not fork for that, because Python's reference counts would double the memory, and a fork is
+unsafe in a process with threads. We do not store old tables of keys in separate files, because the newest table
+would still need a view, and such files would need a second format and could go missing.
 """
 
 from __future__ import annotations
@@ -28,7 +28,8 @@ PIECE_BYTES = 1 << 20
 
 
 def in_pieces(parts: Iterable[bytes]) -> Iterator[bytes]:
-    """Joins many small parts into pieces. Such parts take longer to make, so these pieces are smaller."""
+    """Joins many small parts into pieces of an eighth of PIECE_BYTES. A byte of small parts takes longer to make,
+    and a piece of the full size would keep other threads waiting."""
     piece = bytearray()
     for part in parts:
         piece += part
