@@ -4,6 +4,9 @@ The engine (raft/consensus/engine.py) is one object. Its classes inherit from ea
 LibraryCore (pysyncobj.py: PySyncObj and our access to it), EngineBase (this module), Durability (durability.py),
 Memberships (membership.py), SnapshotTransfer (snapshot_transfer.py), Replication (replication.py), Elections
 (election.py), and Engine (engine.py: proposals, applying entries, and ``step``).
+
+The *journal* is the Raft log on disk. The *host* is the engine's owner, which has the event loop. An *observer* is
+a member without a vote. In a *pre-vote*, a node asks whether it would be elected before it raises the term.
 """
 
 from __future__ import annotations
@@ -71,7 +74,8 @@ class Host(Protocol):
         """Returns commands that the engine appends or forwards at once, in this term. They count as sent."""
 
     def refused(self, tokens: list[bytes]) -> None:
-        """Reports commands that the engine had taken, and that were surely not appended."""
+        """Reports commands that the engine had taken, and that were surely not appended. A command's *token* is the
+        16 bytes that identify it."""
 
     def applied(self, index: int, term: int, command: bytes, result: object) -> None: ...
 
@@ -99,7 +103,8 @@ class SnapshotSource(Protocol):
 
 
 Install = Callable[[], Callable[[], None] | None]
-"""Durably makes a written snapshot the current one. It may return clean-up work, which a thread should do."""
+"""Durably makes a written snapshot the current one. It may return a function that closes the former file, which a
+thread should call, because that takes a while."""
 
 
 class SnapshotFiles(Protocol):
@@ -127,8 +132,10 @@ class Timings:
     fallback_ms: int = 1000
     """A leader steps down when it had no answers from a majority for this long."""
     hurry_ms_min: int = 30
+    """The shortest wait for a pre-vote when the link to the leader breaks. That shows sooner than a timeout that
+    the leader may be dead."""
     hurry_ms_max: int = 120
-    """When its link to the leader breaks, a follower asks for pre-votes after a random time between these two."""
+    """The longest such wait."""
     steady_entries: int = 8
     """With this many entries between two heartbeats, the leader may begin its *economy*: it holds back messages
     that nobody waits for (raft/consensus/economy.py)."""
@@ -138,7 +145,8 @@ class Timings:
     """In economy, an entry goes at first only to as many followers as a majority needs. All get it if these have
     not acknowledged it after at least so long."""
     impatient_ms: int = 1000
-    """For this long after ``Engine.want_news``, a replica objects to economy."""
+    """When a caller on a replica waits for the entries of other nodes (``Engine.want_news``), that replica makes
+    the leader end its economy, for this long."""
 
     def __post_init__(self) -> None:
         if not 0 < self.heartbeat_ms * 3 < self.election_ms_min:
@@ -237,7 +245,8 @@ class EngineBase(LibraryCore):
         self.stopped = False
         """Whether ``stop`` was called. The engine does nothing after that."""
         self.ready = False
-        """This replica has applied all that a leader of the present term had committed: its state is up to date."""
+        """Whether this replica has once applied all that a leader of its present term had committed. It stays True
+        after that."""
         self.sync_s = 0.0
         """How long a sync takes at present, if the disk is slow; otherwise 0."""
         self.election_deadline = float("inf")
@@ -259,7 +268,8 @@ class EngineBase(LibraryCore):
         """Whether the leader has refused our commands. We forward none until its next heartbeat, or a new
         leader."""
         self._impatient_until = float("-inf")
-        """Until this time a caller here waits for the entries of other nodes, so we object to economy."""
+        """Until this time a caller here waits for the entries of other nodes. So our answers ask the leader not to
+        hold back messages (no economy, see ``Timings``)."""
         others = {name: PeerNode(name) for name in sorted(voters) if name != ports.node_id}
         self._nodes: dict[str, Node] = dict(others)
         """The library's object for each peer, by name."""
@@ -277,12 +287,13 @@ class EngineBase(LibraryCore):
     def learns(self) -> bool:
         """Whether we lost our journal, and have not proved yet that it is complete again.
 
-        An observer must prove it, too, before it gets a vote. See raft/consensus/election.py."""
+        The proof is that the others commit an entry that we have made up (raft/consensus/election.py). An observer
+        needs it, too, before it gets a vote."""
         return bool(getattr(self.log, "rejoining", False))
 
     @property
     def is_patient(self) -> bool:
-        """Whether this replica agrees to economy (raft/consensus/economy.py)."""
+        """Whether this replica agrees that the leader holds back messages that nobody waits for (economy)."""
         return self.clock() >= self._impatient_until and not self.learns
 
     def reply(self, match: int, next_index: int = 0) -> AppendReply:
@@ -307,8 +318,9 @@ class EngineBase(LibraryCore):
         if term <= self.term:
             return
         if self.log.newborn:
-            # We found our directory empty, and now see that there were elections before. So our disk may have been
-            # replaced, and we may have lost votes and entries.
+            # We found our directory empty (we are *newborn*), and now see that there were elections before. So our
+            # disk may have been replaced, and we may have lost votes and entries. Give no vote until we have caught
+            # up.
             self.log.begin_rejoining()
         if self.is_leader:
             self.restart_election_timer()

@@ -1,4 +1,4 @@
-"""Syncs the journal, and knows how much of it is durable.
+"""Syncs the journal (the Raft log on disk, with term and vote), and knows how much of it is durable.
 
 A quick disk is synced on the event loop, because a thread would cost more than the wait. After one slow sync, a
 thread does the syncs until the disk is quick again. The replica then goes on sending and answering heartbeats, and
@@ -9,6 +9,8 @@ So the journal in memory may be ahead of the disk. Two rules keep that from matt
 - Only the entries up to ``synced_index`` are acknowledged, count for a leader's commit, or are applied.
 - While the term or the vote is not durable, no message leaves. The messages wait in their order, as if the network
   were slow. The journal becomes durable in order, so a vote also waits for all entries that it was based on.
+
+This class is one layer of the Raft engine. Times are monotonic seconds.
 """
 
 from __future__ import annotations
@@ -25,8 +27,8 @@ from oncekeeper.raft.messages import Message
 SLOW_SYNC_S: Final = 0.025
 """A sync that takes this long is slow."""
 SYNC_S_MAX: Final = 2.0
-"""Timeouts follow the disk up to this time. A replica without a leader syncs nothing, so it would not notice that a
-very slow disk has recovered."""
+"""Election timeouts grow with the time of a sync, but count it as this much at most. A replica without a leader
+syncs nothing, so it would not notice that a very slow disk has recovered, and would keep its long timeouts."""
 
 
 class Durability(EngineBase):
@@ -42,15 +44,17 @@ class Durability(EngineBase):
         self._unsynced_votes = 0
         """How many changes of the term or the vote are not durable yet."""
         self._held: list[tuple[str, Message]] = []
-        """The messages that wait until there are none, each with the name of its receiver."""
+        """The messages that wait until ``_unsynced_votes`` is 0, each with the name of its receiver."""
         super().__init__(ports)
 
     def _syncs_at_once(self) -> bool:
         return self._syncing_index is None and max(self._took_s) < SLOW_SYNC_S
 
     def _sync(self) -> None:
-        """Makes the journal durable: at once, or else in a thread, and then there is another step."""
+        """Makes the journal durable, at once if the disk is quick. Otherwise a thread does it, and then wakes the
+        engine."""
         if self._syncing_index is not None:
+            # A thread syncs already. ``unsealed_bytes`` are the changes that have come since it began.
             if self.log.unsealed_bytes > self.limits.uncommitted_bytes:
                 self.log.sync()  # the disk hangs: wait for it, because further entries would fill the memory
             return
@@ -81,7 +85,7 @@ class Durability(EngineBase):
             self._synced(index, votes, took_s)
             self.host.wake()
 
-        self.log.seal()
+        self.log.seal()  # the thread writes the changes up to here
         self._syncing_index = last
         self.host.background(write, done)
 

@@ -1,8 +1,8 @@
 """Economy: the leader sends fewer messages while entries come steadily, and only their proposers wait for them.
 
 With small entries, the cost of an entry is that of its messages and syncs. Without economy every follower gets each
-entry, syncs it, answers, and gets a second message with the commit index. But only the proposer waits for the
-commit. So in economy:
+entry, syncs it, answers, and gets a second message with the commit index. But only the *proposer*, the node that
+has asked for the entry, waits for the commit. So in economy:
 
 - An entry goes at once only to its proposer, and to as many other followers ("helpers") as a majority needs. If
   their answers are late, all followers get the entry, and another follower becomes a helper.
@@ -14,8 +14,8 @@ commit. So in economy:
 
 This module decides only when a message is sent, so it cannot make Raft unsafe. But a replica that has proposed
 nothing may learn of a commit up to three rounds later. So there is economy only while all voters say that they can
-wait (``patient``). A node stops saying so when a caller there waits for another node's entries, and that ends the
-economy at once. Older releases do not know economy, and never say that they are patient.
+wait (``patient``). A node stops saying so when some code on that node waits for another node's entries, and that
+ends the economy at once. Older releases do not know economy, and never say that they are patient.
 """
 
 from __future__ import annotations
@@ -40,25 +40,31 @@ class Economy:
     _timings: Timings
 
     is_on = False
-    """Whether messages are held back until the next heartbeat."""
+    """Whether economy is in force. Each heartbeat decides that anew."""
     patient: set[Node] = field(factory=set, init=False)
     """The followers whose last answer said that they can wait for the entries of other nodes."""
     able: set[Node] = field(factory=set, init=False)
-    """The followers that have ever said so on their present link. Their release can commit an entry by itself."""
+    """The followers that have ever said that they are patient, on their present link. That shows that their release
+    can commit an entry by itself."""
     needed = 0
-    """The index of the last entry whose commit the leader must learn of at once."""
+    """The index of the last entry that needs helpers: the leader has proposed it, or a node that is no majority
+    together with the leader."""
     _index_at_beat = inf
     """The last index of the log at the last heartbeat. It shows how many entries have come since."""
-    _order: list[Node] = field(factory=list, init=False)  # the first ones are the helpers
+    _order: list[Node] = field(factory=list, init=False)
+    """The connected followers. The first ones are the helpers, and a late helper moves to the end."""
     _late_at = inf
     """When the helpers count as late, unless ``_late_index`` is committed by then. Infinite if they are late
     already, or nothing is awaited."""
-    _late_index = 0  # the entry that must be committed by then
+    _late_index = 0
+    """The entry that the helpers must have acknowledged by ``_late_at``."""
     _round_at = inf
     """When all that was held back is sent. Infinite if no round is planned."""
-    _round_index = 0  # the last entry at the last round
+    _round_index = 0
+    """The index of the log's last entry at the last round."""
     sync_s = 0.0
-    """How long the leader's syncs take."""
+    """How long the leader's syncs take, in seconds: the shortest of the last three. All times here are monotonic
+    seconds."""
 
     def beat(self, last: int, are_patient: bool) -> None:
         """Decides at each heartbeat whether there is economy until the next one."""
@@ -67,7 +73,8 @@ class Economy:
         self._round_at = self._late_at = inf
 
     def helpers(self, followers: Collection[Node], count: int, commit: int, now: float) -> Collection[Node]:
-        """Returns the connected followers that must have all entries up to ``needed`` now."""
+        """Returns the connected followers that must have all entries up to ``needed`` now: ``count`` helpers, or
+        all followers if the helpers are late. ``commit``: the leader's commit index."""
         if commit >= self.needed:
             self._late_at = inf
             return ()

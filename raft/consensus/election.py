@@ -1,5 +1,9 @@
 """Elections: when a replica becomes a candidate, and for what candidates it votes.
 
+This class is one layer of the Raft engine, which builds on the library PySyncObj; ``_SyncObj__…`` are that
+library's private names. The *journal* is the Raft log on disk, with term and vote. To *stand* is to become a
+candidate. A *step* is one round of the engine's work, and times are monotonic seconds.
+
 **Pre-vote** (Raft dissertation, 9.6). A node asks for pre-votes before it raises the term. It becomes a candidate
 only if a majority agrees that it has lost its leader too. PySyncObj has no pre-vote, so there a node without a
 connection raises the term again and again. The election itself is PySyncObj's, with three corrections: repeated
@@ -14,7 +18,7 @@ count for a commit (AppendReply.learning). It is not enough that it has caught u
 have replaced that one in a term that the voter has forgotten, and with the voter's help the old leader would have a
 majority again.
 
-So the voter makes up a unique entry, and asks the leader to append it. When that entry is committed, a
+So the voter makes up a unique entry, its *proof*, and asks the leader to append it. When that entry is committed, a
 majority that does not include this voter has stored it. They stored it after all the events that the voter has
 forgotten. That majority has a member in common with every majority to which the voter ever belonged. So the voter
 never took part in a term above this leader's. And the leader's log, which the voter now has up to that entry,
@@ -29,11 +33,11 @@ before. It then continues as a voter that lost its journal.
 
 **With two voters**, the one that lost its journal votes for the other one, and its acknowledgements count, because
 otherwise there could never be a leader. This is safe: every commit needed both voters, so the other one has all
-committed entries. A forgotten vote does no harm either: only the other voter can have become leader by it, or have
-voted in the same term, and it remembers that. The voter that lost its journal does not become a candidate before it
-has caught up. If both lost their journals, there must be no leader. So such a voter does not vote for a newborn
-voter either, which may have lost its journal too. A voter that lost its journal does not know how many voters there
-are now. The other one does, and says so (``is_pair`` in raft/consensus/membership.py).
+committed entries. A forgotten vote does no harm either. It can have made a leader only together with the other
+voter's vote, and the other voter remembers that term. The voter that lost its journal does not become a candidate
+before it has caught up. If both lost their journals, there must be no leader. So such a voter does not vote for a
+newborn voter either, which may have lost its journal too. A voter that lost its journal does not know how many
+voters there are now. The other one does, and says so (``is_pair`` in raft/consensus/membership.py).
 """
 
 from __future__ import annotations
@@ -63,7 +67,9 @@ FIRST_TERM: Final = 1
 HURRIES: Final = 3
 """When the link to the leader breaks, a follower asks so many more times for pre-votes at short intervals."""
 HURRY_STEP_S: Final = 0.05
+"""The seconds that are added to each of these short intervals."""
 PROOF_RETRY_S: Final = 0.5
+"""A voter that lost its journal asks the leader this often to append its proof."""
 
 
 class Elections(Replication):
@@ -78,22 +84,24 @@ class Elections(Replication):
         self._proof = b""
         """The unique entry that this voter has made up after it lost its journal. Empty until then."""
         self._proof_asked_at = float("-inf")
-        """When we last asked the leader to append it."""
+        """When we last asked the leader to append ``_proof``."""
         self._successor: Node | None = None
         """The voter to which this leader is handing over, if any."""
         self._hands_over_until = 0.0
-        """When the leader gives that up, and appends entries again."""
+        """When the leader gives up the handover, and appends entries again."""
         self._reads_until = 0.0
-        """After a stall, a leader reads its messages until this time before it may resign."""
+        """After this process stood still, answers may wait unread. So a leader does not resign before this time."""
         self._overtaken_at = float("-inf")
-        """When a majority without this leader had more entries than the leader was syncing."""
+        """When we first saw, during our present sync, that a majority without us has stored a later entry. A time
+        before ``_sync_began`` is from an earlier sync."""
         super().__init__(ports)
 
     def gives_vote(self, term: int, pair: bool) -> bool:
         """Whether we may vote for a candidate of this term. ``pair``: it says that there are only two voters.
 
-        The module's docstring says when a voter that lost its journal may vote. An observer may vote, too, because
-        it may have become a voter without knowing it yet (raft/consensus/membership.py)."""
+        The module's docstring says when a voter that lost its journal may vote. An observer (a member without a
+        vote) may vote, too, because it may have become a voter without knowing it yet
+        (raft/consensus/membership.py)."""
         return not self.learns or (pair and term > FIRST_TERM)
 
     def _guard_against_stall(self) -> None:
@@ -106,7 +114,7 @@ class Elections(Replication):
     def _may_stand(self) -> bool:
         """Asks for pre-votes if that is due. Returns whether this replica becomes a candidate in this step."""
         if not self.votes or self._unsynced_votes:
-            self.restart_election_timer()  # so it is not due at once when it may stand again
+            self.restart_election_timer()  # so that an election is not due at once when we may stand again
             return False
         if not self._SyncObj__connectedToAnyone():
             return False
@@ -150,7 +158,8 @@ class Elections(Replication):
         # We grant the pre-vote, so we restart our own election timer. Otherwise both nodes become candidates and
         # split the vote.
         self.election_deadline = max(self.election_deadline, self._fresh_deadline())
-        # If we have asked already, the two requests have crossed. Both nodes see that, and the same one gives way.
+        # If we have asked for pre-votes, too, the two requests have crossed. Both nodes make this comparison, and
+        # the one with the shorter log, or else the lower name, gives up its request.
         if (m.last_term, m.last_index, node.id) > (self.last_term, self.last_index, self.node_id):
             self._prevote_term = 0
         self.send(node, PreVote(m.term))
@@ -159,7 +168,7 @@ class Elections(Replication):
         if m.term != self._prevote_term or m.term != self.term + 1 or self.leader is not None:
             return
         if node not in self._SyncObj__otherNodes:
-            return  # it has no vote, although it may not know that yet
+            return  # the sender has no vote, although it may not know that yet
         self._prevotes.add(node)
         others = len(self._SyncObj__otherNodes)
         if len(self._prevotes) >= (others if self.log.newborn else (others + 1) // 2):
@@ -187,7 +196,7 @@ class Elections(Replication):
                 "last_log_term": m.last_term,
             },
         )
-        self._sync()  # the vote leaves when it is durable
+        self._sync()  # our vote is sent only when it is durable
 
     def _on_vote(self, node: Node, m: Vote) -> None:
         # PySyncObj counts answers and not voters, so a repeated answer would count twice.
@@ -210,7 +219,7 @@ class Elections(Replication):
             self._forget_leadership()
 
     def _lacks_majority(self, now: float) -> bool:
-        # Followers of older releases do not answer while they sync.
+        # Allow for slow disks, because followers of older releases do not answer while they sync.
         since = now - self.timings.fallback_ms / 1000 - 3 * self.sync_s
         others = self._SyncObj__otherNodes
         answered_at = self._SyncObj__lastResponseTime
@@ -222,12 +231,14 @@ class Elections(Replication):
         others = self._SyncObj__otherNodes
         if index is None:
             return False
-        # The others may have begun to sync the same entries long before us, so only a later one shows their speed.
+        # The others may have begun to sync the same entries long before us. So only a later entry, which they got
+        # after our sync began, shows their speed.
         if 2 * sum(self._SyncObj__raftMatchIndex[node] > index for node in others) <= len(others) + 1:
             return False
         if self._overtaken_at < self._sync_began:
             self._overtaken_at = now
-        # Beginning a new segment takes three syncs.
+        # Allow three times as long as they have needed, because our sync may be one that begins a new file of the
+        # journal, which takes three syncs of the disk.
         allowed_s = self.timings.fallback_ms / 1000 + 3 * (self._overtaken_at - self._sync_began)
         return now - self._sync_began > allowed_s
 

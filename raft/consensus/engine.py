@@ -5,6 +5,12 @@ log that is at least as complete as its own, follows the commit rule of figure 8
 leader append a no-op. We replace everything else. Where the reason is a defect of PySyncObj, a comment there says
 what it does wrong, and tests/unit/raft/test_pysyncobj_defects.py shows that the engine does not.
 
+The *journal* is our Raft log on disk, and a *list* is an entry that names the cluster's members. *Observers* are
+members without a vote; PySyncObj calls them read-only nodes. A command's *token* identifies it to the node that has
+proposed it. In *economy* the leader holds back the messages that nobody waits for, as long as all followers say
+that they are *patient* (raft/consensus/economy.py). Fields that are not declared here are those of the engine's
+other layers (raft/consensus/base.py).
+
 The host owns the event loop. It calls ``receive``, ``connected`` and ``disconnected`` when these things happen,
 ``step`` soon after the engine has called ``Host.wake``, and ``step`` again at the time ``deadline``. No call waits,
 except for a quick disk (raft/consensus/durability.py).
@@ -61,9 +67,10 @@ from oncekeeper.raft.messages import (
 log = logging.getLogger(__name__)
 
 NO_TERM_OF_THE_SENDER: Final = (PreVoteRequest, PreVote, VoteRequest, ForwardedCommands)
-"""The messages whose term ``receive`` does not adopt. Their own handlers decide what it means."""
+"""The messages whose term ``receive`` does not adopt. Their own handlers decide what the term means."""
 TICK: Final = 1e-6
-"""Added to deadlines. Exactly at its deadline, an election is not due yet."""
+"""Seconds that are added to deadlines. A step exactly at the deadline would find that the election is not due
+yet."""
 APPLY_BATCH: Final = 32
 """So many entries are applied between two looks at the clock."""
 
@@ -99,7 +106,8 @@ class Engine(Elections):
         self._SyncObj__raftMatchIndex[node] = 0
         self._learners.pop(node, None)
         self._drop_held(peer)
-        self._economy.patient.discard(node)  # it may run an older program now
+        # The peer may have restarted with an older release, which knows no economy.
+        self._economy.patient.discard(node)
         self._economy.able.discard(node)
         now = self.clock()
         if self.is_leader:
@@ -133,8 +141,8 @@ class Engine(Elections):
         if self.stopped or node is None:
             return
         is_news = not (isinstance(message, AppendReply) and self._is_known(node, message))
-        # Adopt a higher term at once, even from a node without a vote: a newer list may give it one. But a
-        # pre-vote only asks about a term that nobody uses yet.
+        # Adopt a higher term at once, even from a node without a vote: a list that we do not have yet may give it
+        # one. But a pre-vote only asks about a term that nobody uses yet.
         if not isinstance(message, NO_TERM_OF_THE_SENDER):
             self._step_down(message.term)  # type: ignore[union-attr]  # Ping never gets here
         self._handle(node, message)
@@ -149,16 +157,16 @@ class Engine(Elections):
         led = self.is_leader
         if not led:
             self._answer_leader()
-            self._ask_for_proof()
+            self._ask_for_proof()  # only if we have lost our journal: see ``_proof`` in ``_apply_committed``
         elif self.clock() >= self._beat_at:
             self._resign_if_unfit()
         self.tick(stands=not led and self._may_stand())
         if self.is_leader:
             self._replicate()
-            self._ask_successor()
+            self._ask_successor()  # only while we hand the lead over to another voter
             if not self._SyncObj__otherNodes and self._may_commit_alone():
                 self.host.wake()
-        elif self._unsynced_votes:
+        elif self._unsynced_votes:  # a change of our term or vote is not durable yet
             self._sync()
         self._apply_committed()
         self._step_due_at = self.deadline()
@@ -212,13 +220,17 @@ class Engine(Elections):
         )
 
     def has_caught_up(self, name: str) -> bool:
+        """Whether this node has nearly all our entries, and answers, so that it may get a vote or lead. Only a
+        leader knows that."""
         node = self._nodes.get(name)
         if node is None or not self.is_leader or node not in self._SyncObj__connectedNodes:
             return False
         if self.clock() - self._SyncObj__lastResponseTime.get(node, 0.0) > self.timings.fallback_ms / 1000:
             return False  # it hangs, although its link is open
         held = self._SyncObj__raftMatchIndex.get(node, 0)
-        # Also as the second voter it needs its proof first. With a third one, its answers would count no more.
+        # A node that has lost its journal must first prove that it is complete again, even if it would be only the
+        # second voter. With two voters its answers count without that proof, but they would stop counting when a
+        # third is added.
         return not self._is_learning.get(node) and self.last_index - held < CAUGHT_UP_ENTRIES and held > 0
 
     # --- messages -----------------------------------------------------------------------------------------------
@@ -326,13 +338,16 @@ class Engine(Elections):
                 # Do not refuse it, because the peer would send it again at once. Its proposer will get ``Unknown``.
                 log.error("%s forwarded a command of kind %d, which is unknown: dropped", node.id, command[0])
         self._awaited[node] = self.last_index + len(self._forwarded)  # they will be appended next
+        # The proposer and we are no majority if it has no vote, or if there are more than three voters. So other
+        # followers must get these entries at once, also in economy.
         voters = self._SyncObj__otherNodes
         if node not in voters or len(voters) > 2:  # the proposer's own answer will not commit them
             self._economy.needed = self._awaited[node]
 
     def _forget_leadership(self) -> None:
         super()._forget_leadership()
-        # These were never appended. Their proposers will know that when they apply an entry of a later term.
+        # These commands were never appended. When their proposers apply an entry of a later term, they will know
+        # that, and propose them again.
         self._forwarded = []
 
     def _applyCommand(self, command: bytes, callback: object, commandType: object = None) -> NoReturn:
@@ -356,6 +371,8 @@ class Engine(Elections):
                 self._SyncObj__raftLastApplied = index
                 self._applied_term = term
                 self._applied_bytes += len(command)
+                # After losing our journal, we have proposed this unique entry. Its commit proves that a majority
+                # without us follows this leader, so we may vote again (raft/consensus/election.py).
                 if command == self._proof:
                     self._rejoined()
                 self.host.applied(index, term, command, result)

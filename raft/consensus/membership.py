@@ -1,5 +1,8 @@
 """The members of the cluster change while it runs, by the single-server change (Ongaro, dissertation, chapter 4).
 
+This class is one layer of the Raft engine, which builds on the library PySyncObj. Members without a vote are
+*observers*. A member's ``wish`` says what shall become of it: get a vote, observe, or leave.
+
 **The rules.** A list of all members is an entry of the log (raft/members.py). Each replica uses the newest list
 in its log from the moment when the entry is appended. If the entry is deleted because it conflicts with a
 leader's log, the list before it counts again. A snapshot contains the list that was in force at its last entry.
@@ -14,17 +17,18 @@ A leader appends a list only if all of this holds:
   both have a majority (Ongaro, "bug in single-server membership changes", raft-dev, July 2015).
 - The leader keeps its own vote. A leader that must leave hands over first (``TakeOver``). So a leader always
   counts as one of the voters.
-- A new voter has caught up. Otherwise the cluster might commit nothing until it has. Also, the previous list
-  already announces that this node will get a vote. So two voters can know that they are the only ones, however many
-  observers there are.
+- A new voter has caught up. Otherwise the cluster might commit nothing until it has. Also, the previous list must
+  have the node's wish to get a vote. So a list with two voters and no such wish proves that there is no third voter
+  yet, however many observers there are (``is_pair``).
 
 **Who may vote.** Only a candidate's own list decides whose votes it counts. A replica votes for every candidate
 whose log is complete enough, whatever the replica's own list says, because that list may be older than the
 candidate's (section 4.1). For the same reason it follows a leader that it does not know.
 
 **A removed node** cannot disturb the others: they refuse its links, and while there is a leader they give it no
-pre-vote. Observers get only committed entries. So a node that is about to lose its vote never has a longer log
-than the voters, which would keep them from electing a leader.
+pre-vote. Observers get only committed entries. So a node that is losing its vote never has a longer log than the
+voters. With a longer log it would refuse its vote to a candidate whose list still counts it, and there might be no
+leader.
 """
 
 from __future__ import annotations
@@ -56,13 +60,15 @@ log = logging.getLogger(__name__)
 CAUGHT_UP_ENTRIES: Final = 1000
 """A node may get a vote when it lacks fewer entries than this. It gets the rest while the change is being
 committed."""
-_HEAD: Final = struct.Struct(">6sI")
+_HEAD: Final = struct.Struct(">6sI")  # before a snapshot's list: _MAGIC, and the list's length
 _MAGIC: Final = b"OKlist"
 
 
 class Memberships(Durability):
     _SyncObj__otherNodes: set[Node]
+    """The library's set of the other voters."""
     _SyncObj__readonlyNodes: set[Node]
+    """The library's set of the connected observers."""
 
     def __init__(self, ports: Ports) -> None:
         self._configured = (0, ports.members)
@@ -88,11 +94,12 @@ class Memberships(Durability):
         return [members for begun, members in self._lists if begun >= at]
 
     def is_pair(self) -> bool:
-        """Whether the cluster surely has two voters only, as far as this replica can know.
+        """Whether the cluster surely has two voters only. Then a voter that has lost its journal may vote, because
+        the other one has all committed entries.
 
-        Any list since the last entry that we know to be committed may be the one in force. A node that is being
-        added may have got its vote since our list was made. And a voter that wishes to give up its vote may have
-        lost it since: then the other voter has changed the members alone, in any way."""
+        Any list since the last entry that we know to be committed may be the one in force, and there may be newer
+        ones that we lack. A node that wishes for a vote may have got it since. And a voter that wishes to give up
+        its vote may have lost it since: then the other voter may have changed the members alone, in any way."""
         return all(
             sum(member.votes or member.wish == GET_VOTE for member in members.all) == 2
             and not any(member.votes and member.wish in (LEAVE, OBSERVE) for member in members.all)
@@ -112,7 +119,8 @@ class Memberships(Durability):
             self._count_voters()
 
     def _restore_list(self, kept: MembersChange | None, index: int) -> None:
-        """Begins with the list in a snapshot of the entry ``index``. Later lists in the log stay."""
+        """Begins with the list ``kept`` from a snapshot that ends at the entry ``index``; None: with the configured
+        list. Later lists in the log stay. In a snapshot, ``kept.after`` is the index of the list's own entry."""
         first = self._configured if kept is None else (kept.after, kept.members)
         self._lists = [first, *(each for each in self._lists if each[0] > index)]
         if len(self._lists) > 1 or kept is not None:
@@ -125,7 +133,7 @@ class Memberships(Durability):
         self.observer = self.node_id not in members.voters
         before = self._SyncObj__otherNodes
         connected = self._SyncObj__connectedNodes
-        fed = before | self._SyncObj__readonlyNodes
+        fed = before | self._SyncObj__readonlyNodes  # the peers to which we send entries already
         voters: set[Node] = set()
         observers: set[Node] = set()
         for member in members.all:
@@ -153,7 +161,8 @@ class Memberships(Durability):
     # --- a leader's check ---------------------------------------------------------------------------------------
 
     def _checked(self, command: bytes) -> bytes:
-        """Returns the command if the leader may append this list. Otherwise returns a no-op with the same token.
+        """Returns the command if the leader may append this list. Otherwise returns a no-op with the same token
+        (the bytes that identify a command to its proposer).
 
         So the proposer learns in any case what became of its list."""
         why = self._why_not(command)

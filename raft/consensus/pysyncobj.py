@@ -1,4 +1,5 @@
-"""Our access to PySyncObj (here also "the library"): its version, its private names, its tick.
+"""Our access to PySyncObj (here also "the library"): its version, its private names, and its *tick*, the function
+that does its periodic work.
 
 We use the core of PySyncObj 0.3.17 (elections, the commit rule of figure 8, a leader's no-op), and correct the rest
 by overriding private methods. That is only safe with exactly this version. So ``check_library`` refuses any other,
@@ -6,6 +7,9 @@ and any build in which a name that we use is missing.
 
 ``LibraryCore`` gives plain names to the library's private fields. It also turns off all of the library's timers, so
 the library decides nothing by a clock, and waits for no disk. See ``LibraryCore.tick``.
+
+The *engine* is our Raft implementation, whose classes inherit from ``LibraryCore``. The *journal* is its log on
+disk.
 """
 
 from __future__ import annotations
@@ -63,6 +67,7 @@ CALLED: Final = (
     "_SyncObj__onReadonlyNodeDisconnected",
     "_SyncObj__setState",
 )
+"""Methods of the library that the engine calls."""
 FIELDS: Final = (
     "_SyncObj__raftLog",
     "_SyncObj__raftState",
@@ -83,6 +88,7 @@ FIELDS: Final = (
     "_SyncObj__numOneSecondDumps",
     "_SyncObj__selfNode",
 )
+"""Private fields of the library that the engine reads or sets."""
 
 FOLLOWER: Final = 0
 CANDIDATE: Final = 1
@@ -120,8 +126,10 @@ class EntryLog(Protocol):
     newborn: bool
     """Whether the node found its directory empty, and cannot tell yet whether it is new or has lost its disk."""
     unsealed_bytes: int
-    """The size of the changes that no sync has begun to write."""
+    """The size of the changes that no sync has begun to write. ``seal`` makes a batch of them, and ``write_sealed``
+    makes that batch durable, in any thread."""
 
+    # Whether the node has lost an earlier journal, and must not vote until it has caught up.
     @property
     def rejoining(self) -> bool: ...
     def add(self, command: bytes, idx: int, term: int) -> None: ...
@@ -150,6 +158,7 @@ class Outbox(Transport):  # type: ignore[misc]  # the library has no types
         super().__init__(None, None, ())
         self._send_message = send
         self._is_pair = is_pair
+        """Returns whether the cluster surely has two voters only. A request for votes says so."""
 
     def send(self, node: Node, message: dict[str, Any]) -> bool:
         kind = message["type"]
@@ -182,8 +191,9 @@ class LibraryCore(SyncObj):  # type: ignore[misc]  # the library has no types
     _SyncObj__raftLastApplied: int
 
     def __init__(self, node: Node, others: list[Node], journal: EntryLog) -> None:
-        """``node``: our own node, even if it is an observer. The library gives votes only if it has a node of its
-        own, and an observer may have to vote (raft/consensus/membership.py)."""
+        """``node``: our own node, even if it is an observer (a member without a vote). The library gives votes only
+        if it has a node of its own, and an observer may have become a voter without knowing it yet
+        (raft/consensus/membership.py)."""
         check_library()
         self._stands = False
         """True only during a tick that shall make this replica a candidate."""
@@ -224,10 +234,12 @@ class LibraryCore(SyncObj):  # type: ignore[misc]  # the library has no types
         3. It calls our ``_checkCommandsToApply`` and ``_SyncObj__tryLogCompaction``.
 
         The tick compares its clock with four times: for an election, a heartbeat, a leader's resignation and a
-        sync. All four are infinite. A real time could pass after we have looked at it, and then the library would
-        skip the pre-vote, also on a replica that must not be a candidate."""
+        sync. All four are infinite. With a real deadline, the library could find an election due that was not yet
+        due when we looked. It would then raise the term without asking the others first (pre-vote), even on a
+        replica that must not be a candidate."""
         if not stands and not (self.is_leader and self.commit_index < self.synced_index):
-            # Only the third step is left, and the way to it would take longer than the step.
+            # Only the third of these is needed, so call it directly. The library's tick would cost more than that
+            # work.
             self._checkCommandsToApply()
             self._SyncObj__tryLogCompaction()
             return
@@ -249,7 +261,8 @@ class LibraryCore(SyncObj):  # type: ignore[misc]  # the library has no types
         return inf  # the library would draw from the global random source
 
     def _SyncObj__getEntries(self, index: int, count: int) -> Any:
-        # Only the commit rule calls this. It takes for granted that the leader has stored each entry that it gets.
+        # Only the library's commit rule calls this. It counts the leader as having stored each entry that it gets
+        # here, so give it only synced ones.
         at = index - self.first_index
         return self.log[at : at + count] if index <= self.synced_index else []
 

@@ -1,4 +1,5 @@
-"""Removes members from the store of a stopped replica. The recovery of a cluster on one machine uses this.
+"""Removes members from the list in a stopped replica's *store* (its Raft log and snapshot). This is for a cluster
+whose other nodes are lost, and that is recovered on one machine.
 
 The members that left cannot be asked, and most of the old voters may be among them. So this breaks the rule that
 only one vote changes at a time (raft/consensus/membership.py). It is safe only if the removed nodes never run

@@ -1,5 +1,10 @@
 """Replication: how a leader sends entries, and what a follower does with them.
 
+This class is one layer of the Raft engine, which builds on the library PySyncObj; ``_SyncObj__…`` are that
+library's private names. The *journal* is our Raft log on disk. An *append* is the message AppendEntries, and a
+*step* is one round of the engine's work. *Observers* are members without a vote. A *proposer* is the node that has
+asked for an entry, and waits for its commit.
+
 Follower: It compares the received entries with its log one by one. It deletes entries only where they really
 conflict with the leader's, and never committed ones. It syncs entries before it acknowledges them. All entries that
 arrived together are synced and acknowledged once. While a slow sync lasts, it answers with what is synced so far,
@@ -11,8 +16,10 @@ it needs them. When the commit index grows and there is nothing else to send, th
 once, because proposers on the followers are waiting for the commit.
 
 Observers get entries with the heartbeats. Only an observer that waits for the outcome of its own proposal gets them
-at once. Otherwise each command would cost the leader a message to each of fifty observers. Under steady
-traffic the leader holds back messages to voters, too (raft/consensus/economy.py).
+at once. Otherwise each command would cost the leader a message to each of fifty observers. Under steady traffic the
+leader holds back messages to voters, too, while all of them say that they can wait (they are *patient*). That mode
+is called *economy*: an entry goes at once only to its proposer and to the *helpers*, the further followers that a
+majority needs. All else goes out in periodic *rounds* (raft/consensus/economy.py).
 
 **A follower that commits by itself.** An entry is committed as soon as a majority has stored it in the term in
 which it was made, no matter which node learns of that first (Raft dissertation, 3.6.2). With ``stored``, an append
@@ -21,10 +28,11 @@ and that this entry is of the leader's own term. It also says that the leader's 
 has at most three voters, the receiver among them.
 
 The receiver accepts the append only in that term. So when the receiver has synced the entries, it knows what the
-leader would learn from its answer: both nodes have the entries, and every later leader needs the vote of one of the
-two. This still holds if the leader appends a new list meanwhile. That list differs by one voter, so its majorities
-also contain one of the two. A further list is allowed only after that list is committed, with all entries before
-it. A follower that lost its journal never commits by itself, just as the leader does not count its answers.
+leader would learn from its answer: both nodes have the entries. With at most three voters they are a majority, so
+every later leader needs the vote of one of the two. This still holds if the leader appends a new list meanwhile.
+That list differs by one voter, so its majorities also contain one of the two. A second change is allowed only after
+the first is committed, and these entries are then committed with it. A follower that lost its journal never commits
+by itself, just as the leader does not count its answers.
 """
 
 from __future__ import annotations
@@ -51,25 +59,28 @@ class Flags(NamedTuple):
     stored: bool = False
     """The leader has synced the entries, so the receiver may commit them by itself."""
     storing: bool = False
-    """The leader is syncing the entries, and will say ``stored`` next."""
+    """The leader is syncing the entries, and will say ``stored`` next. So the receiver need not answer."""
 
 
 Shared = dict[tuple[int, int, Flags], AppendEntries]
-"""The messages that were made in this step, by first and last index."""
+"""The messages that were made in this step, so that peers can share them. The key is the first index, the highest
+index that may be sent, and the flags."""
 
 
 class Replication(SnapshotTransfer):
     def __init__(self, ports: Ports) -> None:
         self._ack: tuple[Node, int] | None = None
-        """(leader, index): we must acknowledge to this leader that our log equals its log up to this index."""
+        """As a follower: (leader, index). We owe this leader the answer that our log equals its log up to this
+        index. None if we owe no answer."""
         self._acked = -1
-        """Up to which index ``_ack`` is acknowledged so far; -1 if the leader has asked again since."""
+        """While a slow sync lasts, we acknowledge a part of ``_ack``. This is the index in our last answer; -1 if
+        the leader has asked again since, so that we answer even without progress."""
         self._commit_told: dict[Node, int] = {}
         """As a leader: the commit index that each peer knows from the messages sent to it."""
         self._rewound: dict[Node, tuple[int, float]] = {}
         """As a leader: to which index we last went back for each peer whose log differs, and when."""
         self._awaited: dict[Node, int] = {}
-        """The index of the last entry that each peer has proposed."""
+        """As a leader: the index of the last entry that each peer has proposed. The peer waits for its commit."""
         self._committed_at_beat = 0
         """The commit index at the last heartbeat. Observers get entries up to there."""
         self._economy = Economy(ports.timings)
@@ -81,12 +92,14 @@ class Replication(SnapshotTransfer):
         self._leader_saves = False
         """As a follower: whether the leader has said that it is in economy, and we agree."""
         self._must_object = False
-        """As a follower: whether the next step must tell the leader that we no longer agree to economy."""
+        """As a follower: whether the next step must tell the leader that we are no longer patient, which ends the
+        economy."""
         super().__init__(ports)
 
     @property
     def saves(self) -> bool:
-        """Whether the cluster is in economy, as far as we know. Then no other voter waits for our entries."""
+        """Whether the cluster is in economy, as far as we know. Then no caller on another voter waits for the
+        entries that we propose."""
         return self._economy.is_on or self._leader_saves
 
     def want_news(self) -> None:
@@ -108,7 +121,7 @@ class Replication(SnapshotTransfer):
             return
         self._follow(node, m.term)
         if m.beat:
-            self._forwarding_paused = False
+            self._forwarding_paused = False  # we may forward proposals again, if the leader had refused some
         self._leader_saves = m.saves and self.is_patient
         self._SyncObj__leaderCommitIndex = m.commit_index
         first = self.first_index
@@ -130,6 +143,8 @@ class Replication(SnapshotTransfer):
         commits = m.stored and self.votes
         if commits:
             self._stored_index = max(match, self._stored_index)
+        # Answer a heartbeat. Answer entries, too, unless we commit them by ourselves, now or when the leader says
+        # ``stored``.
         if m.beat or (m.entries and not commits and not (m.storing and self.votes)):
             self._ack = (node, max(match, self._ack[1] if self._ack else 0))
             self._acked = -1
@@ -215,7 +230,8 @@ class Replication(SnapshotTransfer):
     def _is_known(self, node: Node, m: AppendReply) -> bool:
         """Whether the answer can change nothing: all that it acknowledges is committed, and the peer needs nothing.
 
-        Of three nodes, the slower follower answers like this to every entry, so the leader saves a step."""
+        Of three nodes, the slower follower answers like this to every entry. The leader then needs no step for
+        it."""
         return (
             m.term == self.term
             and m.match
@@ -239,15 +255,17 @@ class Replication(SnapshotTransfer):
         now = self.clock()
         if m.patient:
             self._economy.patient.add(node)
-            self._economy.able.add(node)
+            self._economy.able.add(node)  # only a release that can commit by itself ever says "patient"
         else:
             self._economy.patient.discard(node)
         matched = self._SyncObj__raftMatchIndex
         following = self._SyncObj__raftNextIndex
         self._is_learning[node] = m.learning
         if m.learning and not self.is_pair():
-            # This peer lost its journal, and may have forgotten what it acknowledged to a later leader. So its
-            # answers do not count for a commit, nor for the majority that a leader needs to stay in office.
+            # This peer lost its journal (it is *learning*), and may have forgotten what it acknowledged to a later
+            # leader. So its answers do not count for a commit, nor for the majority that a leader needs to stay in
+            # office. With only two voters they do count: every commit needed both, so the leader has all committed
+            # entries.
             held = self._learners[node] = max(self._learners.get(node, 0), m.match)
         else:
             self._learners.pop(node, None)
@@ -255,6 +273,8 @@ class Replication(SnapshotTransfer):
             held = matched[node] = max(matched[node], m.match)
         following[node] = max(following[node], m.match + 1)
         transfer = self._outgoing.get(node)
+        # ``transfer``: we are sending the peer a snapshot. That can end when our journal has all that the peer
+        # lacks.
         if transfer is not None and held >= self.first_index:
             self._end_transfer(node)
             following[node] = held + 1
@@ -298,7 +318,8 @@ class Replication(SnapshotTransfer):
         for node in self._SyncObj__readonlyNodes & connected:
             self._feed(node, Flags(beat), shared)
         self._sync()
-        # Without economy, too, a proposer need not wait until we have got its answer.
+        # Also without economy: tell each waiting proposer that we have synced. It can then commit by itself, and
+        # need not wait until its answer has reached us and our commit index has come back.
         if not economy.is_on and self._may_store() and self.synced_index == self.last_index:
             for node in followers & economy.able:
                 if self._awaited.get(node, 0) > self._commit_told.get(node, 0):
@@ -310,7 +331,8 @@ class Replication(SnapshotTransfer):
         return are_few and self.commit_index < self.last_index and self._is_settled(self.members[0])
 
     def _feed_sparingly(self, followers: set[Node], shared: Shared) -> None:
-        """Sends only what a proposer or a commit waits for, unless it is time for a round."""
+        """In economy: sends only what a proposer or a commit waits for. In a round, it sends all that was held
+        back."""
         economy = self._economy
         following = self._SyncObj__raftNextIndex
         told = self._commit_told
@@ -323,14 +345,16 @@ class Replication(SnapshotTransfer):
         asks_all = is_round and economy.lacks_answers(commit, last)
         may_store = self._may_store()
         if may_store and not helpers and self.synced_index < last and self._syncs_at_once():
+            # Send each proposer its entry before our own sync, so that both disks work at the same time.
             for node in followers:
                 if self._awaited.get(node, 0) >= following[node]:
                     self._feed(node, Flags(False, storing=True), shared)
             self._sync()
         stored = may_store and self.synced_index == last
-        is_owing = commit < last
+        is_owing = commit < last  # whether a round is needed for what we hold back now
         for node in followers:
             lacks = following[node] <= last
+            # ``needed`` is the last entry whose commit we must learn of at once.
             helps = node in helpers and following[node] <= economy.needed
             if is_round or helps or self._awaited.get(node, 0) > told.get(node, 0):
                 asks = asks_all or (stored and lacks and (is_round or bool(helpers)))
@@ -348,7 +372,8 @@ class Replication(SnapshotTransfer):
         votes = node in self._SyncObj__otherNodes
         last = self.last_index
         if not votes:
-            # Only committed entries: see raft/consensus/membership.py.
+            # An observer gets only committed entries. It may have just lost its vote, and a log longer than the
+            # voters' could keep them from electing a leader.
             last = min(self.commit_index, max(self._committed_at_beat, self._awaited.get(node, 0)))
         sent = 0
         while following[node] <= last and self.links.has_room(node.id):
@@ -386,7 +411,8 @@ class Replication(SnapshotTransfer):
                 break
             size += len(command)
             entries.append((term, command))
-        stored = flags.stored and index + len(entries) > last  # only the last entry is surely of our term
+        # ``stored`` promises an entry of our own term, and only the last entry surely is one.
+        stored = flags.stored and index + len(entries) > last
         previous = index - 1, journal[start - 1][2]
         return AppendEntries(
             self.term, self.commit_index, *previous, entries, flags.beat, self.saves, stored, flags.storing
@@ -396,7 +422,8 @@ class Replication(SnapshotTransfer):
         """Sends an append without entries: a heartbeat, a new commit index, or the end of our sync."""
         if not self.links.has_room(node.id):
             return
-        # A peer that needs a snapshot has none of the entries in our journal, so compare the oldest one.
+        # An append names the entry before it. A peer that is being sent a snapshot has none of the entries in our
+        # journal, so name the oldest one.
         previous = self.first_index
         if node not in self._outgoing:
             previous = max(previous, self._SyncObj__raftNextIndex[node] - 1)

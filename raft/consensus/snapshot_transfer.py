@@ -1,9 +1,13 @@
 """Snapshots: they let us shorten our own journal, and are sent to peers that need entries it no longer has.
 
-A snapshot holds the state machine's state after one applied entry. A thread writes and syncs the file. Then the
-event loop makes it the current one. Only one snapshot is written at a time. The journal keeps some entries before
-the snapshot. PySyncObj instead stores all attributes that it finds, in a forked process that may rename its file
-after a restart.
+This class is one layer of the Raft engine, which builds on the library PySyncObj and corrects it; ``_SyncObj__…``
+are that library's private names. The *journal* is our Raft log on disk.
+
+A snapshot holds the list of the cluster's members (here: the *list*) and the state machine's state, after one
+applied entry. A thread writes and syncs the file under a temporary name. Then the event loop renames it, which
+makes it the current one. Only one snapshot is written at a time. The journal keeps some entries before the
+snapshot. We do not use PySyncObj's own snapshots: a forked process writes those, and if it outlives the node, it
+may replace a newer file after the restart.
 
 The state may have gigabytes, and the loop must go on sending heartbeats. So the loop does no work that grows with
 the size of the state:
@@ -40,9 +44,13 @@ RETRY_S = 10.0
 RESEND_S = 1.0
 """A chunk without an answer is sent again after so long."""
 NO_OP_COMMAND = b"\x01"
-_FREED_BYTES = 4 << 20
+"""A command without effect: its only byte is the kind NO_OP. The journal must never be empty, because elections and
+appends compare the index and the term of its last entry. So an empty journal gets this placeholder, with the index
+and term of the snapshot's last entry."""
+_FREED_BYTES = 4 << 20  # a received snapshot's memory is given back in steps of this size
 LARGE_BYTES = 256 << 20
-"""Above this size, snapshots become rarer in proportion. So the work for them does not grow with the state."""
+"""Above this size, snapshots become rarer in proportion to their size, up to RARER_MAX. So writing them does not
+take an ever larger share of the time."""
 RARER_MAX = 8
 """They become at most so many times rarer, because the journal is in memory, and a start applies all of it."""
 
@@ -53,7 +61,7 @@ class Outgoing:
 
     snapshot: SnapshotSource | None = None  # None: it is not open yet
     offset: int = 0
-    """Where the next chunk begins."""
+    """Where the next chunk begins, as the peer has last said."""
     sent_at: float = float("-inf")
     """When the last chunk was sent."""
     read_not_before: float = float("-inf")
@@ -61,7 +69,8 @@ class Outgoing:
     reading: bool = False
     """Whether a thread is opening and checking the file."""
     compactions: int = 0
-    """How often the journal has kept entries because of this transfer (``Limits.transfer_compactions``)."""
+    """How often the journal was shortened during this transfer, and has kept the entries that follow this snapshot.
+    It does so only a limited number of times (``Limits.transfer_compactions``)."""
 
 
 class Incoming:
@@ -114,13 +123,17 @@ class Incoming:
 class SnapshotTransfer(Memberships):
     def __init__(self, ports: Ports) -> None:
         self.snapshot_index = 1
-        """The last entry that our current snapshot covers; 1 if there is none."""
+        """The last entry that our current snapshot covers. Without a snapshot it is 1: every journal begins with a
+        placeholder at that index."""
         self._outgoing: dict[Node, Outgoing] = {}
         """As a leader: the transfer to each peer that needs a snapshot."""
         self._is_learning: dict[Node, bool] = {}
-        """Whether each peer has last said that it lost its journal. Unlike ``_learners``, also with two voters."""
+        """As a leader: whether each peer's last answer said that it has lost its journal, and has not caught up
+        since. Such a peer is not given a vote."""
         self._learners: dict[Node, int] = {}
-        """How far the log of each such peer equals ours. Its acknowledgements do not count towards a commit."""
+        """As a leader: the peers whose acknowledgements do not count towards a commit, because they have lost their
+        journal. For each, up to which index its log equals ours. With only two voters this stays empty: nothing
+        could be committed without the other one, so its acknowledgements count."""
         self._incoming: Incoming | None = None
         """The snapshot that a leader is sending to us, if any."""
         self._arrived: Incoming | None = None  # received completely, but not stored yet
@@ -128,7 +141,9 @@ class SnapshotTransfer(Memberships):
         """Whether a thread is writing a snapshot, our own or a received one."""
         self._compact_not_before = float("-inf")
         """After a snapshot could not be written: when we may try again."""
-        self._applied_bytes = 0  # since the last snapshot
+        self._applied_bytes = 0
+        """The size of the commands that were applied since the last snapshot. The engine adds to it as it applies
+        them."""
         self._spacing = 1.0
         """The factor by which snapshots are further apart than the limits say, because the last one was large."""
         super().__init__(ports)
@@ -143,6 +158,7 @@ class SnapshotTransfer(Memberships):
         if stored:
             self._spacing = _spacing(len(stored.state))
             members = take_list(stored.state)
+            # ``load`` reads the state, and returns a function that puts it into use.
             self.machine.load(stored.state)()
         journal = self.log
         if len(journal) == 0:
@@ -154,7 +170,8 @@ class SnapshotTransfer(Memberships):
             )
         # Keep all entries behind the snapshot. Only if the journal does not contain the snapshot's last entry,
         # delete all of it: then a leader's snapshot was installed just before a crash, and the journal has nothing
-        # newer. PySyncObj deletes the whole journal whenever its first entry is not the snapshot's last one.
+        # newer. (PySyncObj would delete the whole journal whenever its first entry is not the snapshot's last one,
+        # and so lose entries.)
         if self.last_index < index or self.entry_term(index) != term:
             journal.clear()
             journal.add(NO_OP_COMMAND, index, term)
@@ -208,7 +225,8 @@ class SnapshotTransfer(Memberships):
         self._spacing = _spacing(size)
 
     def _store(self, index: int, write: Callable[[], Install], then: Callable[[int], None]) -> None:
-        """Calls ``write`` in a thread, makes that snapshot the current one, and then calls ``then(index)``."""
+        """Calls ``write`` in a thread. That returns a function which makes the written file the current snapshot.
+        Calls this function on the event loop, and then calls ``then(index)``."""
         self._storing = True
 
         def done(install: Install | None, error: BaseException | None) -> None:
@@ -254,11 +272,12 @@ class SnapshotTransfer(Memberships):
             self.send(node, StaleTerm(self.term))
             return
         self._follow(node, m.term)
-        # Do not use ``m.commit_index`` here, as PySyncObj does: our log may differ from the leader's up to there.
-        # The commit index moves only when the snapshot is installed, and then to the snapshot's own index.
+        # PySyncObj would take over ``m.commit_index`` here. We must not, because our log may differ from the
+        # leader's up to there. Our commit index moves only when the snapshot is installed, and then to the
+        # snapshot's own index.
         if m.index <= self.applied_index:
-            # We have applied more than this snapshot contains. Do not install it: that would set the state machine
-            # back, as PySyncObj does. Acknowledge it, because our applied entries equal the leader's.
+            # We have applied all that this snapshot contains. Installing it, as PySyncObj would, could set the
+            # state machine back. Only acknowledge it: our applied entries equal the leader's.
             self._receive(None)
             self.send(node, self.reply(m.index))
             return
@@ -296,6 +315,8 @@ class SnapshotTransfer(Memberships):
         if arrived is None or arrived.index <= self.applied_index:
             self._arrived = None
             return
+        # The thread leaves two results here: the function that puts the new state into use, and the snapshot's list
+        # of members (None if it has none).
         taking_on: list[Callable[[], None]] = []
         kept: list[MembersChange | None] = []
 
