@@ -1,8 +1,9 @@
 """Copies the store of a running replica.
 
-Most changes during the copying leave a valid copy, like a store after a crash: segments grow only at their end, and
-a new snapshot replaces the old one as a whole. Entries can be missing only if the replica deletes segments
-meanwhile. Then the copy is made again.
+The *store* is the snapshot and the Raft log, whose files are *segments*. The *sync point* is a small file that says
+how far these are synced. Most changes during the copying leave a valid copy, like a store after a crash: segments
+grow only at their end, and a new snapshot replaces the old one as a whole. Entries can be missing only if the
+replica deletes segments meanwhile. Then the copy is made again.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ def copy_store(source: Path, target: Path, cluster_id: str) -> int:
         shutil.rmtree(target, ignore_errors=True)
         try:
             _copy(source, target)
-            # This also removes a batch that was being written.
+            # Opening also removes an unfinished write from the end of the copy.
             journal, _ = open_store(target, cluster_id, has_peers=False)
         except (FileNotFoundError, SnapshotGap):
             if not left:
@@ -42,13 +43,14 @@ def _copy(source: Path, target: Path) -> None:
     (target / "journal").mkdir(parents=True)
     (target / "snapshots").mkdir()
     try:
-        # Open the snapshot first, and copy it last. While its file is open it stays as it is, and no entry after it
-        # is deleted before a newer snapshot has replaced it.
+        # Open the snapshot first, and copy it last. The open file keeps its content even if a newer snapshot
+        # replaces it. And the entries after it are deleted only after such a replacement, so the segments that we
+        # copy next usually have them.
         snapshot = (source / "snapshots" / SNAPSHOT_NAME).open("rb")
     except FileNotFoundError:
         snapshot = None
     try:
-        # Copy the sync point first. It says how much of the segments is synced, so they must be at least as new.
+        # Copy the sync point before the segments. If it were newer than they are, the copy would look damaged.
         shutil.copyfile(source / "journal" / SYNC_POINT_NAME, target / "journal" / SYNC_POINT_NAME)
         for segment in sorted((source / "journal").glob("*.segment")):
             shutil.copyfile(segment, target / "journal" / segment.name)

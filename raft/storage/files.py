@@ -170,6 +170,7 @@ class TimedFile(OsFile):
     def __init__(self, file: OsFile, synced: Callable[[float], None]) -> None:
         super().__init__(file._fd)
         self._synced = synced
+        """Gets the seconds that each ``fdatasync`` took."""
 
     def fdatasync(self) -> None:
         began = time.perf_counter()
@@ -191,7 +192,7 @@ class TimedFiles(OsFiles):
         return TimedFile(file, self._synced) if path.startswith(self._directory) else file
 
 
-# linux/stat.h
+# For the system call statx, from linux/stat.h. The last is where its answer has the time of creation.
 _AT_FDCWD = -100
 _STATX_BTIME = 0x800
 _STATX_BYTES = 256

@@ -1,7 +1,8 @@
 """The journal's byte format: segments, batches, records, and the sync point.
 
-All functions here are pure. A segment is a header and then batches, each of which is written once and never
-changed:
+The *journal* is a Raft replica's log, term and vote. Each change of these is a *record*, and each of its files is a
+*segment*. All functions here are pure. A segment is a header and then batches, each of which is written once and
+never changed:
 
     segment  magic 8 | version u32 | header length u32 | number u64 | cluster 16 | next index u64 | oldest u64
              | length of the segment before u64 | term u64 | vote length u16 (0xFFFF: none) | vote | CRC32C u32
@@ -39,7 +40,7 @@ VOTE_BYTES_MAX = 1024
 _SEGMENT = Struct("<8sIIQ16sQQQQH")
 _BATCH = Struct("<4sIQQII")
 _RECORD = Struct("<IIBQQ")
-_TAIL = Struct("<IBQQ")
+_TAIL = Struct("<IBQQ")  # a record's header behind its checksum
 _SYNC_POINT = Struct("<4sIQQQQ")
 _U32 = Struct("<I")
 
@@ -51,18 +52,24 @@ BATCH_BODY_BYTES_MAX = 0xFFFF_FFFF
 class RecordKind(IntEnum):
     """What a record does to the journal. The numbers are part of the stored format: never change them."""
 
-    ENTRY = 1  # index, term, payload = command: appended at index
-    TERM = 2  # term, payload = vote (index 1) or none (index 0)
+    ENTRY = 1
+    """Appends the entry with this index and term. The payload is its command."""
+    TERM = 2
+    """Sets the term. With the index 1, the payload is the name of the node that has our vote; with 0 there is no
+    vote."""
     CUT = 3  # entries from index on are deleted, because they conflicted with the leader's
-    HEAD = 4  # entries below index are deleted, because a snapshot holds them; term = oldest segment still needed
-    RESET = 5  # all entries are deleted; the next may have any index; term = oldest segment still needed
+    HEAD = 4
+    """Deletes the entries below the index, because a snapshot holds them. The field ``term`` is no term here, but
+    the number of the oldest segment that is still needed."""
+    RESET = 5
+    """Deletes all entries, and the next may have any index. ``term`` is as in HEAD."""
 
 
 class JournalRecord(NamedTuple):
     """One change of the journal. RecordKind says what ``at``, ``term`` and ``payload`` mean for each ``kind``."""
 
     kind: int
-    at: int  # the record's index; a tuple has a method ``index`` already
+    at: int  # the record's index. A tuple has a method ``index``, so the field cannot have that name
     term: int
     payload: bytes
 
@@ -105,7 +112,8 @@ def segment_version(data: bytes) -> int | None:
     """Returns the format version in which the file was written, or None if it is no segment at all."""
     if len(data) < 12 or data[:8] != SEGMENT_MAGIC:
         return None
-    # If the checksum fits our version, then another number in the file has rotted.
+    # Another version may be another format, or a damaged number. If the header's checksum is right with our version
+    # in its place, the number is damaged. Report our version then, so that the caller finds the damage.
     as_ours = SEGMENT_MAGIC + _U32.pack(FORMAT_VERSION) + data[12 : _SEGMENT.size + VOTE_BYTES_MAX + 4]
     return FORMAT_VERSION if decode_segment_header(as_ours) else int(_U32.unpack_from(data, 8)[0])
 
@@ -192,9 +200,11 @@ def batch_beyond(data: bytes, segment: int, offset: int) -> int | None:
 
 
 class SyncPoint(NamedTuple):
-    """Says that segment ``segment`` is synced up to ``offset``. ``commit_index`` is only a hint.
+    """Says that the segment with the number ``segment`` is synced up to ``offset``. ``commit_index`` is Raft's, and
+    only a hint that lets the next start apply entries sooner.
 
-    ``serial`` grows with every sync point that is written."""
+    The file has two slots, which are written alternately. ``serial`` grows with each write, and tells which is
+    newer."""
 
     serial: int
     segment: int

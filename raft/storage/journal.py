@@ -3,8 +3,8 @@
 The journal is a sequence of files (segments). Every change is a record that is appended to the newest one: an
 entry, a new term and vote, or the deletion of entries (because they conflict with the leader's, or because a
 snapshot covers them). Nothing is overwritten, and nothing is copied to shrink the journal: segments without needed
-entries are deleted. ``sync`` writes all new records as one batch, and waits for the disk once. After ``sync`` has
-returned, they survive a power loss. Without it they may survive, but a batch only as a whole.
+entries are deleted. ``sync`` *seals* all new records as one batch, writes that batch, and waits for the disk once.
+After ``sync`` has returned, they survive a power loss. Without it they may survive, but a batch only as a whole.
 
 Raft must store term and vote before it answers (figure 2). They are in the same files as the entries, so that a
 crash cannot leave them at different states. The header of each segment repeats them, so that deleting old segments
@@ -13,9 +13,9 @@ never loses a vote.
 After a failed write or sync, the journal refuses everything. The kernel may have dropped the pages that it could
 not write, so a later sync could succeed although data is missing. The node must stop, and open the store again.
 
-The interface is that of ``pysyncobj.journal.Journal``, with ``sync`` added. Its positions are list positions, not
-Raft indices. Only one thread may use a journal, but others may wait for the disk in its place: see ``write_sealed``
-and ``persist_sync_point``. Byte format: raft/storage/format.py; opening: raft/storage/recovery.py.
+The interface is that of the journal in the Raft library PySyncObj, with ``sync`` added. Its positions are list
+positions, not Raft indices. Only one thread may use a journal, but others may wait for the disk in its place: see
+``write_sealed`` and ``persist_sync_point``. Byte format: raft/storage/format.py; opening: raft/storage/recovery.py.
 """
 
 from __future__ import annotations
@@ -64,8 +64,10 @@ __all__ = [
 ]
 
 _TAIL = Struct("<IBQQ").pack
+"""Packs a record's header behind its checksum: payload length, kind, index, term."""
 _U32 = Struct("<I").pack
 SEGMENT_BYTES = 64 << 20
+"""A new segment is begun when the newest has reached this size."""
 
 
 class _Refusing(list[Entry]):
@@ -91,7 +93,7 @@ class _Sealed(NamedTuple):
     body_bytes: int
     records: int
     """How many records these are."""
-    commit_index: int
+    commit_index: int  # a hint for the next start
     oldest: int
     """The oldest segment that is still needed after this batch."""
     next_segment: tuple[int, int, int, str | None] | None
@@ -107,8 +109,10 @@ class RaftJournal:
         self._segment_bytes = segment_bytes
         self._segments = Segments(files, directory, cluster)
         """The files. They may lag behind the fields here, by the batches that are not written yet."""
-        self._segment = 0  # the one that will get the next batch
-        self._segment_size = 0  # with the sealed batches
+        self._segment = 0
+        """The number of the segment that will get the next batch."""
+        self._segment_size = 0
+        """The bytes of that segment, including the sealed batches that are not written yet."""
         self._sealed: deque[_Sealed] = deque()
         """The batches that are complete and wait to be written, the oldest first."""
         self._writing = threading.Lock()
@@ -119,25 +123,31 @@ class RaftJournal:
         """The oldest segment that is still needed."""
         self._entries: list[Entry] = []
         """All entries, durable or not."""
-        self._runs: list[tuple[int, int]] = []  # (first index still needed, its segment), ascending
-        self._next_index = 0  # 0: it may be any
+        self._runs: list[tuple[int, int]] = []
+        """Which segment has which entries, so that we know when a segment can be deleted. For each segment with
+        entries that are still needed: (index of the first of these, the segment's number), ascending."""
+        self._next_index = 0
+        """The index that the next entry must have; 0: it may have any."""
         self._term = 0
         self._vote: str | None = None
         """The node that has our vote in ``_term``, if any."""
         self._batch: list[bytes] = []
         """The encoded records that are not sealed yet, in pieces."""
         self.unsealed_bytes = 0
-        """Their size."""
+        """The size of ``_batch``."""
         self._batch_records = 0
-        """Their number."""
+        """How many records ``_batch`` has."""
         self._commit_index = 1
-        """Only a hint for the next start, which can then apply entries before it hears from a leader."""
+        """Raft's commit index. It is only a hint for the next start, which can then apply entries before it hears
+        from a leader."""
         self._failed: str | None = None
         """Why the journal refuses everything: it has failed, or is closed. None while it works."""
         self._rejoining = files.exists(f"{directory}/{REJOINING_NAME}")
-        """Whether the file exists that says that this node has lost a journal, and must not vote."""
+        """Whether this node has lost an earlier journal, and must not vote until it has caught up. A marker file
+        keeps this over a restart."""
         self.newborn = False
-        """The node is new, or its whole disk was replaced; it cannot tell which (raft/storage/store.py)."""
+        """Whether the node found its whole directory empty, and has not learned yet whether it is new or its disk
+        was replaced (raft/storage/store.py sets it). Such a node takes part only in a cluster's first election."""
         self.torn_bytes = 0
         """How many bytes of an unfinished batch were removed when the journal was opened."""
 
@@ -167,6 +177,7 @@ class RaftJournal:
             found = recover(files, path, cluster)
             if found is None:
                 journal._segments.create()
+                # A new journal: any next index, the oldest segment is 1, term 0, no vote, commit index 1.
                 journal._segments.begin_next(0, 1, 0, None, 1)
             else:
                 journal._resume(found)
@@ -213,7 +224,8 @@ class RaftJournal:
         if not self._runs or self._runs[-1][1] != self._segment:
             self._runs.append((idx, self._segment))
         size = len(command)
-        tail = _TAIL(size, 1, idx, term)  # the same as encode_record, written out here because it is faster
+        # The same as ``encode_record`` for an entry (kind 1), written out here because it is faster.
+        tail = _TAIL(size, 1, idx, term)
         self._batch += (_U32(crc32c_extend(crc32c(tail), command)), tail, command)
         self.unsealed_bytes += RECORD_HEADER_BYTES + size
         self._batch_records += 1
@@ -399,8 +411,8 @@ class RaftJournal:
         self._rejoining = False
 
     def persist_sync_point(self) -> None:
-        """Makes durable how far the journal is synced. After a power loss, damage in the last batch can then be
-        told from a write that was never finished.
+        """Syncs the small file that says how far the journal is synced (the *sync point*). After a power loss,
+        damage in the last batch can then be told from a write that was never finished.
 
         Any thread may call this."""
         with self._persisting_point:
@@ -417,7 +429,8 @@ class RaftJournal:
             f"{doing} failed: {error}. What reached the disk is unknown, so this journal takes and gives nothing "
             "more: stop the node, mend the disk (space, permissions, hardware) and start it again"
         )
-        # This may be another thread, so the entries stay readable until the owner has heard of the failure.
+        # This may run in a helper thread, while the journal's own thread reads entries. So leave them readable.
+        # That thread learns of the failure from the exception, or from its next change.
         self._failed = why
         raise JournalFailed(why) from error
 

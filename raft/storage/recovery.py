@@ -1,5 +1,8 @@
 """Reads a journal after a restart, decides whether it is sound, and moves a damaged store away.
 
+The *journal* is a Raft replica's log, term and vote, in numbered files (*segments*). Each change is a *record*, and
+the records of one sync are a *batch*. The *store* is the journal's folder.
+
 A journal may end in a batch that is not whole, for two reasons:
 
 - *Torn tail*: a crash interrupted the last write before its sync had returned. Nothing in this batch was ever
@@ -10,7 +13,8 @@ A journal may end in a batch that is not whole, for two reasons:
 The bytes look the same in both cases. It is damage if something proves that the batch had been synced:
 
 - a later batch in the same file, because it was written only after the sync of the earlier one had returned;
-- a later segment, because it was made only after the earlier one was closed; it also contains that one's length;
+- a later segment, because it was made only after the earlier one was closed. Its header says how long the earlier
+  one must be;
 - the file "synced" (``SyncPoint``), which records after each sync how far the journal is synced. It survives any
   crash of the process, and also a power loss once it is a second old (``RaftJournal.persist_sync_point``).
 
@@ -41,6 +45,8 @@ from oncekeeper.raft.storage.format import (
 
 SYNC_POINT_NAME = "synced"
 REJOINING_NAME = "rejoining"
+"""The marker file of a node that has lost its journal, and must not vote until it has caught up. It says "moving"
+while ``quarantine`` is at work, and "empty" after that."""
 _SEGMENT_NAME = re.compile(r"[0-9]{16}\.segment")
 
 Entry = tuple[bytes, int, int]
@@ -95,6 +101,8 @@ class Contents:
         """Applies the next record.
 
         Returns an error text if it contradicts the records before it, otherwise None."""
+        # Only an ENTRY uses these names literally. In a TERM, ``index`` says whether there is a vote. In a HEAD
+        # (older entries are deleted) and a RESET (all are), ``term`` is the oldest segment that is still needed.
         kind, index, term, payload = record
         if kind == RecordKind.ENTRY:
             if self.next_index not in (0, index):
@@ -151,7 +159,8 @@ class Recovered:
     """The result of reading a journal.
 
     The last segment is surely synced up to ``proven_end``. ``doubtful`` are the good bytes behind that, up to
-    ``end``. They must be written once more before the next sync."""
+    ``end``. They may be only in the kernel's cache, marked as written by a sync that failed. So they must be
+    written once more before the next sync."""
 
     contents: Contents
     segment: int
@@ -165,7 +174,8 @@ class Recovered:
     segment_sizes: dict[int, int]
     """The good bytes of each segment that is still needed, by its number."""
     obsolete: list[str]
-    """The names of the files that can be deleted."""
+    """The names of the files that can be deleted: segments that are no longer needed, and unfinished temporary
+    files."""
 
     @property
     def torn_bytes(self) -> int:

@@ -1,9 +1,11 @@
 """The journal's files: the newest segment, which grows, the older ones, and the sync point.
 
-The *sync point* is a small file that says how far the segments are synced. It has two slots, which are written
-alternately, so that an interrupted write leaves the other one whole.
+The *journal* is a Raft replica's log, term and vote. Each of its files is a *segment*, and each sync appends one
+*batch* of records. The *sync point* is a small file that says how far the segments are synced. It has two slots,
+which are written alternately, so that an interrupted write leaves the other one whole.
 
-Every method may raise OSError. After that the object must not be used any more; raft/storage/journal.py says why.
+Every method may raise OSError. After that the object must not be used any more: the kernel may have dropped what it
+could not write, so a later sync would prove nothing.
 """
 
 from __future__ import annotations
@@ -28,6 +30,7 @@ class Segments:
         self._files = files
         self._directory = directory
         self._cluster = cluster
+        """The cluster's id, for the header of each segment."""
         self._file: File | None = None
         """The newest segment, open for writing."""
         self._point_file: File | None = None
@@ -35,7 +38,7 @@ class Segments:
         self._point_serial = 0
         """The serial of the last sync point that was written. It also selects the slot."""
         self._is_point_durable = True
-        """Whether that file was synced since it was last written."""
+        """Whether the sync point's file was synced since it was last written."""
         self.number = 0
         self.path = directory
         """The newest segment's path, for error messages."""
@@ -56,7 +59,8 @@ class Segments:
         files.sync_directory(self._directory)
 
     def resume(self, found: Recovered) -> None:
-        """Continues with a journal that was read: removes the torn tail and old files, and syncs the rest."""
+        """Continues with a journal that was read. Removes old files and a last batch that a crash has left
+        unfinished (the *torn* bytes), and syncs the rest."""
         files = self._files
         self.number = found.segment
         self.sizes = found.segment_sizes
@@ -67,9 +71,9 @@ class Segments:
         if found.torn_bytes:
             self._file.truncate(found.end)
         if found.doubtful:
-            # The last process may have died between write and sync, or its sync may have failed. Then the kernel
-            # may have marked the pages as written although they are not. Writing them again makes our sync cover
-            # them.
+            # These bytes are whole batches, but nothing proves that they were synced. The last process may have
+            # died between write and sync, or its sync may have failed. Then the kernel may have marked the pages as
+            # written although they are not. Writing them again makes our sync cover them.
             self._file.pwrite(found.doubtful, found.proven_end)
         self._file.fsync()
         for name in found.obsolete:
@@ -91,7 +95,10 @@ class Segments:
     def begin_next(
         self, next_index: int, oldest: int, term: int, vote: str | None, commit_index: int
     ) -> None:
-        """Closes the newest segment and creates the next one. It is durable when this returns."""
+        """Closes the newest segment and creates the next one. It is durable when this returns.
+
+        Its header gets the journal's present state: the index of the next entry, the oldest segment that is still
+        needed, the term and the vote."""
         number = self.number + 1
         length_before = self.sizes.get(self.number, 0)
         header = SegmentHeader(number, self._cluster, next_index, oldest, length_before, term, vote).encode()
@@ -120,7 +127,8 @@ class Segments:
             del self.sizes[number]
 
     def _write_point(self, commit_index: int) -> None:
-        """Records how far the journal is synced. That record itself is not durable yet."""
+        """Records how far the journal is synced, and Raft's commit index as a hint for the next start. That record
+        itself is not durable yet."""
         assert self._point_file is not None
         self._point_serial += 1
         point = SyncPoint(self._point_serial, self.number, self.sizes[self.number], commit_index)
@@ -129,7 +137,8 @@ class Segments:
 
     def persist_sync_point(self) -> None:
         if self._point_file is not None and not self._is_point_durable:
-            self._is_point_durable = True  # first, because another thread may write the file during the sync
+            # Set this before the sync. Another thread may write the file meanwhile, and its False must stay.
+            self._is_point_durable = True
             self._point_file.fdatasync()
 
     def close(self) -> None:

@@ -1,11 +1,11 @@
 """The snapshot file: the ledger's state at one index, with checksums.
 
-A snapshot replaces all log entries up to its index, so the journal may delete those only when the file is durable.
-Another thread writes and syncs the file under a temporary name. Then the event loop calls the function that
-``write`` returned, which renames the file and syncs the directory. PySyncObj leaves the renaming to a forked child,
-which could finish after a restart and replace a newer file. Here only the running process renames, and temporary
-files of earlier processes are deleted when the store is opened. No snapshot is used before its checksum was
-checked.
+The *ledger* is the state machine that Raft replicates. A snapshot replaces all log entries up to its index, so the
+*journal* (the Raft log on disk) may delete those only when the file is durable. Another thread writes and syncs the
+file under a temporary name. Then the event loop calls the function that ``write`` returned, which renames the file
+and syncs the directory. The Raft library PySyncObj leaves the renaming to a forked child, which could finish after
+a restart and replace a newer file. Here only the running process renames, and temporary files of earlier processes
+are deleted when the store is opened. No snapshot is used before its checksum was checked.
 
     file     magic 8 | version u32 | header length u32 | cluster 16 | last index u64 | last term u64
              | body length u64 | body CRC32C u32 | header CRC32C u32 | body
@@ -39,9 +39,11 @@ _HEADER = Struct("<8sII16sQQQII")
 _HEADER_CHECKED_BYTES = _HEADER.size - 4
 _PIECE_BYTES = 1 << 20
 _PAUSED_FROM = 10
+"""With ``_PAUSE_S``: see ``_with_pauses``. A small snapshot has fewer pieces, and needs no pauses."""
 _PAUSE_S = 0.002
 _SYNC_BYTES = 16 << 20
-"""Sync after so many bytes, because the journal's syncs have to wait for all that the disk still has to write."""
+"""A snapshot is synced after each so many bytes. The journal's syncs have to wait for all that the disk still has
+to write, so that must never be much."""
 
 
 def _with_pauses(pieces: Iterable[bytes | memoryview]) -> Iterator[bytes | memoryview]:
@@ -92,7 +94,7 @@ class SnapshotHeader(NamedTuple):
     """The start of the file. ``last_index`` and ``last_term`` are those of the last entry that the snapshot
     covers."""
 
-    cluster: bytes
+    cluster: bytes  # the cluster's id, in 16 bytes
     last_index: int
     last_term: int
     body_bytes: int
@@ -142,9 +144,9 @@ class SnapshotStore:
         """Writes and syncs a new snapshot with the state in ``pieces``. Another thread may do this, one at a time.
 
         Returns a function that durably replaces the present snapshot by the new one. The event loop must call it.
-        Until then, and after any failure (OSError), the old snapshot stays. The function raises ValueError if a
-        later snapshot was installed meanwhile. It returns another function, which closes the old file. A thread
-        should call that one, because the file system takes a while to free a gigabyte.
+        Until then, and after any failure (OSError), the old snapshot stays. That function raises ValueError if a
+        later snapshot was installed meanwhile. Its own result is a function that closes the old file, or None if
+        there was none. A thread should do the closing, because the file system takes a while to free a gigabyte.
         """
         path = f"{self.path}.written{_TEMPORARY}"
         if self._files.exists(path):
@@ -244,7 +246,8 @@ class SnapshotStore:
             raise SnapshotDamaged(path, "this is no whole snapshot header")
         _, version, _, *fields, crc = _HEADER.unpack(data)
         header = SnapshotHeader(*fields)
-        # If the checksum fits our version, then the number is what has rotted.
+        # A higher version may be a newer format, or a damaged number. If the header's checksum is right with our
+        # version in its place, the number is damaged, and the next check says so.
         if (
             version > FORMAT_VERSION
             and header.encode()[_HEADER_CHECKED_BYTES:] != data[_HEADER_CHECKED_BYTES:]

@@ -1,24 +1,26 @@
 """Opens a replica's store (journal and snapshot), and deals with a damaged or lost one.
 
-A damaged store is never repaired in place. It is moved away as a whole, and the replica starts with an empty store:
-it learns everything from its peers, and gives no vote until it has caught up with them (``RaftJournal.rejoining``).
-So a flipped bit on one disk costs a resynchronisation. If the disks of a majority are damaged at the same time,
-nobody votes and the cluster stands still, because going on could lose entries that were acknowledged. A cluster of
-one node has no peers to learn from, so there the error is raised.
+The *journal* is the Raft log on disk, with term and vote. A damaged store is never repaired in place. It is moved
+away as a whole, and the replica starts with an empty store: it learns everything from its peers, and gives no vote
+until it has caught up with them (``RaftJournal.rejoining``). So a flipped bit on one disk costs a
+resynchronisation. If the disks of a majority are damaged at the same time, nobody votes and the cluster stands
+still, because going on could lose entries that were acknowledged. A cluster of one node has no peers to learn from,
+so there the error is raised.
 
 A replica whose store was deleted has forgotten its votes too, and must not be taken for a new one. So two files
 record whether a replica has ever stored anything:
 
-- ``initialised`` lies beside the store, and exists once the store holds something durable. It is not written before
-  that: after a power loss in the first moments of a cluster all stores are empty, and must count as new.
+- ``initialised`` lies beside the store, and exists once the store holds something durable. It must not be written
+  earlier. After a power loss in the first moments of a cluster, all stores may be empty. They must then count as
+  new, or no node would ever vote.
 - ``unborn`` lies outside of the store's directory, because ``initialised`` is lost with that directory. It exists
   as long as the replica has never stored anything, and is removed when ``initialised`` is written. If the store is
   empty and ``unborn`` is missing too, the store has lost its content.
 
 The command that creates a cluster makes ``unborn``. If a node finds its whole directory empty, it makes the file
 itself, with the text FOUND_EMPTY: the node is new, or its disk was replaced. Only the other nodes can tell which.
-So such a replica is ``newborn``: it takes part in an election only if the stores of all voters are empty
-(raft/consensus/election.py).
+So such a replica is ``newborn``: it takes part only in a cluster's first election, when the stores of all voters
+are empty (raft/consensus/election.py).
 """
 
 from __future__ import annotations
