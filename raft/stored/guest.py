@@ -1,9 +1,10 @@
 """The replica of a process that is no container, such as a person's command.
 
-In a cluster without disks, the nodes (*containers*) append their commands for the ledger as *rows* to one table,
-*the list*. A row *counts* if the replicas apply its commands (rows.py). A guest reads the list when it is asked to,
-and appends only what a person has ordered. Its rows name no node and no earlier row. So it never leads, begins no
-recovery, and cannot confirm that a new database server has all rows."""
+In a cluster without disks, the nodes (*containers*) append their commands for the *ledger* (the replicated record
+of tasks) as *rows* to one table, *the list*. A row *counts* if the replicas apply its commands (rows.py). A guest
+reads the list when it is asked to, and appends only what a person has ordered. Its rows name no node, and do not
+say when it last wrote. So a guest never leads, and after a failover it cannot confirm that the new database server
+has all rows. Nor does it ever begin a recovery."""
 
 from __future__ import annotations
 
@@ -27,7 +28,7 @@ class GuestReplica:
     """A ReplicaPort (raft/port.py). ``on_applied`` gets the result of each command."""
 
     saves = False
-    """Always False: a guest never holds messages back."""
+    """Whether the replica holds back messages to save work. A guest never does."""
     is_leader = False
     members = 0, Members(())
     """Always empty: a guest does not follow which nodes there are."""
@@ -79,7 +80,9 @@ class GuestReplica:
         return applied or ProposalRefused(NOT_COUNTED)
 
     async def _exchange(self, nonce: int, own: bytes | None) -> Applied | None:
-        """Returns what came of the command in the row with this nonce, if it has counted."""
+        """Appends the row ``own``, if there is one, and applies all new rows. ``nonce`` is the random number that
+        identifies our row. Returns the result of its command; None if there is no such row, or it has not
+        counted."""
         standing = self.standing
         applied = None
         async with self._exchanging:

@@ -1,10 +1,10 @@
 """When a replica announces its rows, and when it reads those that others have announced.
 
-Nodes append their commands for the ledger as *rows* to a table in the database, and *announce* them by a
-notification. Each announcement wakes every node, and each node then makes a query. So the cost grows with the
-square of the nodes. From MANY nodes on, an announcement therefore stands for all rows of a short *window*: nobody
-announces another row within it, and all read at its end. A node that waits for others still announces and reads at
-once.
+Nodes append their commands for the *ledger* (the replicated record of tasks) as *rows* to a table in the database,
+and *announce* them by a notification. Each announcement wakes every node, and each node then makes a query. So the
+cost grows with the square of the nodes. From MANY nodes on, an announcement therefore stands for all rows of a
+short *window*: nobody announces another row within it, and all read at its end. A node on which a caller waits for
+the rows of others is *impatient*, and still announces and reads at once. Times are monotonic seconds.
 """
 
 from __future__ import annotations
@@ -22,8 +22,9 @@ MANY: Final = 10  # nodes
 WINDOW_S_EACH: Final = 0.003  # a window lasts this long for each node
 WINDOW_S_MAX: Final = 0.1
 QUIET_SHARE: Final = 0.75
-"""Nodes hear an announcement at slightly different times, so their windows end at different times. So a node relies
-on an announcement only for this share of the window, and then announces its rows itself."""
+"""Nodes hear an announcement at slightly different times, so their windows end at different times. A row that is
+written late in our window could miss another node's read. So a node relies on an announcement only for this share
+of the window, and then announces its rows itself."""
 
 
 class News:
@@ -64,7 +65,8 @@ class News:
         return self.nodes > 1 and (self._is_impatient or not is_covered)
 
     def found(self) -> None:
-        """There is a row that the replica has not read."""
+        """Plans a read, because there is a row that the replica has not read. In a window, the read at its end will
+        do."""
         if not self._is_read_due and (self._is_impatient or not self._is_in_window):
             self._is_read_due = True
             pause_s = max(NEWS_S, self._window_s)
@@ -76,7 +78,7 @@ class News:
         self._read()
 
     def announced(self) -> None:
-        """Some node has announced a row, perhaps this one."""
+        """Notes that some node has announced a row, perhaps this one, and opens a window if none is open."""
         self._announced_s = self._clock()
         if self._window_s and not self._is_in_window:
             self._is_in_window = True
@@ -84,6 +86,6 @@ class News:
 
     def _end_window(self, began_s: float) -> None:
         self._read()
-        self._is_in_window = self._announced_s > began_s
+        self._is_in_window = self._announced_s > began_s  # an announcement during this window opens another
         if self._is_in_window:
             asyncio.get_running_loop().call_later(self._window_s, self._end_window, self._announced_s)

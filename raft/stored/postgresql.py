@@ -1,11 +1,14 @@
-"""The list of rows in which nodes without disks order the ledger's commands, in PostgreSQL. Its tables are in
-oncekeeper/diskless/ledger_tables.py.
+"""The list of rows in which nodes without disks (*containers*) order their commands for the *ledger*, the
+replicated record of tasks, in PostgreSQL. Its tables are in oncekeeper/diskless/ledger_tables.py.
 
-A node sends only statements that commit by themselves, on one connection. So a paused node holds no lock, a pooler
-may stand in between, and a snapshot needs no further connection. It goes in parts, so appends wait only for one.
+A node sends only statements that commit by themselves, on one connection. So a paused node holds no lock, a
+connection pooler may stand in between, and a snapshot needs no further connection. A snapshot is stored in parts,
+so an append waits for one part at most. Part 0 is its *head*, which is written last and makes it valid.
 
 The column ``mark`` holds a row's nonce: a random number that tells it from another row with the same number, after
-the database was restored. ``standing`` is how far the list was read, and what follows from those rows.
+the database was restored. ``standing`` is how far the list was read, and what follows from those rows. The *known
+row* is the last one that the caller has read. An *act* is what a row tells the list besides commands, such as "stop
+for good".
 """
 
 from __future__ import annotations
@@ -41,29 +44,34 @@ from oncekeeper.raft.stored.rows import (
 from oncekeeper.raft.stored.store import Load, NewRows, RowLost, RowTrimmed, StoreAway
 
 TOPIC: Final = "ledger"
+"""The first word of a notification about a new row. Other notifications use the same channel."""
 PART_BYTES: Final = 512 * 1024
 ROWS_KEPT_MS: Final = 120_000
-"""A node that was paused for less than this needs no snapshot."""
+"""Rows that a snapshot covers are kept for so long. So a node that was paused for less than this needs no
+snapshot."""
 TRIM_ROWS: Final = 5_000
+"""How many old rows one statement deletes at most."""
 _TRIMMED: Final = -1
-"""The number with which the database answers if it has deleted the known row. Any other negative one means
-"lost"."""
+"""The database's last result row has the number of the list's last row. It has this number instead if the known row
+was deleted as too old. Any other negative number means that the database has lost that row."""
 
-# Behind a pooler the session has no limit for locks, and the backend of a killed container would wait for ever.
+# An append waits for a lock. Behind a pooler the session has no ``lock_timeout``, so the server's process for a
+# killed container could wait for ever. The CASE sets one for this statement, and then yields the nonce.
 _EXCHANGE = (
     "SELECT * FROM {}.ledger_exchange(?::bigint, ?::bigint,"
     f" CASE WHEN set_config('lock_timeout', '{ORPHAN_LOCK_MS}', true) <> '' THEN ?::bigint END, ?::bytea)"
 )
 _HEAD = "SELECT body FROM {}.ledger_snapshots WHERE part = 0 ORDER BY number DESC LIMIT 1"
 _PART = "SELECT body FROM {}.ledger_snapshots WHERE (number, mark, part) = (?, ?, ?)"
-# Each part needs the snapshot's row and the part before, because the database may go back between two parts.
+# The database may be restored to an earlier state between two parts. So a part is stored only if the snapshot's
+# last row and the part before it (?4; 0: none) are still there.
 _PUT_PART = (
     "INSERT INTO {0}.ledger_snapshots SELECT number, mark, ?3, ?5 FROM {0}.ledger_rows"
     " WHERE number = ?1 AND mark = ?2"
     " AND (?4 = 0 OR EXISTS (SELECT FROM {0}.ledger_snapshots WHERE (number, mark, part) = (?1, ?2, ?4)))"
     " ON CONFLICT DO NOTHING"
 )
-# The snapshot before the newest stays, because a container that starts may be reading it.
+# The snapshot before the newest stays, too, because a container that starts may be reading it. This is its number.
 _KEPT = "(SELECT number FROM {0}.ledger_snapshots WHERE part = 0 ORDER BY number DESC OFFSET 1 LIMIT 1)"
 _TRIM_SNAPSHOTS = (
     "DELETE FROM {0}.ledger_snapshots WHERE (number, mark, part) IN (SELECT number, mark, part"
@@ -90,7 +98,7 @@ class PostgresRows:
         self._link: LoopConnection | None = None
         """Sends statements on ``_connection`` without blocking the event loop."""
         self.last_number = f"(SELECT max(number) FROM {self._schema}.ledger_rows)"
-        """An expression for polling, where notifications do not arrive."""
+        """An SQL expression for the number of the last row. A node polls it where notifications do not arrive."""
 
     async def connect(self) -> None:
         if self._link is None:
@@ -126,8 +134,8 @@ class PostgresRows:
         except RowLost:
             if known is not None:
                 # Note in the database that it went back, so that the recovery need not doubt the tasks that are
-                # submitted from now on. This may fail without harm, as it does if the tables went back to version
-                # 1.
+                # submitted from now on. The note fails if the restored tables are of their first version, which has
+                # no place for it. That does no harm: the recovery then doubts more tasks.
                 with suppress(StoreAway):
                     await self._ask(WENT_BACK, known.origin)
             raise
@@ -166,6 +174,8 @@ class PostgresRows:
 
 
 def _page(found: Rows, own: bytes) -> NewRows:
+    """Turns the result of ``_EXCHANGE`` into rows. The database does not send our own row's body back, so ``own``
+    fills it in."""
     if (last := found.pop()[0]) < 0:
         raise RowTrimmed if last == _TRIMMED else RowLost
     return NewRows(
@@ -206,7 +216,7 @@ def _reader(head: SnapshotHead, found: Sequence[Rows]) -> ByteReader:
     return ByteReader(read, head.size, passed)
 
 
-# --- for commands, which run no replica. They raise psycopg.Error ------------------------------------------------
+# --- for the command line, which runs no replica. These raise psycopg.Error -------------------------------------
 
 
 def _ask(connection: Connection, statement: str, *values: object) -> Rows:

@@ -1,9 +1,10 @@
 """One node's copy of the ledger, in a cluster in which a database orders the commands instead of Raft.
 
-Such a node has no disk; the manual calls it a container. It uses this class as other nodes use a Raft replica
-(``ReplicaPort`` in raft/port.py). All nodes append their commands as numbered *rows* to one table, *the list*, and
-apply the rows in that order. From the rows, each replica computes the same answers to two questions (rows.py):
-which rows *count* (their commands are applied), and which node *leads* (it writes the snapshots, and does the
+The *ledger* is the replicated record of tasks. A node of such a cluster has no disk; the manual calls it a
+container. It uses this class as other nodes use a Raft replica (``ReplicaPort`` in raft/port.py). All nodes append
+their commands as numbered *rows* to one table, *the list*, and apply the rows in that order. From the rows, each
+replica computes the same answers to two questions (rows.py): which rows *count* (their commands are applied; a row
+does not if its writer has missed a recovery), and which node *leads* (it writes the snapshots, and does the
 cluster's periodic jobs). The *term* grows with each new leader.
 
 One coroutine does all. In each *exchange* with the database it appends the proposals that have gathered as one row,
@@ -12,10 +13,10 @@ proposals.
 
 The database stamps each row with its *origin*, a text that changes when the database is restored from a backup or
 fails over. It may then lack its last rows. So rows of a new origin count only once a node *confirms* that none are
-lost: it was active just before the change, and the database still has the last row that it has read. If no node
-does so in time, a *recovery* begins, in which the leader puts the tasks in doubt that may have run in the lost
-time. Each recovery begins a new *era*, and the nodes of the former era stop, because their memory may be ahead of
-the list.
+lost: that node wrote a row just before the change, so it had read the latest rows, and the database still has the
+last one that it has read. The new origin is *trusted* from then on. If no node does so in time, a *recovery*
+begins, in which the leader puts the tasks in doubt that may have run in the lost time. Each recovery begins a new
+*era*, and the nodes of the former era stop, because their memory may be ahead of the list.
 """
 
 from __future__ import annotations
@@ -141,8 +142,8 @@ class StoredReplica:
     _needs = _Needs.SNAPSHOT
     _act = Act.NONE
     """What our rows tell the list besides their commands; usually nothing. When this node has finished a recovery,
-    it is RECOVERED. A row may get lost or not count, so each row repeats that until the list shows the recovery as
-    ended."""
+    this is RECOVERED. A row may get lost or not count, so each of our rows repeats it until the list shows that the
+    recovery has ended."""
     _may_lead = False
     """Whether our rows offer to lead."""
     _has_news = False
@@ -155,14 +156,16 @@ class StoredReplica:
     """When our last row that counted was appended, by the database's clock. Each row of ours carries it. If the
     origin changes, all replicas see from it whether we were active recently enough to confirm."""
     _took_ms = 0
-    """How long the last exchange with a write took."""
+    """How long the last exchange with a write took. It is the base of ``_patience_ms``."""
     _patience_ms = 0
     """A leader that writes no row for LEAD_MS is replaced. If our writes are slow, the leader's probably are, too.
-    So our rows allow it this much more time, and as the leader we allow it to ourselves."""
+    So our rows say that the leader may be silent for this much longer. If we lead, we trust our own lead for this
+    much longer."""
     _write_at_s = -inf
     """When we write the next row, even if there are no proposals."""
     _wrote_s = -inf
-    """When the last exchange with a write began. A leader trusts its lead only for a while after that."""
+    """When the last exchange with a write began. A leader trusts its lead only for LEAD_MS and ``_patience_ms``
+    after that, because another node may then take it."""
     _unconfirmed_since_s = inf
     """Since when our rows have an origin that nobody has confirmed. Infinite if there is no such doubt."""
     _trouble = UNASKED
@@ -178,8 +181,8 @@ class StoredReplica:
     async def start(self) -> None:
         loop = asyncio.get_running_loop()
         proposer = self._draw.randrange(INDEX_MAX) + 1
-        # The 0 is a Raft term, by which Proposals notices what a deposed leader has lost. Here proposals do not go
-        # through the leader, so the term is 0 in all calls.
+        # The 0 is a Raft term. With Raft, ``Proposals`` sees from a new term that a deposed leader has lost
+        # proposals. Here proposals do not go through the leader, so the term is 0 in all calls.
         self._proposals = Proposals(loop, self._woken.set, 0, PENDING_MAX, PENDING_BYTES_MAX, proposer)
         self._running = loop.create_task(self._run(self._proposals))
 
@@ -316,7 +319,8 @@ class StoredReplica:
         self._has_news = False
         self._news.read_s = began_s
         try:
-            # An exchange with the nonce 0 and no body appends nothing, and only reads.
+            # The second argument is the *nonce*, a random number that identifies a new row. With 0 and no body, an
+            # exchange appends nothing, and only reads.
             page = await (self._write(commands) if writes else self._store.exchange(self.standing, 0, None))
             await self._apply(page.rows, proposals)
             while self.standing.number < page.last:
@@ -326,8 +330,8 @@ class StoredReplica:
             raise
         if writes:
             # If this process was frozen, ``is_leader`` has turned False by time alone, and the leader's jobs may
-            # have stopped. Report that before ``_wrote_s`` makes it True again, so that the next report starts them
-            # anew.
+            # have stopped. Report that False now, before the new ``_wrote_s`` makes it True again. Otherwise
+            # ``_report`` would see no change, and nobody would start the jobs anew.
             self._report()
             took_ms = int(1000 * (self._clock() - began_s))
             # The faster of the last two writes counts. One slow write may only mean that this process was frozen.
@@ -398,6 +402,8 @@ class StoredReplica:
             if body.node == self.node_id:
                 self._own_row_came_back(row, counts)
                 if not counts:
+                    # No replica applies this row, so its commands can safely be proposed again. These bytes are
+                    # their ids.
                     proposals.refused([command[1:TOKEN_END] for command in body.commands])
             for command in body.commands if counts else ():
                 self._apply_command(command, proposals)

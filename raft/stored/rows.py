@@ -1,13 +1,15 @@
 """The rows of the stored list, and what they mean: whose commands count, and who leads (pure).
 
-Nodes without disks (*containers*) append their commands for the ledger as *rows* to one table, *the list*. The
-database only numbers the rows, and stamps each with its time and its origin. Every replica draws the same
-conclusions from them, so none of this needs a lock or an election. A row *counts* if replicas apply its commands;
-they ignore all others.
+Nodes without disks (*containers*) append their commands for the *ledger* (the replicated record of tasks) as *rows*
+to one table, *the list*. The database only numbers the rows, and stamps each with its time and its origin. Every
+replica draws the same conclusions from them, so none of this needs a lock or an election. A row *counts* if
+replicas apply its commands; they ignore all others. The *leader* writes the snapshots, and does the cluster's
+periodic jobs.
 
-The *origin* is a text that changes when the database is restored or fails over. Rows may have been lost then.
-Unless a container confirms that none were, the leader must *recover* the ledger: it puts the tasks in doubt that
-may have run in the lost time. That begins a new *era*. The *term* is something else: it counts the leaders.
+The *origin* is a text that changes when the database is restored or fails over. Rows may have been lost then. A new
+origin is *trusted*, and its rows count, once a container confirms that none were lost. Otherwise the leader must
+*recover* the ledger: it puts the tasks in doubt that may have run in the lost time. That begins a new *era*, and
+only the leader's rows count until it has finished. The *term* is something else: it counts the leaders.
 
 New rules need a new FORMAT.
 """
@@ -25,12 +27,13 @@ FORMAT: Final = 1
 LEAD_MS: Final = 3_000
 """Another node takes the lead when the leader has written nothing for this long."""
 RECOVERY_LEAD_MS: Final = 15_000
-"""The same during a recovery, which the new leader must begin anew."""
+"""The same during a recovery. It is longer, because a new leader must begin the recovery anew."""
 ACTIVE_WITHIN_MS: Final = 3_000
 """After a failover, only a container that wrote at most this long before the last row can confirm that no rows were
 lost. An idle one may never have seen them."""
 ANY_ERA: Final = 2**62
-"""The era of a row whose writer has not read the list. It is above all real eras, so it is never outdated."""
+"""The era in a row whose writer has not read the list, such as a person's command. It is above all real eras, so
+the row is never outdated."""
 
 
 class ListUnusable(Exception):
@@ -52,21 +55,23 @@ class Act(IntEnum):
 
 
 class RowBody(msgspec.Struct, frozen=True, array_like=True):
-    """What a container or a command writes. The database does not look into it."""
+    """What a container or the command line writes. The database does not look into it."""
 
     node: str = ""
     """The writer's name. Empty if it is no container."""
     era: int = ANY_ERA
     """The era that the writer knew. The row does not count if a recovery has begun a later one."""
     wrote_ms: int = 0
-    """The time of this node's last row that counted; 0 if there is none."""
+    """When this node's last row that counted was appended, by the database's clock; 0 if there is none. It shows
+    whether the node was active enough to confirm a new origin."""
     may_lead: bool = False
     """Whether the writer is willing to lead. A leader gives up the lead by writing False."""
     act: Act = Act.NONE
     commands: tuple[bytes, ...] = ()
-    """The ledger's commands, each with its kind and token in front (raft/messages.py)."""
+    """The ledger's commands, each with its kind and the bytes that identify it in front (raft/messages.py)."""
     patience_ms: int = 0
-    """The writer's appends are slow, and so are the leader's. So the leader may be silent this much longer."""
+    """The writer's appends are slow, so the leader's probably are, too. This row takes the lead only if the leader
+    was silent for this much longer than usual."""
 
 
 class Row(NamedTuple):
@@ -75,7 +80,8 @@ class Row(NamedTuple):
     number: int
     """Its position in the list."""
     nonce: int
-    """A random number from the writer. After a restore, another row may get the same ``number``, but not this."""
+    """A random number from the writer. After a restore, another row may get the same ``number``, but not the same
+    nonce."""
     at_ms: int
     """When it was appended, by the database's clock."""
     origin: str
@@ -94,13 +100,15 @@ class ListState(msgspec.Struct, array_like=True):
     index: int = 0
     """How many commands have counted. The ledger knows each by its index."""
     at_ms: int = 0
-    """The time of the last row that had a trusted origin and was not outdated."""
+    """The time of the last row that had a trusted origin and was not of an earlier era. All times here are by the
+    database's clock."""
     origin: str = ""
     """The origin that is trusted. Empty before the first row."""
     era: int = 0
     """Grows when a recovery begins. Rows that were written for an earlier era do not count."""
     restored_ms: int = 0
-    """When it was noticed that rows may be lost; 0 if the ledger was recovered since."""
+    """When it was noticed that rows may be lost. It is not 0 as long as the recovery lasts, and 0 at all other
+    times."""
     term: int = 0
     """Grows with each new leader."""
     leader: str = ""
@@ -135,14 +143,17 @@ class ListState(msgspec.Struct, array_like=True):
     def _confirms_no_loss(self, body: RowBody) -> bool:
         """Whether this row shows that the database has lost nothing, although its origin has changed.
 
-        A node can append only if the last row that it has read is still there. That is good evidence only if the
-        node was active just before the change. A person may also confirm it."""
+        A node can append only if the last row that it has read is still there. But an idle node may never have read
+        the rows that were lost. So this is evidence only if the node wrote shortly before the last row of the
+        former origin. A person may also confirm it."""
         return body.act is Act.ACCEPT or (
             body.wrote_ms > 0 and self.at_ms - body.wrote_ms <= ACTIVE_WITHIN_MS
         )
 
     def _begin_era(self, row: Row) -> None:
-        self.era = max(self.era + 1, row.at_ms)  # a time, so that it is also above the eras of lost rows
+        # An era is a time, not a count. Lost rows may have begun eras that we do not know, and the new one must be
+        # above those, too.
+        self.era = max(self.era + 1, row.at_ms)
 
     def _choose_leader(self, row: Row, body: RowBody) -> None:
         lead_ms = RECOVERY_LEAD_MS if self.restored_ms else LEAD_MS
@@ -155,7 +166,9 @@ class ListState(msgspec.Struct, array_like=True):
             self.led_ms = row.at_ms
             self.term += 1
             if self.restored_ms:
-                self._begin_era(row)  # the former leader may only be paused, in the middle of its recovery
+                # The former leader may only be paused, in the middle of its recovery. A new era makes its later
+                # rows not count.
+                self._begin_era(row)
 
 
 class SnapshotHead(msgspec.Struct, frozen=True, array_like=True):

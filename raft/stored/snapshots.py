@@ -1,4 +1,8 @@
-"""Decides when the leader stores a snapshot. A container starts quickly only if few rows follow the newest one."""
+"""Decides when the leader stores a snapshot.
+
+Nodes without disks (*containers*) append their commands for the replicated state machine as *rows* to a table. A
+container that starts loads the newest snapshot, and applies the rows after it. So it starts quickly only if these
+are few."""
 
 from __future__ import annotations
 
@@ -19,7 +23,8 @@ log = logging.getLogger(__name__)
 ROW_BYTES: Final = 1_000
 """So many bytes of commands count as one more row."""
 SNAPSHOT_BYTES_A_ROW: Final = 4_000
-"""A large snapshot is written less often, so that it adds at most this much to the cost of each row."""
+"""A large snapshot is written less often: only after one row for each so many of its bytes. That bounds what
+snapshots add to the cost of a row."""
 AGAIN_S: Final = 10.0
 """The pause after a snapshot could not be stored."""
 
@@ -27,6 +32,7 @@ AGAIN_S: Final = 10.0
 @define(eq=False, slots=False)
 class SnapshotWriter:
     _store: RowStore
+    """The database."""
     _machine: StateMachine
     _rows_min: int
     """A snapshot is written after at least so many rows."""
@@ -50,7 +56,8 @@ class SnapshotWriter:
         self._rows += 1 + row_bytes / ROW_BYTES
 
     def write_if_due(self, standing: ListState) -> None:
-        """Raises the error of an earlier write, unless only the database was away."""
+        """Begins to write a snapshot if enough rows were applied. ``standing``: how far the rows were read. Raises
+        the error of an earlier write, unless only the database was away."""
         if self._writing is not None and self._writing.done():
             self._writing.result()
             self._writing = None

@@ -1,7 +1,8 @@
-"""What a stored replica needs of its database. PostgreSQL fills this port, and so does the simulation.
+"""What the replica of a node without a disk needs of its database. PostgreSQL implements this, and so does the
+simulation.
 
-Nodes append their commands for the ledger as numbered *rows* to one table, *the list*. The *known row* is the last
-one that the caller has read."""
+Nodes append their commands for the *ledger* (the replicated record of tasks) as numbered *rows* to one table, *the
+list*. The *known row* is the last one that the caller has read; a ``ListState`` names it."""
 
 from __future__ import annotations
 
@@ -29,8 +30,9 @@ class RowLost(Exception):
 
 class NewRows(NamedTuple):
     rows: list[Row]
+    """The next rows after the known one, in order. If there are many, these are only the first."""
     last: int
-    """The number of the list's last row, which may come only with a later page."""
+    """The number of the list's last row. If ``rows`` ends before it, the caller must ask again."""
 
 
 class RowStore(Protocol):
