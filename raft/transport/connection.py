@@ -1,4 +1,8 @@
-"""One connection of a link: TLS (if configured), the handshake of raft/transport/transport.py, and then frames."""
+"""One connection of a *link* between two Raft replicas: TLS (if configured), a handshake, and then *frames*, each
+of which is one message.
+
+The *dialler* opens the connection, and sends a Hello. The *acceptor* answers with a Challenge, and the dialler with
+a Proof. With these two, each side proves that it knows the cluster's secret (raft/transport/transport.py)."""
 
 from __future__ import annotations
 
@@ -33,13 +37,14 @@ log = logging.getLogger(__name__)
 
 NONCE_BYTES: Final = 32
 ROLE: Final = "voter"
-"""Every handshake must have this field, but nobody reads it: the list of members says who votes."""
+"""The sender's role in a handshake. The format requires this field, but nobody reads it: the list of members says
+who votes."""
 
 Address = tuple[str, int]
 
 # Reasons for refusing a connection, in addition to those in raft/transport/tls.py and raft/transport/listener.py.
-BAD_HELLO: Final = "bad_hello"
-BAD_SECRET: Final = "bad_secret"
+BAD_HELLO: Final = "bad_hello"  # the handshake names a wrong node or cluster
+BAD_SECRET: Final = "bad_secret"  # the other end does not know the cluster's secret
 UNPROVEN: Final = "unproven"  # it was closed, or sent no valid message, before it had authenticated
 
 
@@ -65,7 +70,7 @@ class LinkTimings:
     """With ``retry_ms_max``: the pause before dialling again doubles from the one to the other."""
     retry_ms_max: int = 1000
     window_bytes: int = 4 * 1024 * 1024
-    """When this many bytes to a peer are unsent, the engine stops sending to it."""
+    """When this many bytes to a peer are unsent, the replica stops sending entries to it."""
 
     def __post_init__(self) -> None:
         if not self.ping_ms * 2 < self.idle_ms:
@@ -81,7 +86,7 @@ class PeerLink:
     name: str
     address: Address | None  # None: the peer dials us
     connection: PeerConnection | None = None
-    """Only one that has passed the handshake. None if there is none."""
+    """The connection that has passed the handshake. None if there is none."""
 
     @property
     def connected(self) -> bool:
@@ -133,10 +138,11 @@ class PeerConnection(asyncio.Protocol):
         self.is_established = False
         """Whether the handshake has succeeded."""
         self.full = False
-        """Whether the socket's buffer has no room for more."""
+        """Whether more than ``window_bytes`` are unsent, and have not shrunk to a quarter of that since."""
         self.opened_at = 0.0
+        """When the socket was connected. This and the next two times are seconds by the loop's clock."""
         self.heard_at = 0.0
-        """When bytes last arrived, by the loop's clock."""
+        """When bytes last arrived."""
         self.wrote_at = 0.0
         """When we last sent a frame."""
         loop = asyncio.get_running_loop()
@@ -153,9 +159,9 @@ class PeerConnection(asyncio.Protocol):
         self._tls: Channel | None = None
         """None if the cluster uses no TLS."""
         self._certified: str | None = None
-        """The node id in the peer's certificate."""
+        """The node id in the peer's certificate. None without TLS, or before its handshake has ended."""
         self.refused_for = ""
-        """Why we have refused the other end; empty if we have not."""
+        """Why we have refused the other end, such as BAD_SECRET; empty if we have not."""
         self._from: object = None
         """The other end's address, for the log."""
 
@@ -275,8 +281,9 @@ class PeerConnection(asyncio.Protocol):
             try:
                 self._transport.write(frame if self._tls is None else self._tls.seal(frame))
             except (ssl.SSLError, RuntimeError) as error:
-                # TLS has failed, or uvloop has closed the socket and not told us yet. Close the connection later,
-                # because the engine may be in the middle of a step.
+                # TLS has failed, or uvloop has closed the socket and not told us yet. Close the connection later:
+                # closing reports the lost link to the Raft engine, which may be in the middle of the call that sent
+                # this frame.
                 log.warning("link to %s closed: %s", self.peer.name if self.peer else "?", error)
                 asyncio.get_running_loop().call_soon(self.close)
 

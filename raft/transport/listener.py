@@ -37,6 +37,7 @@ CLOSED_PER_CHECK: Final = 16
 
 Strangers that are closed together connect again together, which would stall the loop."""
 FAILED_PAUSE_S: Final = 0.05
+"""After ``accept`` has failed, the port accepts nothing for so long."""
 
 
 @dataclass(frozen=True)
@@ -46,12 +47,12 @@ class StrangerLimits:
     unheard_ms: int = 2000
     """For how long a connection may be silent or waiting."""
     heard_ms: int = 2000
-    """How long it then has to authenticate."""
+    """How long a connection that is heard has to authenticate."""
     heard_per_s: float = 200.0
     """How many connections may begin their protocol in a second."""
     burst: int = 8
-    """A TLS handshake blocks the event loop for about a millisecond, so a request may have to wait for this many
-    handshakes."""
+    """How many connections may begin their protocol at once. A TLS handshake blocks the event loop for about a
+    millisecond, so a request may have to wait for this many handshakes."""
 
 
 class Listener:
@@ -77,13 +78,15 @@ class Listener:
             self._tls = {"ssl": context, "ssl_handshake_timeout": seconds, "ssl_shutdown_timeout": seconds}
         self._ports: list[socket.socket] = []
         """The listening sockets, one for each address of the host."""
-        # Connections by file descriptor, the oldest first: (socket, time, source address of unheard ones).
+        # In the next two, the key is the file descriptor, and the oldest connection comes first.
         self._unheard: dict[int, tuple[socket.socket, float, str]] = {}
+        """The silent and the waiting connections: the socket, when it was accepted, and its source address."""
         self._heard: dict[int, tuple[socket.socket, float]] = {}
+        """The heard connections that have not authenticated: the socket, and when it entered that stage."""
         self._waiting: dict[str, dict[int, None]] = {}
         """The waiting descriptors of each source address, the newest last. The first address is served next."""
         self._tokens = float(limits.burst)
-        """How many more connections may be heard now."""
+        """The token bucket: how many more connections may be heard now."""
         self._counted_at = self._loop.time()
         """When ``_tokens`` was last refilled."""
         self._timer: asyncio.TimerHandle | None = None
@@ -187,7 +190,8 @@ class Listener:
         self._hear()
 
     async def _run(self, end: socket.socket) -> None:
-        # Ignore the error: the TLS context counts failed handshakes, and a broken connection needs no action.
+        # Ignore the error. If asyncio does the TLS, the owner's TLS context counts the failed handshakes, and a
+        # broken connection needs no action.
         with suppress(OSError):
             await self._loop.connect_accepted_socket(self._connect, end, **self._tls)
 

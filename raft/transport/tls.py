@@ -35,6 +35,7 @@ TLS_FAILED: Final = "tls_failed"
 REFUSED_BY_PEER: Final = "refused_by_peer"
 
 _HANDSHAKE_RECORD: Final = 22
+"""With ``_ALERT_RECORD``: the first bytes with which a TLS connection may begin."""
 _ALERT_RECORD: Final = 21
 _BY_VERIFY_CODE: Final = {
     2: UNKNOWN_ISSUER,
@@ -45,7 +46,9 @@ _BY_VERIFY_CODE: Final = {
     20: UNKNOWN_ISSUER,
     21: UNKNOWN_ISSUER,
 }
+"""Our reason for each of OpenSSL's codes of a failed certificate check. All others are BAD_CERTIFICATE."""
 _PLAIN_TEXT_REASONS: Final = ("HTTP_REQUEST", "WRONG_VERSION_NUMBER", "PACKET_LENGTH_TOO_LONG")
+"""OpenSSL's errors that mean that the other end does not speak TLS."""
 
 
 class TlsRefused(Exception):
@@ -169,7 +172,8 @@ class Channel:
         """Whether the TLS handshake has succeeded."""
 
     def start(self) -> None:
-        """Begins the TLS handshake. Only the dialler calls it, and must then send ``outgoing``."""
+        """Begins the TLS handshake. Only the side that has opened the connection calls it, and must then send
+        ``outgoing``."""
         self._shake()
 
     def outgoing(self) -> bytes:
@@ -215,7 +219,7 @@ class Channel:
             while part := self._tls.read(RECORD_BYTES):
                 found.append(part)
                 if not (self._in.pending or self._tls.pending()):
-                    return found  # the error of one more read would cost more than this read
+                    return found  # all is read. A further read would raise, which costs more than this check
         except (ssl.SSLWantReadError, ssl.SSLWantWriteError):
             return found
         except ssl.SSLZeroReturnError as error:

@@ -1,7 +1,7 @@
 """Links between replicas: one authenticated TCP connection for each pair, with limits on what may wait unsent.
 
-Of two nodes, the one with the greater id (in alphabetical order) dials, or the one that was added to the cluster
-later (raft/members.py).
+Of two nodes, the one that was added to the cluster later *dials* (opens the connection), and the other accepts. If
+both were there from the start, the one with the greater id dials (raft/members.py). A *frame* is one message.
 
 Handshake (before it is complete, frames may have 1 KiB at most, and it must end within ``handshake_ms``):
 
@@ -65,7 +65,7 @@ class Transport:
     node_id: str
     cluster_id: str
     secret: bytes
-    """Shared by all nodes. Each proves in the handshake that it knows it."""
+    """Shared by all nodes. In the handshake, each side proves that it knows this secret."""
     listen: Address
     receiver: Receiver
     """Gets the messages, and hears when a link is made or lost."""
@@ -83,6 +83,7 @@ class Transport:
     closed = False
     """Whether ``stop`` was called."""
     _listener: Listener | None = field(default=None, init=False)
+    """Accepts connections, and limits those that have not authenticated yet. None before the start."""
     _tasks: list[asyncio.Task[None]] = field(factory=list, init=False)
     """One for each peer that we dial. It dials again whenever the link is lost."""
     _open: set[PeerConnection] = field(factory=set, init=False)
@@ -90,13 +91,14 @@ class Transport:
     _pinger: asyncio.TimerHandle | None = field(default=None, init=False)
     """Fires when it is time to ping quiet links and close dead ones. None before the start."""
     _shared: tuple[Message, bytes] | None = field(default=None, init=False)
-    """The last message that was sent, and its frame."""
+    """The last message that was sent, and its frame, in case the next peer gets the same message."""
 
     # --- start and stop ---------------------------------------------------------------------------------------
 
     async def start(self) -> None:
         """Begins to listen and to dial. Raises OSError if the address is in use."""
         loop = asyncio.get_running_loop()
+        # A connection is *unheard* until the listener lets its handshake begin, and *heard* from then on.
         limits = StrangerLimits(unheard_ms=self.timings.handshake_ms, heard_ms=2 * self.timings.handshake_ms)
         self._listener = Listener(lambda: PeerConnection(self, None), self._refuse, limits)
         await self._listener.start(*self.listen)
@@ -242,6 +244,8 @@ class Transport:
     # --- handshake --------------------------------------------------------------------------------------------
 
     def proof(self, side: bytes, hello: Hello, answer_id: str, answer_nonce: bytes) -> bytes:
+        """Returns the HMAC with which one side proves that it knows the secret. ``side`` is "accept" or "dial", and
+        ``answer_id`` and ``answer_nonce`` are the acceptor's."""
         parts = (
             b"oncekeeper raft link",
             side,
