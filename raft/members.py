@@ -46,14 +46,14 @@ class Member(msgspec.Struct, frozen=True, array_like=True):
     http: tuple[str, int] = ("", 0)
     """Host and port of its HTTP API."""
     wake: int = 0
-    """The port at which submitters tell it that the log has new tasks."""
+    """The UDP port at which clients tell it that the task log has new tasks, so that it need not poll."""
     votes: bool = True
     """False for an observer."""
     wish: str = STAY
-    """What the leader shall do with this member next: give it a vote when it has caught up, make it a permanent
-    observer, or remove it."""
+    """What the leader shall do with this member next. GET_VOTE: give it a vote when it has caught up. OBSERVE: make
+    it a permanent observer. LEAVE: remove it. STAY: nothing."""
     replaces: str = ""
-    """The member that shall be removed when this one has caught up."""
+    """The name of a member that shall be removed when this one has caught up. Empty if there is none."""
 
     @property
     def observes(self) -> bool:
@@ -108,8 +108,8 @@ class MembersChange(msgspec.Struct, frozen=True, array_like=True):
     """The payload of a MEMBERS entry."""
 
     after: int
-    """The index of the list that was changed; 0 is the configured one. If another list has come since, the change
-    is refused."""
+    """The index of the entry with the list that this one changes; 0: the configured list. If another list has come
+    since, the change is refused. In a snapshot, it is the index of this list's own entry."""
     members: Members
     """The whole new list."""
 
@@ -144,7 +144,8 @@ def why_not(old: Members, new: Members, leader: str) -> str:
         return f"{', '.join(sorted(changed))} would get or lose a vote at once: only one may in one step"
     asked = {member.name for member in old.all if member.votes or member.wish == GET_VOTE}
     if unasked := set(new.voters) - asked:
-        # ``Memberships.is_pair`` relies on this.
+        # So a list without such a wish proves that no further node has a vote yet. A cluster of two voters relies
+        # on that to know that it has only two.
         return f"{', '.join(unasked)} cannot vote yet: the list before must say that it shall"
     if leader not in new.voters:
         return f"{leader} leads, so it must keep its vote: another node must lead first"

@@ -8,11 +8,13 @@ ignore them.
 
 Terms and indices are those of Raft (Ongaro, dissertation, figure 3.1); ``PreVote`` is in its section 9.6. Unless a
 message says otherwise, ``term`` is the sender's term, ``commit_index`` is the leader's, and ``last_index`` and
-``last_term`` are those of the last entry in a candidate's log. A token is 16 bytes that identify a forwarded
-command (origin and sequence), so that a refusal need not repeat the command.
+``last_term`` are those of the last entry in a candidate's log. A *token* is 16 bytes that identify a command: its
+proposer's random number (*origin*), and a sequence number. So a refusal need not repeat the command.
 
 In the handshake, ``node_id`` is the sender's name, and ``nonce`` its random bytes, which make each ``proof`` (an
 HMAC with the cluster's secret) good for one connection only. ``role`` is always "voter", and nobody reads it.
+
+The *journal* is a replica's Raft log on disk, and the *ledger* is the replicated state machine.
 """
 
 from __future__ import annotations
@@ -28,6 +30,7 @@ HANDSHAKE_FRAME_BYTES_MAX: Final = 1024
 ENTRY_BYTES_MAX: Final = 2 * 1024 * 1024
 """The largest command. Together with APPEND_BYTES of other commands it must fit into a frame."""
 APPEND_BYTES: Final = 1024 * 1024
+"""One message has about so many bytes of commands at most, unless a single command is larger."""
 SNAPSHOT_CHUNK_BYTES: Final = 1024 * 1024
 
 _HEAD: Final = struct.Struct(">IB")
@@ -78,11 +81,14 @@ class AppendEntries(msgspec.Struct, frozen=True, array_like=True, tag="a"):
     """With ``prev_term``: the entry before the first one. The receiver's log must have it."""
     prev_term: Index
     entries: list[tuple[int, bytes]]  # (term, command), for prev_index + 1, prev_index + 2, ...
-    beat: bool  # answer even if there are no entries, or if they are ``stored``
+    beat: bool
+    """Whether this is a heartbeat. The receiver must then answer, even if there are no entries, or if they are
+    ``stored``."""
     saves: bool = False
     """The leader is in economy: it holds back messages that nobody waits for (raft/consensus/economy.py)."""
     stored: bool = False
-    """The leader has synced these entries, and is a majority together with the receiver."""
+    """The leader has synced these entries, and is a majority together with the receiver. So the receiver may count
+    them as committed once it has synced them, and need not answer."""
     storing: bool = False
     """The leader is syncing these entries, and will say ``stored`` next. It needs no answer."""
 
@@ -99,7 +105,8 @@ class AppendReply(msgspec.Struct, frozen=True, array_like=True, tag="r"):
     next_index: Index
     learning: bool = False
     patient: bool = False
-    """The sender need not learn of other nodes' entries at once (raft/consensus/economy.py)."""
+    """The sender need not learn of other nodes' entries at once. So the leader may hold back messages
+    (``AppendEntries.saves``)."""
 
 
 class SnapshotChunk(msgspec.Struct, frozen=True, array_like=True, tag="s"):
@@ -132,7 +139,8 @@ class VoteRequest(msgspec.Struct, frozen=True, array_like=True, tag="v"):
     last_index: Index
     last_term: Index
     pair: bool = False
-    """The cluster surely has two voters only (raft/consensus/membership.py, ``is_pair``)."""
+    """The cluster surely has two voters only. The receiver may then vote even if it has lost its journal, because
+    the candidate has all committed entries."""
 
 
 class Vote(msgspec.Struct, frozen=True, array_like=True, tag="V"):
@@ -147,7 +155,9 @@ class PreVoteRequest(msgspec.Struct, frozen=True, array_like=True, tag="p"):
 
 
 class PreVote(msgspec.Struct, frozen=True, array_like=True, tag="P"):
-    term: Index
+    """Says that the sender has lost its leader, too, and would vote for the node that asked."""
+
+    term: Index  # that of the request which this grants
 
 
 class StaleTerm(msgspec.Struct, frozen=True, array_like=True, tag="o"):
@@ -278,8 +288,10 @@ class FrameReader:
 # --- commands in the log ----------------------------------------------------------------------------------------
 
 PAYLOAD: Final = 0
-"""First byte of a command that the state machine applies. These numbers are PySyncObj's: 1 is a leader's no-op."""
+"""First byte of a command that the state machine applies. These numbers are those of PySyncObj, the Raft library on
+which the engine builds."""
 NO_OP: Final = 1
+"""First byte of a command without effect, such as the first entry of a new leader."""
 MEMBERS: Final = 2
 """First byte of a command with a new list of members (raft/members.py).
 

@@ -1,5 +1,5 @@
-"""What a node needs of the replica of its ledger. Raft fills this port (raft/replica.py), and so does a list of
-commands in a database (raft/stored/replica.py)."""
+"""What a node needs of the replica of its *ledger*, the replicated record of tasks. Raft implements this interface
+(raft/replica.py), and so does a list of commands in a database (raft/stored/replica.py)."""
 
 from __future__ import annotations
 
@@ -24,11 +24,13 @@ class ReplicaPort(Protocol):
         takes too long."""
 
     def want_news(self) -> None:
-        """Asks to learn of other nodes' entries at once, for the next second."""
+        """Asks to learn of other nodes' entries at once, for the next second. A replica may otherwise get them a
+        moment later, to save messages."""
 
     @property
     def saves(self) -> bool:
-        """Whether entries come steadily, and nobody waits for them (raft/consensus/economy.py)."""
+        """Whether the cluster holds back messages, because entries come steadily and no node waits for those of
+        others (raft/consensus/economy.py). The node may then delay its own proposals, too."""
 
     @property
     def members(self) -> tuple[int, Members]:

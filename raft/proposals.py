@@ -1,5 +1,9 @@
 """The proposals of this replica, and their outcomes.
 
+A *proposal* is a command that this node wants in the Raft log. Its *token* identifies it there: our random
+*origin*, and a sequence number. A *link* is the connection to a peer. The *engine* is the Raft implementation,
+which takes the commands from here.
+
 The outcomes are ``Applied``, ``ProposalRefused`` (it is not in the log, and never will be) and ``Unknown`` (it was
 sent, but there was no certain answer in time).
 
@@ -26,10 +30,11 @@ from attrs import define, field
 from oncekeeper.raft.messages import ENTRY_BYTES_MAX, INDEX_MAX, NO_OP, TOKEN_END, command, token_numbers
 
 DEADLINE_STEP_S: Final = 0.02
+"""Deadlines are rounded up to steps of this length, so that one timer serves many proposals."""
 TAKE_BYTES_MAX: Final = 16 * 1024 * 1024
 """One call of ``take`` stops after about so many bytes."""
 PROBE_MS: Final = 10_000
-"""The timeout of the entries without effect that this module proposes."""
+"""The timeout of the no-ops that ``barrier`` and ``new_link`` propose."""
 PAYLOAD_BYTES_MAX: Final = ENTRY_BYTES_MAX - TOKEN_END
 
 
@@ -55,7 +60,8 @@ class Unknown(msgspec.Struct, frozen=True):
 Outcome = Applied | ProposalRefused | Unknown
 
 Key = tuple[int, int]
-"""Under which a proposal was sent: the term, and the number of the link (``Proposals._links_made``)."""
+"""The key under which a proposal was sent: the term, and how many links had been made by then
+(``Proposals._links_made``)."""
 
 
 class Pending(msgspec.Struct, eq=False):
@@ -94,9 +100,9 @@ class Proposals:
     _pending: dict[int, Pending] = field(factory=dict, init=False)
     """All proposals without an outcome, sent or not, by sequence."""
     _pending_bytes = 0
-    """The size of their commands."""
+    """The size of the commands in ``_pending``."""
     _in_flight: dict[Key, int] = field(factory=dict, init=False)
-    """How many of them were sent under each key."""
+    """How many of the proposals in ``_pending`` were sent under each key."""
     _links_made = 0
     """How many links to peers were made since the start."""
     _barrier: Pending | None = field(default=None, init=False)
@@ -105,7 +111,8 @@ class Proposals:
     """The proposals by their deadline, which is counted in steps of DEADLINE_STEP_S."""
     _timer: asyncio.Handle | None = field(default=None, init=False)
     """Fires at the earliest of these deadlines."""
-    # The deadline of _timer. Do not ask the handle for it: uvloop's has no when() if the time had passed already.
+    # The step at which ``_timer`` fires. We cannot ask the handle: uvloop's has no ``when()`` if its time had
+    # passed when it was made.
     _timer_step = 0
     _closed = False
     """Whether the replica has stopped."""
@@ -196,6 +203,7 @@ class Proposals:
         """Sends these proposals again. They were surely not appended: the receiver did not lead their term."""
         lost = []
         for token in tokens:
+            # ``token_numbers`` expects a whole command, which has one byte before its token.
             origin, sequence = token_numbers(b"\0" + token)
             pending = self._pending.get(sequence) if origin == self.origin else None
             if pending is not None and pending.key is not None:
@@ -203,6 +211,8 @@ class Proposals:
         self._send_again(lost)
 
     def restored(self, index: int, term: int) -> None:
+        """Call it when a leader's snapshot has replaced our state. We cannot see which of our sent proposals it
+        contains."""
         self._applied_term = max(self._applied_term, term)
         self.unanswered(f"a snapshot up to index {index} may hold it")
 

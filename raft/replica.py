@@ -1,5 +1,9 @@
 """One replica, as the node uses it: the node proposes bytes, gets their outcome, and reads the status.
 
+The replicated state machine is the *ledger*, the record of tasks. The *engine* decides all of Raft without I/O, and
+this class gives it disk, network, timers and threads. The *store* is the *journal* (the Raft log on disk) and the
+snapshot. A *link* is the connection to a peer, and a *list* is an entry that names the cluster's members.
+
 Every replica applies every entry. So the result of a proposal comes from the proposer's own state machine, and no
 results are sent between nodes. Everything runs on the event loop that called ``start``. Other threads write
 snapshots, and wait for a slow disk (raft/consensus/durability.py). If the engine raises an exception, the replica
@@ -53,9 +57,10 @@ log = logging.getLogger(__name__)
 SWITCH_S: Final = sys.getswitchinterval()
 """How often Python usually switches between threads."""
 BUSY_SWITCH_S: Final = 0.001
-"""The same while one of our threads works."""
+"""How often it switches while one of our threads works, so that the event loop gets its turn sooner."""
 SYNC_POINT_S: Final = 1.0
-"""How often the note of how far the journal is synced is itself made durable."""
+"""After each sync, the journal notes in a small file how far it is synced, so that damage can be told from an
+unfinished write. That file itself is synced only this often."""
 THREADS_MAX: Final = 16
 
 
@@ -86,21 +91,22 @@ class Replica:
     fatal: BaseException | None = field(default=None, init=False)
     """The error that has stopped the replica, if any."""
     _is_initialised = False
-    """Whether this process has recorded on disk that the store is in use, so that its loss would be noticed."""
+    """Whether this process has recorded on disk that the store is in use. Without that record, a store that was
+    deleted would look like a new one, whose node may vote."""
     _engine: Engine | None = field(default=None, init=False)
     """Decides all of Raft. Like ``_transport``, ``_loop`` and ``_proposals``, it is None before the start."""
     _transport: Transport | None = field(default=None, init=False)
     _loop: asyncio.AbstractEventLoop | None = field(default=None, init=False)
     _woken = False
-    """Whether a step of the engine is already scheduled on the loop."""
+    """Whether a *step* (one round of the engine's work) is already scheduled on the loop."""
     _timer: asyncio.TimerHandle | None = field(default=None, init=False)
     """Fires when the engine may need its next step."""
     _timer_at = float("inf")
-    """When it fires. Infinite if there is no timer."""
+    """When ``_timer`` fires, by ``_clock``. Infinite if there is no timer."""
     _reported: tuple[object, ...] = field(default=(), init=False)
     """The facts with which ``_report`` last called ``on_status``."""
     _linked: tuple[str, ...] | None = field(default=None, init=False)
-    """The connected peers. None: not known since a link changed."""
+    """The names of the connected peers, for ``_report``. None: a link has changed, and they must be listed anew."""
     _background: set[asyncio.Future[Any]] = field(factory=set, init=False)
     """The work that threads are doing. ``stop`` waits for it."""
     _threads: ThreadPoolExecutor = field(factory=lambda: ThreadPoolExecutor(THREADS_MAX, "raft"), init=False)
@@ -235,13 +241,15 @@ class Replica:
         return bool(done) and isinstance(waiting.result(), Applied)
 
     def want_news(self) -> None:
-        """Asks to learn of other nodes' entries at once, for the next second (raft/consensus/economy.py)."""
+        """Asks to learn of other nodes' entries at once, for the next second. Under steady traffic, the leader
+        otherwise holds them back for a moment (raft/consensus/economy.py)."""
         if self._engine is not None:
             self._engine.want_news()
 
     @property
     def saves(self) -> bool:
-        """Whether the cluster is in economy: entries come steadily, and no voter waits for those of other nodes."""
+        """Whether the leader holds back messages to save work (*economy*). It does so while entries come steadily,
+        and no voter waits for those of other nodes."""
         return self._engine is not None and self._engine.saves
 
     # --- called by the engine (raft/consensus/base.py, Host) ----------------------------------------------------
@@ -271,7 +279,8 @@ class Replica:
             self.on_restored(index)
 
     def members_changed(self) -> None:
-        # The engine is in the middle of a step, and must not hear of lost links now.
+        # A new list may close links, and the engine must not hear of that in the middle of its step. So do it
+        # later.
         if self._loop is not None:
             self._loop.call_soon(self._follow_members)
 
@@ -279,8 +288,8 @@ class Replica:
         loop = self._loop
         if loop is None:
             return
-        # The thread holds the interpreter lock. By default, the event loop would wait 5 ms for the interpreter at
-        # each system call.
+        # A thread that computes holds the interpreter lock. By default, the event loop would wait 5 ms to get it
+        # back after each system call.
         sys.setswitchinterval(BUSY_SWITCH_S)
         running = loop.run_in_executor(self._threads, work)
         self._background.add(running)
@@ -373,12 +382,14 @@ class Replica:
             lists.append(self._heard_list[1])
         known = {member.name: member for members in lists for member in members.all}
         me = known.pop(config.node_id, None) or Member(config.node_id)
+        # Prefer the addresses in our configuration, which may be other routes to the nodes, such as a proxy.
         ways = {member.name: member.raft for member in config.members.all}
         transport.follow(
             {
                 name: ways.get(name, other.raft) if me.dials(other) else None
                 for name, other in known.items()
-                if not (me.observes and other.observes)  # neither ever leads
+                # Two members that permanently have no vote need no link, because neither ever leads.
+                if not (me.observes and other.observes)
             }
         )
         if self.on_members is not None and self.members[0]:

@@ -1,4 +1,7 @@
-"""The configuration of a replica, and its status."""
+"""The configuration of a Raft replica, and its status.
+
+The *ledger* is the replicated state machine, the *journal* is the Raft log on disk, and a *link* is the connection
+to another replica. An *observer* is a member without a vote."""
 
 from __future__ import annotations
 
@@ -22,7 +25,7 @@ class ReplicaConfig:
     node_id: str
     cluster_id: str
     secret: bytes
-    """Shared by all nodes. Each proves in the handshake of a link that it knows it."""
+    """Shared by all nodes. In the handshake of a link, each side proves that it knows this secret."""
     listen: Address
     """Host and port for the other replicas."""
     members: Members
@@ -33,11 +36,14 @@ class ReplicaConfig:
     unborn: Path | None = None
     """A file outside of ``data_dir`` that exists as long as this replica has never stored anything.
 
-    It shows whether an empty ``data_dir`` is new or was lost (raft/storage/store.py). None: this replica does not
-    use such a file."""
+    If ``data_dir`` is empty and this file is missing, the replica has lost its data, and must not vote
+    (raft/storage/store.py). None: this replica does not use such a file."""
     timings: Timings = field(default_factory=Timings)
+    """Those of heartbeats and elections."""
     links: LinkTimings = field(default_factory=LinkTimings)
+    """The timeouts of connections."""
     limits: Limits = field(default_factory=Limits)
+    """When snapshots are written, and how many entries may wait."""
     server_ssl: SSLContext | None = None
     """With ``client_ssl``: TLS for the links that others open, and for those that we open. None: no TLS."""
     client_ssl: SSLContext | None = None
@@ -69,11 +75,12 @@ class ReplicaStatus(msgspec.Struct, frozen=True, kw_only=True):
     last_index: int = 0
     """The last entry in its log, committed or not."""
     snapshot_index: int = 0
-    """The last entry that its snapshot covers."""
+    """The last entry that its snapshot covers. A Raft replica without a snapshot has 1."""
     has_quorum: bool = False
     """Whether it leads, or has heard from a leader lately."""
     ready: bool = False
-    """Since its start, this replica has applied all that a leader of the present term had committed."""
+    """Whether this replica has caught up once since its start: it has applied all that a leader of its term had
+    committed."""
     pending: int
     """How many of its proposals have no outcome yet."""
     strangers: int = 0
