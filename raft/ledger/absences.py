@@ -3,10 +3,11 @@
     live --silent for its timeout--> absent --no claim is left, or it is known to be dead--> closed
          <--------heard again-------
 
-A *holder* is the session of a node, or the lease of a remote worker; it holds the *claims* to run tasks. An absent
-holder gets no claims and owns no partitions. But its tasks may still run, for a time that each claim carries: its
-*grace*. Only then does the claim become a *suspect*, a task in doubt. Before version 7 no claim has a grace, so
-nobody is ever absent.
+A *holder* is the registration of a node (*session*) or of a remote worker (*lease*) in the *ledger*, the replicated
+record of tasks. It holds the *claims* to run tasks, and must be renewed before its ``expires_ms``, by the ledger's
+own clock. An absent holder gets no claims and owns no partitions. But its tasks may still run, for a time that each
+claim carries: its *grace*. Only after that time does the claim become a *suspect*, a task in doubt. Before version
+7 no claim has a grace, so nobody is ever absent.
 """
 
 from __future__ import annotations
@@ -21,7 +22,8 @@ from oncekeeper.raft.ledger.worker_codes import forget_codes
 GRACES_SINCE = 7
 """The first version of the ledger in which claims have a grace."""
 DRIFT_PARTS = 50
-"""The holder's clock may be slower than the leader's by one part in so many."""
+"""The holder's clock may be slower than the leader's by one part in so many. The ledger waits that much longer than
+the grace, so that the holder has surely killed the task."""
 
 Holder = Session | WorkerLease
 
@@ -36,7 +38,8 @@ def absent_named(state: LedgerState, name: str) -> Holder | None:
 
 
 def lose(state: LedgerState, holder: Holder) -> None:
-    """Takes the right to start from a silent holder, and puts the claims in doubt whose grace is over."""
+    """Makes a silent holder absent, and puts those claims in doubt whose grace is over. Closes it if no claim is
+    left."""
     claims = open_claims(state, holder.session)
     over = [(ids, claim) for ids, claim in claims if deadline_ms(holder, claim) <= state.now_ms]
     if len(over) == len(claims):
@@ -71,6 +74,7 @@ def resume(state: LedgerState, holder: Holder) -> None:
 
 
 def abandon(state: LedgerState, command: Abandon) -> Done | Gone:
+    """Closes an absent holder before its graces are over, because a person knows that it runs nothing any more."""
     if (holder := state.absent.get(command.session)) is None:
         return Gone(command.session)
     close(state, holder, "lapsed")
@@ -88,7 +92,7 @@ def close(state: LedgerState, holder: Holder, why: str) -> None:
     if left := state.open.pop(holder.session).count:
         raise LedgerCorrupt(f"session {holder.session} was closed with {left} claims that no map holds")
     if isinstance(holder, WorkerLease) and len(state.codes) > 1:
-        forget_codes(state)
+        forget_codes(state)  # the lists of handlers that no remote worker declares any more
 
 
 def _unlist(state: LedgerState, holder: Holder) -> None:

@@ -1,8 +1,8 @@
 """The people and programs that may use the cluster: each has a name, a role, and a digest of its key.
 
-The ledger only keeps them. What a role may do, and how a key is proved, is decided by the nodes' HTTP API
-(node/http/server.py). Each node asks its own replica. So a key that was taken away is refused as soon as the node
-has applied the entry, and people can still sign in while there is no majority.
+The *ledger*, the cluster's replicated state, only keeps them. What a role may do, and how a key is proved, is
+decided by the nodes' HTTP API (node/http/server.py). Each node asks its own replica. So a key that was taken away
+is refused as soon as the node has applied the entry, and people can still sign in while there is no majority.
 """
 
 from __future__ import annotations
@@ -15,7 +15,8 @@ from oncekeeper.raft.ledger.state import LedgerState
 ACCESS_MAX = 1000
 ROLE_CHARS_MAX = 40
 QUEUES_SINCE = 6
-"""From this version on, a role may be long enough to name the queues of a worker."""
+"""From this version of the ledger on, a role may be long enough to list the queues that a remote worker may
+serve."""
 ROLE_WITH_QUEUES_CHARS_MAX = 2000
 DIGEST_BYTES = 32
 

@@ -1,4 +1,4 @@
-"""The commands Claim, Extend and Settle: a session claims ids, and closes its claims.
+"""The commands Claim, Extend and Settle: a node asks for the right to run tasks, and reports how they ended.
 
     new, waiting  --Claim-->    claimed
     claimed       --DONE-->     executed
@@ -8,20 +8,27 @@
     claimed       --DOUBT-->    suspect
 
 A *claim* is the right to run a task. A node asks for it in the name of its *session*, its registration in the
-ledger, and *settles* it with the result of the attempt. A *suspect* is a task in doubt. An id's *value* is its
-state in the ledger; None if it is new or executed. An answer is a list of *spans*, each with the outcome for some
-neighbouring ids.
+*ledger* (the replicated record of tasks), and *settles* it with the result of the attempt. A *suspect* is a task of
+which nobody knows whether it took effect. A task's *past* is what the ledger remembers of its earlier attempts. A
+variable ``value`` is an id's state in the ledger; None if the id is new or executed.
 
-A session may also claim ids for a remote worker. Then the worker's lease holds the claim, and any node may settle
-it in the lease's name (raft/ledger/leases.py).
+An answer is a list of *spans*, which ``put`` appends: (count of ids, outcome, fence, detail). The *detail* is the
+attempt for GRANTED and STALE (the command names another attempt), the holder for HELD (claimed by another), and the
+milliseconds to wait for EARLY and LIMITED.
 
-A claim may be granted only in part, because a limit allows no more (raft/ledger/limits.py), or because a
-task has no permit under its rule of ``per`` (raft/ledger/values.py).
+A session may also claim ids for a remote worker. Then the worker's own registration, its *lease*, holds the claim,
+and any node may settle it in the lease's name (raft/ledger/leases.py).
 
-The *fence* of a claim is the index of the ledger's entry that granted it. One entry never grants an id twice: if
-the same entry freed the id, the claim gets EARLY. So the fences of an id strictly grow. A settle closes only the
-claim whose fence and session it names. If that claim has become a suspect meanwhile, the settle counts as
-*testimony*, its holder's report of what happened (raft/ledger/suspects.py).
+A claim may be granted only in part. The limit of a queue or handler (a *scope*) may allow no more
+(raft/ledger/limits.py). Or the handler limits or orders the tasks of each customer or the like (its option
+``per``), and a task lacks the *permit* for that (``state.values``, raft/ledger/values.py).
+
+The *fence* (fencing token) of a claim is the index of the ledger's entry that granted it. One entry never grants an
+id twice: if the same entry freed the id, the claim gets EARLY. So the fences of an id strictly grow. A settle
+closes only the claim whose fence and session it names. If that claim has become a suspect meanwhile, the settle
+counts as *testimony*, its holder's report of what happened (raft/ledger/suspects.py).
+
+Old entries must replay as they did, so later rules ask for the ledger's version. Version 2 brought the limits.
 """
 
 from __future__ import annotations
@@ -63,7 +70,8 @@ from oncekeeper.raft.ledger.suspects import HolderReport, standing, take_report
 from oncekeeper.raft.ledger.value_table import VALUES_SINCE
 
 AFTER_SINCE = 7
-"""From this version on, a claim can depend on the settlements before it in its entry (``Claim.after``)."""
+"""From this version on, a claim can name tasks that must be executed (``Claim.after``). So a node can settle a task
+and claim the one that waits for it in the same entry."""
 _REPORTS = {
     Result.DONE: HolderReport(Fact.FINISHED),
     Result.RELEASED: HolderReport(Fact.NEVER_STARTED),
@@ -73,12 +81,13 @@ _REPORTS = {
 
 
 def claim(state: LedgerState, command: Claim) -> Answered:
-    note_work(state)
+    note_work(state)  # a clock that has stood still must not catch up on the time before this command
     ids = command.ids
     total = state.check_ids("ids", ids)
     check_number("attempt", command.attempt, 0, 2**31)
     check_fingerprints(state, command.fingerprints, total)
     if state.version >= GRACES_SINCE:
+        # The grace is how long the tasks may run on after their holder has gone silent, before they are suspects.
         check_number("grace_ms", command.grace_ms, 0, state.settings.retry_delay_ms_max)
     if command.after is not None and state.version >= AFTER_SINCE:
         state.check_ids("after", command.after)
@@ -105,7 +114,9 @@ def claim(state: LedgerState, command: Claim) -> Answered:
             return Answered(tuple(spans))
         check_number("start_within_ms", command.start_within_ms, 0, START_WITHIN_MS_MAX)
     if command.revision == ANY_REVISION and state.version >= FIRSTS_SINCE:
-        state.firsts.note_unknown(state.index, state.wall_ms)  # a recovery names no fingerprints
+        # Only a recovery from a backup names ANY_REVISION. Its claims have no fingerprints (see ``_claim_parts``),
+        # so the ledger notes that a task claimed until now may have run without one.
+        state.firsts.note_unknown(state.index, state.wall_ms)
     if command.scopes and state.version >= 2:
         _claim_limited(state, command, spans)
     else:
@@ -114,6 +125,9 @@ def claim(state: LedgerState, command: Claim) -> Answered:
 
 
 def _claim_limited(state: LedgerState, command: Claim, spans: list[Span]) -> None:
+    """Claims under limits. Sessions that were refused wait in one queue, the oldest task first. A ``Waiter`` is one
+    pool of workers (``lane``) of a session, and its ``LimitTicket`` is its place, which ends unless it asks
+    again."""
     limits = state.limits
     if any(scope not in limits.by_scope for scope in command.scopes):
         reject("scopes must have a limit each")
@@ -139,9 +153,11 @@ class _Budget:
     left: int
     """How many more ids the limits allow."""
     wait_ms: int
-    """If they allow none: when the node should ask again. 0: when another task has ended."""
+    """If they allow none: after how long the node should ask again. 0: when another task has ended."""
     granted: int = 0
+    """How many ids were granted under limits. It stays 0 for a claim without scopes."""
     refused: int = 0
+    """How many ids the limits have refused. Those that lack a permit do not count."""
 
 
 def _grant(
@@ -152,7 +168,8 @@ def _grant(
     old: Waiting | None,
     spans: list[Span],
 ) -> None:
-    """Grants as many of the ids as the limits allow. ``part``: the ids and their number."""
+    """Grants those of the ids that have a permit or need none, as far as the limits allow. ``part``: the ids and
+    their number. ``old``: their state; None if they are new."""
     if not (command.needs_permit and state.version >= VALUES_SINCE):
         _grant_within(state, command, budget, part, old, spans)
         return
@@ -192,7 +209,10 @@ def _grant_within(
 
 
 def _claim_parts(state: LedgerState, command: Claim, budget: _Budget, spans: list[Span]) -> None:
-    if command.attempt <= 1 and bind_all_new(state, command.ids, command.fingerprints):
+    """The task log may have several submits of one id, with different arguments, and only one of them may run. So a
+    claim names a checksum (*fingerprint*) of each task. The first claim *binds* the id to its fingerprint, and a
+    claim with another one is answered STALE."""
+    if command.attempt <= 1 and bind_all_new(state, command.ids, command.fingerprints):  # the usual case
         _grant(state, command, budget, (command.ids, len(command.ids)), None, spans)
         return
     for ids, count, may_go_on in bind(state, command.ids, command.fingerprints):
@@ -215,6 +235,8 @@ def _claim_ids(state: LedgerState, command: Claim, ids: Ids, budget: _Budget, sp
             continue
         outcome, shown, detail = _claimable(state, command, value)
         if outcome is Outcome.GRANTED and isinstance(value, Waiting):
+            # A person may have rescheduled the task. That time is by the wall clock, unlike the ``due_ms`` that
+            # ``_claimable`` has checked, which is by the ledger's own clock.
             for some, number, early_ms in state.steering.early(part, count, state.wall_ms):
                 if early_ms:
                     put(spans, number, Outcome.EARLY, 0, early_ms)
@@ -227,7 +249,9 @@ def _claim_ids(state: LedgerState, command: Claim, ids: Ids, budget: _Budget, sp
 def _claimable(state: LedgerState, command: Claim, value: TaskValue) -> tuple[Outcome, int, int]:
     """Returns the answer (outcome, fence, detail) of a Claim to an id with this value."""
     if isinstance(value, OpenClaim):
-        # A claim for a lease is never granted twice, because two nodes would send the task to the worker.
+        # A session that asks again for its own claim gets the same fence, because that node knows whether it has
+        # started the task. A claim for a lease is never granted twice, because two nodes would send the task to the
+        # worker.
         if not value.session == command.session == _holder(state, command):
             return Outcome.HELD, 0, value.session
         if command.attempt not in (0, value.attempt):
@@ -246,6 +270,8 @@ def _claimable(state: LedgerState, command: Claim, value: TaskValue) -> tuple[Ou
 
 
 def extend(state: LedgerState, command: Extend) -> Answered:
+    """A program outside of the cluster has fetched these claimed tasks from a node, and that node has given it more
+    time. The ledger notes the time, because the program runs on if the node is lost."""
     state.check_ids("ids", command.ids)
     check_number("ms", command.ms, 1, state.settings.retry_delay_ms_max)
     spans: list[Span] = []
@@ -259,7 +285,8 @@ def extend(state: LedgerState, command: Extend) -> Answered:
 
 
 def _away(state: LedgerState, ids: Ids, fence: int, ms: int) -> None:
-    """Remembers that a program outside of the cluster may run these tasks for ``ms`` from now on."""
+    """Remembers that a program outside of the cluster might still be running these tasks for ``ms`` from now on. If
+    they become suspects, no policy or check resolves them before then."""
 
     def longer(past: Past) -> Past:
         before_ms = past.away_until_ms if past.away_fence == fence else 0
@@ -269,7 +296,7 @@ def _away(state: LedgerState, ids: Ids, fence: int, ms: int) -> None:
 
 
 def settle(state: LedgerState, command: Settle) -> Answered:
-    note_work(state)
+    note_work(state)  # as in ``claim``
     total = 0
     for settlement in command.settlements:
         total += state.check_ids("settlements.ids", settlement.ids)
@@ -286,10 +313,12 @@ def settle(state: LedgerState, command: Settle) -> Answered:
 
 
 def _settle_overruled(state: LedgerState, session: int, settlement: Settlement) -> None:
-    """Takes a settlement for claims that were already resolved as "not executed"."""
+    """Takes a settlement for *overruled* claims: they became suspects, and were resolved as "not executed" while
+    their holder was silent."""
     fact = _report_of(state, settlement).fact
-    # The ledger takes one last report about such a claim, and then forgets it. A plain DOUBT must not be that
-    # report: a node sends it ahead of its remote worker's testimony.
+    # The ledger takes one last report about such a claim, and then forgets the claim. A DOUBT that says only
+    # "started" or "unknown" must not be that report: a node sends it before its remote worker's testimony arrives,
+    # which may say "finished".
     if fact not in (Fact.STARTED, Fact.UNKNOWN):
         hear_late(state, session, settlement.fence, settlement.ids, fact)
 
@@ -350,6 +379,8 @@ def _doubt(state: LedgerState, settlement: Settlement, ids: Ids, count: int, cla
         attempt=claim.attempt,
         why="doubt",
         since_ms=state.now_ms,
+        # The DOUBT is the testimony of this start (*incarnation*) of the holder. Each start may testify once, and a
+        # later one may learn more from what the workers have left on disk.
         testified=(session.incarnation,),
     )
     state.move(ids, count, claim, suspect)
@@ -359,6 +390,8 @@ def _doubt(state: LedgerState, settlement: Settlement, ids: Ids, count: int, cla
 
 
 def _fact_of_doubt(state: LedgerState, settlement: Settlement) -> Fact:
+    """Returns what a DOUBT says of the attempt: it STARTED; it is UNKNOWN whether it started; or it started and
+    RAN_ON past its deadline, because its machine was frozen."""
     if settlement.lost is Lost.RAN_ON:
         return Fact.RAN_ON
     is_unknown = settlement.lost is Lost.UNKNOWN and state.version >= PASTS_SINCE
@@ -373,6 +406,8 @@ def _report_of(state: LedgerState, settlement: Settlement) -> HolderReport:
 
 
 def _remember_doubt(state: LedgerState, settlement: Settlement, ids: Ids) -> None:
+    # The task died in a process that it SHARED with other tasks. It may be the cause, so from now on it runs apart,
+    # in a process of its own.
     if settlement.lost is Lost.SHARED:
         state.remember(ids, lambda past: replace(past, runs_apart=True))
     if settlement.delay_ms:
@@ -390,6 +425,7 @@ def _settle_late(
     taken = take_report(state, ids, count, suspect, suspect.incarnation, _report_of(state, settlement))
     if not taken:
         return Outcome.FENCED
+    # The report counts in both cases. LAPSED also tells the node that its session has ended.
     return Outcome.SETTLED if state.holder(session) else Outcome.LAPSED
 
 

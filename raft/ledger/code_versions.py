@@ -1,8 +1,9 @@
 """Which of the application's versions is the newer one, and which node runs which. Version 8.
 
-A version that the ledger sees for the first time is the newest. It keeps that *rank* when its last node or remote
-worker has gone. So a node that restarts with old code in the middle of a deploy does not look like the next deploy.
-The leader decides by the ranks which schedules there are (node/leader/declared_schedules.py).
+A version (a *code*) is known by a digest. One that the *ledger*, the cluster's replicated state, sees for the first
+time is the newest, and gets the highest *rank*. It keeps its rank when its last node or remote worker has gone. So
+a node that restarts with old code in the middle of a deploy does not look like the next deploy. The leader decides
+by the ranks which schedules there are (node/leader/declared_schedules.py).
 """
 
 from __future__ import annotations
@@ -15,10 +16,11 @@ from oncekeeper.raft.ledger.records import NodeCode, WorkerLease
 from oncekeeper.raft.ledger.state import LedgerState
 
 RANKS_SINCE: Final = 8
+"""The first version of the ledger's rules that keeps ranks."""
 RANKS_MAX: Final = 256
 """So many versions are remembered after their nodes and workers have gone."""
-VERSION_BYTES: Final = 16
-CODE_BYTES_MAX: Final = 1 << 20
+VERSION_BYTES: Final = 16  # of a version's digest
+CODE_BYTES_MAX: Final = 1 << 20  # of a version's encoded list of handlers
 
 
 def declare(state: LedgerState, command: Declare) -> Done:
@@ -29,12 +31,14 @@ def declare(state: LedgerState, command: Declare) -> Done:
     check_name("app", command.app)
     check_number("the length of code", len(command.code), VERSION_BYTES, VERSION_BYTES)
     check_number("the length of handlers", len(command.handlers), 1, CODE_BYTES_MAX)
-    # Each container has a new name. A node that comes back declares its code again.
+    # Forget the nodes that have gone. Nodes without disks get a new name at each start, so the table would grow for
+    # ever. A node that comes back declares its code again.
     running = running_nodes(state)
     state.code_of = {node: code for node, code in state.code_of.items() if node in running}
     state.code_of[command.node] = command.code
     state.node_codes[command.code] = NodeCode(command.app, command.handlers, _rank(state, command.code))
-    # The newest version of an application stays, so that the leader can tell when it is missing.
+    # The newest version of an application stays even if no node runs it, so that the leader can tell that it is
+    # missing.
     by_rank = sorted(state.node_codes.items(), key=lambda each: each[1].rank)
     newest = {code.app: digest for digest, code in by_rank if digest in state.ranks}
     kept = {*state.code_of.values(), *newest.values()}
@@ -44,14 +48,15 @@ def declare(state: LedgerState, command: Declare) -> Done:
 
 
 def running_nodes(state: LedgerState) -> set[str]:
-    """Returns the nodes whose session is live or absent."""
+    """Returns the nodes that are live, or are silent but may still run tasks."""
     absent = (each.node for each in state.absent.values() if not isinstance(each, WorkerLease))
     return {*state.session_of, *absent}
 
 
 def rank_of_worker(state: LedgerState, code: bytes, source: str) -> int:
-    """Returns the rank of a remote worker's version, and remembers it."""
-    for lease in state.all_leases():  # it may be from before version 8
+    """Returns the rank of a remote worker's version, and remembers it. The version is the digest of its handlers
+    (``code``) together with that of its ``source``."""
+    for lease in state.all_leases():  # a worker that joined before version 8 has no rank here yet
         state.ranks.setdefault(lease.code + lease.source.encode(), state.codes[lease.code].rank)
     rank = _rank(state, code + source.encode())
     _forget_ranks(state)

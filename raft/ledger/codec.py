@@ -1,6 +1,7 @@
 """The ledger's byte formats: proposals, as they are sent and stored in the journal, and the header of a snapshot.
 
-A proposal is one version byte and then MessagePack, which is decoded straight into the types of
+The *ledger* is the cluster's replicated state machine, and a *proposal* is a batch of commands for it: one Raft
+entry. A proposal is one version byte and then MessagePack, which is decoded straight into the types of
 raft/ledger/commands.py. Bytes that are no well-typed ``Proposal`` raise ``CodecError``, which says why. Nothing is
 unpickled, the bytes contain no class names, and lengths are checked against a limit before they are used.
 
@@ -20,7 +21,8 @@ from oncekeeper.dedup.byte_reader import ByteReader
 from oncekeeper.raft.ledger.commands import Proposal
 
 PROPOSAL_VERSION = 1
-PROPOSAL_BYTES_MAX = 32 * 1024 * 1024  # 1,048,576 keyed ids are 18 MiB
+PROPOSAL_BYTES_MAX = 32 * 1024 * 1024
+"""Room for the largest command: 1,048,576 hashed idempotency keys are 18 MiB."""
 
 _SNAPSHOT_MAGIC = b"OKsnap"
 _SNAPSHOT_HEAD = struct.Struct(">6sBQI")

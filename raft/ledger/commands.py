@@ -1,9 +1,10 @@
 """The commands that the ledger takes, and the answers and events that it returns.
 
-Everything here is frozen data. A ``Proposal`` holds a batch of commands; the codec (raft/ledger/codec.py) turns it
-into versioned bytes. Each command gets one answer, in the same order. An answer about many ids is a list of
-``Span``s: each gives one outcome for a number of neighbouring ids (dedup/ids.py), so that a large batch costs few
-operations.
+The *ledger* is the replicated record of who may run which task, and how tasks have ended. Everything here is frozen
+data. A ``Proposal`` holds a batch of commands, and is one *entry* of the Raft log; the codec (raft/ledger/codec.py)
+turns it into versioned bytes. Each command gets one answer, in the same order. An answer about many ids is a list
+of ``Span``s: each gives one outcome for a number of neighbouring ids (dedup/ids.py), so that a large batch costs
+few operations.
 
 These fields mean the same wherever they occur:
 
@@ -16,10 +17,13 @@ These fields mean the same wherever they occur:
 
 A *claim* is the right to run a task, and its *holder* is the session or lease that has it. To *settle* is to close
 a claim with a result. A *suspect* is a task in doubt, because its holder was lost. *Testimony* is that holder's
-report from its own records, and a *resolution* (``Rule``) is anybody else's decision. With ``per``, a task needs a
-*permit* for its *value*, such as one customer. A *parked* message is stored apart, for a person's retry. A *range
-id* is a number; other ids are hashes of idempotency keys. A holder is *absent* if it is silent, and its claims are
-not in doubt yet.
+report from its own records, and a *resolution* (``Rule``) is anybody else's decision. A holder that has gone silent
+is *absent* while its tasks may still run, and *lapses* after that. A handler's option ``per`` names some arguments,
+a task's *value*, such as one customer. Such a task needs a *permit* under the value's limits or order. With
+``unique`` or ``debounce``, tasks of a value are *merged*: one runs, and *stands for* the others. A *parked* message
+is stored apart, for a person's retry. A *range id* is a number; other ids are hashes of idempotency keys. A
+*firing* is one time at which a schedule submits its task. A *recovery* rebuilds the ledger after its last changes
+were lost.
 
 "Version N" says from which version of the ledger's rules on a command or field counts.
 """
@@ -47,10 +51,12 @@ class Outcome(IntEnum):
     HELD = 3  # a live session has claimed it; detail = that session
     SUSPECT = 4  # fence = the lost claim's fence
     CANCELLED = 5
-    DEAD = 6
-    STALE = 7  # the claim names an attempt other than the next; detail = the next attempt
+    DEAD = 6  # it is a dead letter
+    STALE = 7
+    """The claim names an attempt other than the next; detail = the next attempt. Or the id belongs to another
+    submit (``Claim.fingerprints``); detail = 0."""
     EARLY = 8  # a retry that is not due, or an id that this entry freed; detail = ms of ledger time to wait
-    UNALLOCATED = 9  # a range id outside every allocated range
+    UNALLOCATED = 9  # a range id that no client was given (AllocateIds)
     LAPSED = 10  # the session is not live; if the command was a settle, it was taken as testimony
     FENCED = 11  # a settle, testimony or resolution names another fence than the ledger has
     SETTLED = 12  # the command was accepted, and did what it asks for
@@ -72,7 +78,8 @@ class Result(IntEnum):
 
 
 class Fact(IntEnum):
-    """What the work journal of the claim's node says about the task."""
+    """What a holder's *work journal* says about a task. In that file, workers mark the start and the end of each
+    task."""
 
     NEVER_STARTED = 1
     STARTED = 2
@@ -88,9 +95,9 @@ class Lost(IntEnum):
     """Why a claim is closed as DOUBT. Version 6."""
 
     STARTED = 0  # the task had started, and nobody knows how it ended
-    SHARED = 1  # its process died, and that process also ran other tasks
+    SHARED = 1  # it shared a process that died. From now on it gets a process of its own
     UNKNOWN = 2  # nobody knows whether it has ever started
-    RAN_ON = 3  # as the fact of this name. Version 8
+    RAN_ON = 3  # as Fact.RAN_ON. Version 8
 
 
 class Verdict(IntEnum):
@@ -130,12 +137,14 @@ class Heartbeat(msgspec.Struct, frozen=True, array_like=True, tag="H"):
     """Renews a session."""
 
     session: int
-    speaks: int = 1  # as in Join; repeated here, because snapshots of version 1 do not hold it
+    speaks: int = 1
+    """As in Join. It is repeated here, because a replica that starts from a snapshot does not have the Join."""
     checked: int = 0  # the index of its ledger when the node computed ``checksum``; 0: none computed yet
     checksum: bytes = b""
     """A digest of that ledger, by which the nodes notice if their ledgers differ."""
     queues: tuple[str, ...] = ()  # as in Join
-    offers: bytes = b""  # its ready tasks that other nodes may run. Only nodes read them
+    offers: bytes = b""
+    """The node's ready tasks that other nodes may run for it, encoded. The ledger only passes this on."""
 
 
 class Leave(msgspec.Struct, frozen=True, array_like=True, tag="L"):
@@ -154,13 +163,19 @@ class Enlist(msgspec.Struct, frozen=True, array_like=True, tag="EN"):
     """The lease that the worker has; 0: it asks for a new one."""
     queues: tuple[str, ...] = ()  # whose tasks the worker takes; empty: those of all queues
     code: bytes = b""  # a digest of ``handlers`` and ``scope``
-    handlers: bytes = b""  # only nodes read them; may be empty if the ledger has this code
-    scope: tuple[str, ...] = ()  # the queues whose handlers its token may declare; empty: all
+    handlers: bytes = b""
+    """The encoded list of the worker's handlers. The ledger only stores it for the nodes. It may be empty if the
+    ledger has this ``code`` already."""
+    scope: tuple[str, ...] = ()
+    """The queues whose handlers the worker may declare, by the access key with which it has signed in. Empty:
+    all."""
     host: str = ""
     """With ``release``: its machine's name and its release of Oncekeeper, for people."""
     release: str = ""
     source: str = ""  # a digest of its application's source, for people
-    resumes: bool = False  # whether it can go on under a lease that was absent. Version 7
+    resumes: bool = False
+    """Whether the worker has kept its tasks running while its lease was absent, and can go on under that lease.
+    Version 7."""
 
 
 class Keep(msgspec.Struct, frozen=True, array_like=True, tag="KP"):
@@ -193,11 +208,12 @@ class Advance(msgspec.Struct, frozen=True, array_like=True, tag="A"):
     """
 
     timekeeper: str
-    """The node that has measured the time."""
+    """The node that has measured the time, which is the leader."""
     elapsed_ms: int
     """How much time has passed since its last Advance."""
     database_ms: int = 0
-    """Version 8, from containers: the time of the database's clock (raft/ledger/standstills.py)."""
+    """Only from nodes without disks: the time of their database's clock. Ledger time stands still while no such
+    node runs, and catches up by this clock (raft/ledger/standstills.py). Version 8."""
     after_ms: int = 0
     """The ``database_ms`` of the last Advance that the proposer has seen. If the ledger has another one by now,
     this command has waited too long, and its ``database_ms`` is ignored."""
@@ -207,7 +223,7 @@ class RaiseVersion(msgspec.Struct, frozen=True, array_like=True, tag="W"):
     """Makes the ledger follow the rules of ``version`` from this entry on (raft/ledger/versions.py).
 
     Rejected if ``sessions`` does not name every live session. The command must be alone in its proposal, and the
-    log entry must be of the kind VERSION (raft/messages.py).
+    log entry must be of the kind VERSION, at which programs that know no versions stop (raft/messages.py).
     """
 
     version: int
@@ -233,23 +249,31 @@ class Claim(msgspec.Struct, frozen=True, array_like=True, tag="C"):
     ids: Ids
     attempt: int = 0  # 0: the next attempt, whatever its number
     scopes: tuple[str, ...] = ()  # the limits that apply, such as "queue:mail" (raft/ledger/limits.py)
-    revision: int = 0  # the last change of the limits that the node knew. Version 2
-    start_within_ms: int = 0  # how long after it proposed this the node may start the tasks. Version 2
-    lane: int = 0  # for which of the node's pools of workers (raft/ledger/limit_queue.py). Version 6
+    revision: int = 0
+    """The index of the last entry that changed a limit, as far as the node knew. If there is a later one,
+    ``scopes`` may be wrong, and the claim is answered LIMITED. Version 2."""
+    start_within_ms: int = 0
+    """How long after proposing this the node may still start the tasks. A rate counts their starts for that much
+    longer. Version 2."""
+    lane: int = 0
+    """The number of the node's pool of workers that would run the tasks. Each pool waits for a limit by itself
+    (raft/ledger/limit_queue.py). Version 6."""
     since_ms: int = 0
-    """Since when the oldest task could run. It decides the order in which sessions wait for a limit. Version 6."""
+    """Since when the first task could run (wall clock), less a long time for each level of its priority. Sessions
+    that wait for a limit are served in this order. Version 6."""
     rank: int = 0
     """Orders claims with the same ``since_ms``. Version 6."""
     lease: int = 0  # the remote worker that shall hold the claim; 0: the session holds it. Version 6
     needs_permit: bool = False
     """Whether each task is granted only if it has a permit for its value (``Admit``). Version 6."""
-    grace_ms: int = 0  # how long the tasks may run after their holder's lease has ended. Version 7
+    grace_ms: int = 0
+    """How long the tasks may run on if their holder goes silent. Only after that are they suspects. Version 7."""
     after: Ids | None = None  # the claim is rejected unless all of these are executed. Version 7
     fingerprints: tuple[bytes, ...] | None = None
-    """The log may have several submits of one id, with different arguments. Only the first may run. So the claim
-    has a checksum of each task (dedup/first_submits.py), and gets STALE for an id for which the ledger knows
-    another. Empty: STALE for each id for which it knows any. None: the log has only one submit of each id. Version
-    8."""
+    """The task log may have several submits of one id, with different arguments, and only the first may run. So the
+    claim has a checksum of each task (dedup/first_submits.py), and gets STALE for an id for which the ledger knows
+    another. Empty: the node has computed none, and gets STALE for each id for which the ledger knows one. None:
+    this task log has only one submit of each id. Version 8."""
 
 
 class Admit(msgspec.Struct, frozen=True, array_like=True, tag="AD"):
@@ -260,16 +284,23 @@ class Admit(msgspec.Struct, frozen=True, array_like=True, tag="AD"):
     ids: Ids
     handler: str
     rule: ValueRule
-    keys: bytes  # the key of each task's value, one after the other
+    keys: bytes
+    """The *key* of each task's value: a hash of 16 bytes. They follow each other without a gap."""
     partition: int
     offsets: tuple[int, ...]
-    """With ``partition``: where each task stands in the log."""
+    """With ``partition``: where each task stands in the task log."""
     times_ms: tuple[int, ...] = ()  # only with debounce: when each task was submitted (wall clock)
     parents: tuple[TaskId, ...] = ()
-    """For each task the one whose handler has submitted it, or 0. Empty if none has a parent. Version 7."""
-    queue: str = ""  # only with unique="waiting". Version 7
-    submits: tuple[SubmitTimes, ...] = ()  # one for each task, if the rule merges. Version 8
-    expires_ms: int = 0  # the handler's ``expires``, if the rule merges. Version 8
+    """For each task, the task whose handler has submitted it, or 0. Empty if none has a parent. A task is not
+    merged into its own parent. Version 7."""
+    queue: str = ""
+    """The tasks' queue; only with ``unique="waiting"``. They are not merged into a task that waits in a paused
+    queue, unless theirs is paused, too. Version 7."""
+    submits: tuple[SubmitTimes, ...] = ()
+    """For each task, when it was submitted and whether it has waited; only if the rule merges. Version 8."""
+    expires_ms: int = 0
+    """The handler's ``expires``: after how long a task that has not started is cancelled; 0: never. Only if the
+    rule merges. Version 8."""
     fingerprints: tuple[bytes, ...] | None = None  # as in Claim. Version 8
 
 
@@ -281,8 +312,9 @@ class Expire(msgspec.Struct, frozen=True, array_like=True, tag="EX"):
 
 
 class NoteStrays(msgspec.Struct, frozen=True, array_like=True, tag="NS"):
-    """Records that tasks of this order may be *strays* for ``ms`` from now on: they were submitted without their
-    rule, so they may stand in any partition. ``ms`` 0: a search has found none. Version 8."""
+    """Tells all nodes to search for *strays* of this order, for ``ms`` from now on. Those are ordered tasks whose
+    submitter did not know their rule, so they may stand in any partition. ``ms`` 0 only records that a search was
+    made, and has found none. Version 8."""
 
     order: str
     """The name of the order (``ValueRule.ordered``)."""
@@ -290,14 +322,15 @@ class NoteStrays(msgspec.Struct, frozen=True, array_like=True, tag="NS"):
 
 
 class NoteLostMerges(msgspec.Struct, frozen=True, array_like=True, tag="LM"):
-    """A recovery tells into which tasks others may have been merged (raft/ledger/lost_leads.py). Version 8."""
+    """A recovery may not know into which task another was merged. With this it names all possible ones, so that
+    tasks which wait for the merged one wait for them, too (raft/ledger/lost_leads.py). Version 8."""
 
     merges: tuple[LostMerge, ...]
 
 
 class DoubtRuns(msgspec.Struct, frozen=True, array_like=True, tag="DR"):
-    """A recovery tells that runs of workflows may have gone further than their histories say
-    (raft/ledger/run_doubts.py). Version 8."""
+    """A recovery tells that runs of workflows may have gone further than their restored histories say. The further
+    steps of these runs then count as in doubt (raft/ledger/run_doubts.py). Version 8."""
 
     before_ms: int  # the runs that were submitted before this time (wall clock)
 
@@ -307,7 +340,8 @@ class TrustRuns(msgspec.Struct, frozen=True, array_like=True, tag="TR"):
 
 
 class ChangeRule(msgspec.Struct, frozen=True, array_like=True, tag="CU"):
-    """The permits of these tasks get this rule, if they do not run and theirs is like it. Version 7."""
+    """After a deploy: the permits of these tasks get this rule, if the tasks do not run, and their rule differs
+    only in numbers or ``if_dead``. Version 7."""
 
     ids: Ids
     rule: ValueRule
@@ -319,7 +353,9 @@ class Settlement(msgspec.Struct, frozen=True, array_like=True):
     fence: int
     ids: Ids
     result: Result
-    delay_ms: int = 0  # RETRY: until the next attempt. DOUBT: how long a program elsewhere may still run it
+    delay_ms: int = 0
+    """With RETRY: the time until the next attempt. With DOUBT: how long a program outside of the cluster, which has
+    fetched the task, might still be running it."""
     lost: Lost = Lost.STARTED  # DOUBT only
 
 
@@ -365,7 +401,8 @@ class Rule(msgspec.Struct, frozen=True, array_like=True, tag="R"):
     gave_up: bool = False  # NOT_EXECUTED: the handler said that another try would not help. Version 6
     failed: bool = False  # NOT_EXECUTED: the handler has failed, which uses up a retry. Version 6
     may_repeat: bool = False
-    """NOT_EXECUTED: if the lost attempt finishes after all, that does no harm. Version 8."""
+    """NOT_EXECUTED: if the lost attempt finishes after all, that does no harm, and no person need be told. Version
+    8."""
 
 
 class Dismiss(msgspec.Struct, frozen=True, array_like=True, tag="DM"):
@@ -380,9 +417,11 @@ class Dismiss(msgspec.Struct, frozen=True, array_like=True, tag="DM"):
 
 
 class Extend(msgspec.Struct, frozen=True, array_like=True, tag="Y"):
-    """Records that a program elsewhere may run these claimed tasks for ``ms`` from now on. Version 6.
+    """Records that a program outside of the cluster, which has fetched these claimed tasks from a node, has got
+    ``ms`` from now on to finish them. Version 6.
 
-    The program runs on if the node is lost, so the node that decides about the suspects must know that."""
+    The program runs on if that node is lost. The tasks are suspects then, and must not be resolved before that
+    time."""
 
     fence: int
     ids: Ids
@@ -392,15 +431,16 @@ class Extend(msgspec.Struct, frozen=True, array_like=True, tag="Y"):
 class Cancel(msgspec.Struct, frozen=True, array_like=True, tag="X"):
     """Cancels tasks that have not started. SETTLED means that the task will never start.
 
-    With ``running`` (version 2), started tasks are answered BUSY, but will not run again, however they end.
+    With ``running`` (version 2), claimed tasks are answered BUSY, but their holder stops them, and they will not
+    run again, however they end.
     """
 
     ids: Ids
     by: str = ""
     running: bool = False
     after_attempt: bool = False
-    """Tasks that run or are in doubt are answered BUSY. Nobody interrupts them, but they get no further attempt,
-    and their holder gives back those that it has not started. Version 8."""
+    """Whether to cancel only the further attempts of tasks that run or are in doubt. These are answered BUSY, and
+    nobody interrupts them. Their holder gives back those that it has not started. Version 8."""
 
 
 class Revive(msgspec.Struct, frozen=True, array_like=True, tag="V"):
@@ -409,24 +449,27 @@ class Revive(msgspec.Struct, frozen=True, array_like=True, tag="V"):
     ids: Ids
     by: str = ""
     seen_index: int = 0
-    """With ``seen_ms``: the index and the time of the proposer's replica before it put the tasks' messages aside
-    for the retry. A task that was cancelled later stays cancelled. 0: no such condition. Version 7."""
+    """With ``seen_ms``: the index and the ledger time of the proposer's replica before it parked the tasks'
+    messages for the retry. A task that was cancelled later stays cancelled, because another retry may have used up
+    its message. 0: no such condition. Version 7."""
     seen_ms: int = 0
     forgotten: bool = False  # as in Close. Version 8
     reopens: bool = False
-    """Also for closed letters, but only for a task whose end is not later than the fence ``seen_index`` and the
-    time ``seen_ms``. So the command can be sent any number of times for one failure. Version 8."""
+    """Whether to revive also dead letters that were closed (``Close``), as a workflow's retry does for its step.
+    ``seen_index`` and ``seen_ms`` are then the fence and the time of the failure that is meant. A task that has
+    ended later stays as it is, so the command can be sent any number of times. Version 8."""
     fingerprints: tuple[bytes, ...] = ()
-    """Of the parked messages, one for each id. The tasks that are revived are bound to them. Version 8."""
+    """The checksums of the parked messages, one for each id (see ``Claim``). From now on, only a message with that
+    checksum can run under the id. Version 8."""
     due_times_ms: tuple[int, ...] = ()
-    """With ``fingerprints``: no copy of each task may start before this time (wall clock); 0: at once. Version
-    8."""
+    """With ``fingerprints``: for each task, the time before which no copy of it in the task log may start (wall
+    clock); 0: at once. Version 8."""
 
 
 class Close(msgspec.Struct, frozen=True, array_like=True, tag="CL"):
     """Closes dead letters for good. SETTLED means that the task is closed, now or before. Version 6.
 
-    ``forgotten``: the proposer has seen that these tasks are dead letters, although the ledger does not know them.
+    ``forgotten``: the proposer has seen that these tasks are dead letters, although the ledger has forgotten them.
     """
 
     ids: Ids
@@ -446,8 +489,9 @@ class Hold(msgspec.Struct, frozen=True, array_like=True, tag="O"):
     ids: Ids
     hold_ms: int
     due_ms: int = 0
-    """The task's new time (wall clock). With ``hold_ms`` 0 it is stored, and no copy of the task may start before
-    it. Otherwise it may be stored soon (raft/ledger/steering.py). Version 8."""
+    """The task's new time (wall clock); 0: none. With ``hold_ms`` 0 the task log has this time, and no copy of the
+    task may start before it. Otherwise the log may get it soon, so the ledger keeps the earlier of this and a time
+    that it has (raft/ledger/steering.py). Version 8."""
 
 
 class Renew(msgspec.Struct, frozen=True, array_like=True, tag="RN"):
@@ -461,11 +505,12 @@ class KeepKeys(msgspec.Struct, frozen=True, array_like=True, tag="KK"):
 
     node: str
     keep_ms: int
-    nodes: tuple[str, ...]  # all nodes of the cluster
+    nodes: tuple[str, ...]  # all nodes of the cluster; what others have told no longer counts
 
 
 class ForgetLeads(msgspec.Struct, frozen=True, array_like=True, tag="FL"):
-    """Lets the ledger forget into which tasks (their *leads*) these were merged, because the log knows it now."""
+    """Lets the ledger forget into which tasks (their *leads*) these ended tasks were merged, because the task log
+    has that now."""
 
     ids: Ids
 
@@ -486,11 +531,14 @@ class PutLimit(msgspec.Struct, frozen=True, array_like=True, tag="M"):
 
     scope: str  # "queue:NAME" or "handler:NAME"
     limit: Limit | None
-    owner: str = "hand"  # only for ``limit`` None: whose limit to remove
+    owner: str = "hand"
+    """Only if ``limit`` is None: who removes the limit, the application ("code") or a person ("hand"). Otherwise
+    ``limit.owner`` counts."""
 
 
 class PutClass(msgspec.Struct, frozen=True, array_like=True, tag="K"):
-    """Records the learned class of a handler."""
+    """Records what the nodes have measured of a handler: whether its tasks compute or wait, and how long they
+    take."""
 
     handler: str
     kind: str  # "cpu" or "io"
@@ -518,7 +566,7 @@ class Timetable(msgspec.Struct, frozen=True, array_like=True):
     handler: str
     queue: str
     body: bytes  # a JSON text
-    ttr_ms: int = 0  # 0: the handler's own
+    ttr_ms: int = 0  # the task's time limit; 0: the handler's own
     catch_up: str = "latest"  # which missed firings happen later: "none", "latest", "all"
 
 
@@ -536,8 +584,11 @@ class PutSchedule(msgspec.Struct, frozen=True, array_like=True, tag="P"):
     overlap: str = "allow"
     """"skip": a firing is left out while the task of the last one has not ended. Version 6."""
     seen_index: int = 0
-    """Stale if the application's schedules were changed after this entry; 0: no such condition. Version 8."""
-    sets_aside: bool = False  # whether the former timetable may come back, and go on where it was. Version 8
+    """The last entry that the proposing leader has applied. The answer is Stale if the application's schedules were
+    changed after it; 0: no such condition. Version 8."""
+    sets_aside: bool = False
+    """Whether the ledger keeps the former schedule for a day, because its code may come back, as in a rollback. It
+    then goes on where it was. Version 8."""
 
 
 class DeleteSchedule(msgspec.Struct, frozen=True, array_like=True, tag="D"):
@@ -558,15 +609,16 @@ class Declare(msgspec.Struct, frozen=True, array_like=True, tag="DC"):
     node: str
     app: str
     code: bytes  # a digest of the version; empty: the node has no application
-    handlers: bytes  # only nodes read them
+    handlers: bytes  # the encoded list of its handlers; the ledger only stores it
 
 
 class MoveSchedule(msgspec.Struct, frozen=True, array_like=True, tag="MS"):
-    """Lets a schedule go on after ``to_ms``, because the clock has leapt (raft/ledger/leaps.py). Version 8."""
+    """Lets a schedule go on with the times after ``to_ms``, because the wall clock has jumped
+    (raft/ledger/leaps.py). Version 8."""
 
     name: str
     revision: int  # as in Fire
-    from_ms: int  # Stale unless this is the last time that was decided
+    from_ms: int  # Stale unless the schedule has fired or left out its times exactly up to here
     to_ms: int
 
 
@@ -591,11 +643,15 @@ class Fire(msgspec.Struct, frozen=True, array_like=True, tag="F"):
     """
 
     name: str
-    revision: int  # the revision of the schedule on which the leader based this
+    revision: int
+    """The schedule's revision (the entry that last changed it), as the leader knew it. Stale if there is a newer
+    one."""
     at_ms: int
     runs: bool = True  # False: this time is left out because of ``catch_up``, and no task is made
     missed: int = 0  # how many earlier firings ``catch_up`` leaves out
-    after_ms: int = 0  # Stale unless this is the last time that was decided; 0: any. Version 7
+    after_ms: int = 0
+    """The schedule's last time that has fired or was left out, as the leader knew it. Stale if there is another one
+    by now; 0: no such condition. Version 7."""
 
 
 class Launched(msgspec.Struct, frozen=True, array_like=True, tag="N"):
@@ -605,8 +661,8 @@ class Launched(msgspec.Struct, frozen=True, array_like=True, tag="N"):
     at_ms: int
     """With ``name``: the time for which the schedule has fired (wall clock)."""
     era: int = 0
-    """How often the schedule had gone back in time when the task got its id, of which this number is a part. The
-    report is ignored if the schedule has gone back again since. Version 8."""
+    """How often the schedule had followed a clock that was set back, when the task got its id. This number is a
+    part of the id. The report is ignored if the schedule has gone back again since. Version 8."""
 
 
 Command = (
@@ -701,7 +757,8 @@ class SessionClosed(msgspec.Struct, frozen=True, array_like=True, tag="sc"):
     session: int
     node: str
     incarnation: int
-    why: str  # "left", "lapsed", "replaced"
+    why: str
+    """"left": by ``Leave``. "lapsed": it was silent. "replaced": a newer incarnation has joined."""
 
 
 class LeaseOpened(SessionOpened, frozen=True, array_like=True, tag="lo"):
@@ -728,7 +785,8 @@ class Suspected(msgspec.Struct, frozen=True, array_like=True, tag="su"):
     fence: int
     node: str  # the node that had the claim
     incarnation: int
-    why: str  # "lapsed", "replaced", "left", "doubt"
+    why: str
+    """As in SessionClosed, or "doubt": the holder has settled the claim as DOUBT."""
 
 
 class Testified(msgspec.Struct, frozen=True, array_like=True, tag="te"):
@@ -770,7 +828,8 @@ class LettersClosed(Deleted, frozen=True, array_like=True, tag="lx"):
 
 
 class LastAttempt(msgspec.Struct, frozen=True, array_like=True, tag="lt"):
-    """These claimed tasks get no further attempt. Their holder must not start those that still wait."""
+    """These claimed tasks get no further attempt (``Cancel.after_attempt``). Their holder must not start those that
+    still wait for a worker."""
 
     ids: Ids
     holder: int  # a session or a lease
@@ -782,7 +841,8 @@ class QueueChanged(msgspec.Struct, frozen=True, array_like=True, tag="qc"):
 
 
 class LimitChanged(msgspec.Struct, frozen=True, array_like=True, tag="li"):
-    """The limit was changed, or a task under it has ended while a session waits for its turn."""
+    """The limit of this queue or handler was changed, or a task under it has ended while a session waits for
+    room."""
 
     scope: str
 
@@ -799,7 +859,8 @@ class TasksMerged(msgspec.Struct, frozen=True, array_like=True, tag="tm"):
 
     ids: Ids
     into: TaskId
-    had_permit: bool = False  # with debounce: they had the permit that ``into`` has now
+    had_permit: bool = False
+    """With debounce: whether these tasks had the value's permit until now, and ``into`` has replaced them."""
 
 
 class MergeEnded(msgspec.Struct, frozen=True, array_like=True, tag="me"):

@@ -1,8 +1,8 @@
 """Binds ids to the fingerprints that a command names (dedup/first_submits.py). Version 8.
 
 The task log may have several submits of one id, with different arguments, and only the first may run. A
-*fingerprint* is a checksum of a submit. The first command that asks for an id *binds* it to its fingerprint, and a
-command with another one may not go on."""
+*fingerprint* is a checksum of a submit. The first command that asks the *ledger* (the replicated record of tasks)
+to let an id run *binds* the id to its fingerprint. A command with another fingerprint may not go on."""
 
 from __future__ import annotations
 
@@ -29,7 +29,8 @@ def bind(
 ) -> Iterable[tuple[Ids, int, bool]]:
     """Binds the ids that could be claimed. Returns all in parts: (ids, count, whether they may go on).
 
-    ``fingerprints``: as in the command ``Claim``."""
+    ``fingerprints``: one for each id. Empty: the node has computed none, so only ids that are not bound may go on.
+    None: this task log has only one submit of each id, so all may."""
     firsts = state.firsts
     count = len(ids)
     if fingerprints is None or state.version < FIRSTS_SINCE:
@@ -48,8 +49,8 @@ def bind(
 
 
 def bind_all_new(state: LedgerState, ids: Ids, fingerprints: tuple[bytes, ...] | None) -> bool:
-    """Does ``bind`` for the usual claim: of keys that are all new and differ. The caller then need not look them up
-    again. Returns False for any other ids, and changes nothing."""
+    """Does ``bind`` for the usual claim: its ids are hashes of idempotency keys, are all new, and differ. Returns
+    True then, and the caller need not look them up again. Returns False for any other ids, and changes nothing."""
     if not fingerprints or state.version < FIRSTS_SINCE or ids.runs or state.firsts.has_any(ids):
         return False
     count = len(ids)
@@ -62,7 +63,8 @@ def bind_all_new(state: LedgerState, ids: Ids, fingerprints: tuple[bytes, ...] |
 
 
 def parked_submits(state: LedgerState, command: Revive, count: int) -> dict[TaskId, tuple[bytes, int]]:
-    """Returns the fingerprint and the due time of each task, if the command has them."""
+    """For a person's retry (``Revive``): returns the fingerprint of each task's stored message, and the time before
+    which the task must not start (wall clock). Empty if the command has none."""
     if state.version < FIRSTS_SINCE or not command.fingerprints:
         return {}
     check_fingerprints(state, command.fingerprints, count)

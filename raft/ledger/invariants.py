@@ -2,7 +2,10 @@
 
 In production, the functions in raft/ledger/state.py check only the ids that they change.
 
-An id's *value* is its state in the ledger. Its *home* is the index that lists it.
+The *ledger* is the replicated record of tasks. An id's *value* is its state there, and its *home* is the index that
+lists it. A *claim* is the right to run a task, and its *fence* is the index of the Raft entry that granted it. Its
+holder is the *session* of a node or the *lease* of a remote worker. A *suspect* is a task in doubt.
+``state.values`` is something else: the *permits* that limit or order the tasks of one customer or the like.
 """
 
 from __future__ import annotations
@@ -23,7 +26,7 @@ def check_invariants(state: LedgerState) -> None:
     numbers: dict[type[TaskValue], int] = dict.fromkeys(
         (OpenClaim, Suspect, Waiting, Dead, Cancelled, Closed, MergedTask), 0
     )
-    by_home: dict[tuple[int, int], int] = {}
+    by_home: dict[tuple[int, int], int] = {}  # how many ids belong under each (id of an index, number)
     held = 0
     failed = state.states.failed.view()
     for ids, value in chain(state.states.unended.items(), batches(failed.each_run(), failed.each_key())):
@@ -166,6 +169,7 @@ def _check_limits(state: LedgerState) -> None:
 
 def _check_permits(state: LedgerState) -> None:
     values = state.values
+    # A table that is built anew from the permits must have the same counts and indexes.
     built = ValueTable(state.values.row())
     for task_id, permit in values.permits.items():
         value = state.states.get(task_id)

@@ -1,11 +1,13 @@
 """Decides for how long the idempotency keys of executed tasks are remembered (the setting ``keys_keep_ms``).
 Version 7.
 
-A forgotten key cannot be brought back. So each node tells its setting, and the longest one counts: one node with a
-wrong setting makes the cluster forget nothing. A node that has told nothing has the default.
+A forgotten key cannot be brought back. So each node tells its setting (its *wish*) to the *ledger*, the cluster's
+replicated state, and the longest one counts: one node with a wrong setting makes the cluster forget nothing. A node
+that has told nothing has the default.
 
-A longer time applies at once. A shorter one is approached slowly, because the leader renews what waiting tasks need
-only when half of the present time has passed (raft/ledger/renewal.py). A sudden step would forget these keys.
+A longer time applies at once. A shorter one is approached slowly. A task may wait for an executed one, whose key
+must not be forgotten meanwhile. The leader renews such a key, but only when half of the time in force has passed
+(raft/ledger/renewal.py). A sudden step could forget the key before that.
 """
 
 from __future__ import annotations
@@ -20,11 +22,13 @@ from oncekeeper.raft.ledger.versions import NEW_COMMANDS
 
 DAY_MS = 86_400_000
 KEEP_MS_MIN = 7 * DAY_MS
-"""A waiting task may keep its partition's committed offset back for a day, so that the tasks behind it may be read
-again. And the leader may need as long to go through the waiting tasks, and renew the keys that they wait for. Both
-must end well before the ledger forgets."""
+"""A waiting task may keep its partition's committed offset back for a day. The executed tasks behind it may then be
+read again, and their keys must still be known. And the leader may need a day to go through the waiting tasks, and
+renew the keys that they wait for. Both must end well before the ledger forgets."""
 KEEP_MS_MAX = 3650 * DAY_MS
-_SHRINK_MS = 5 * DAY_MS  # the time loses 18 % a day, so renewals may fail for two days without harm
+_SHRINK_MS = 5 * DAY_MS
+"""The time in force shrinks exponentially, with this time constant: by 18 % a day. So renewals may fail for two
+days without harm."""
 
 
 def with_wish(keeping: KeyKeeping, command: KeepKeys) -> KeyKeeping:
@@ -43,6 +47,7 @@ def keep_keys(state: LedgerState, command: KeepKeys) -> Done:
     keeping = with_wish(state.key_keeping, command)
     kept_ms = state.settings.keyed_retention_ms
     if keeping.wanted_ms > kept_ms:
+        # Keys older than the former time may be forgotten already. Note from when on the memory is complete.
         keeping = replace(keeping, known_from_ms=max(keeping.known_from_ms, state.now_ms - kept_ms))
         state.set_settings(replace(state.settings, keyed_retention_ms=keeping.wanted_ms))
     state.key_keeping = keeping
@@ -50,7 +55,8 @@ def keep_keys(state: LedgerState, command: KeepKeys) -> Done:
 
 
 def shrink(state: LedgerState) -> None:
-    """Brings the time nearer to a shorter one that is wanted. Call it once in each ``FORGET_STEP_MS``."""
+    """Brings the time in force nearer to a shorter one that is wanted. Call it once in each ``FORGET_STEP_MS`` of
+    the ledger's clock."""
     keeping = state.key_keeping
     kept_ms = state.settings.keyed_retention_ms
     if state.version >= NEW_COMMANDS[KeepKeys] and keeping.wanted_ms < kept_ms:

@@ -1,12 +1,14 @@
 """The last executed task of debounced values. A part of the ledger's state from version 8 on.
 
-A *value* is what ``per`` names, such as one customer. With a debounce, only its newest task shall run. But a task
-may ask for its *permit* to run after a newer one was executed: it had a delay or ``after``, or a person has retried
+A task's *value* is the arguments that its handler's option ``per`` names, such as one customer. The *ledger* is the
+replicated record of tasks. With a debounce, only a value's newest task shall run. But a task may ask for its
+*permit* to run after a newer one was executed: it had a delay, it waited for other tasks, or a person has retried
 it. It must not run then, because its arguments would replace the newer ones.
 
 The ledger cannot remember all values. It remembers those for which such a task is *expected*, because one has
-failed or was passed, and those that have run most recently. The latter are for a task that was cancelled before it
-had a permit: the ledger has never seen its value.
+failed and may be retried, or was overtaken while it waited, and those that have run most recently. The latter are
+for a task that was cancelled before it had a permit: a person may retry it, but the ledger has never seen its
+value.
 """
 
 from __future__ import annotations
@@ -33,8 +35,8 @@ class LastRunsRow(msgspec.Struct, frozen=True, array_like=True):
 class LastRuns:
     def __init__(self, row: LastRunsRow) -> None:
         self._expected = OrderedDict(row.expected)
-        """For the values whose task may ask late: the last executed task, or None if there was none yet. By the
-        value's key. The value that is forgotten next comes first."""
+        """For the values whose task may ask late: the id and the submit of the last executed task, or None if there
+        was none yet. The key is a hash of the value. The value that is forgotten next comes first."""
         self._recent = OrderedDict(row.recent)
         """The same for the other values that have run lately."""
 
@@ -48,7 +50,8 @@ class LastRuns:
         return self._expected.get(key) or self._recent.get(key)
 
     def expect(self, key: bytes) -> None:
-        """A task of this value may ask for a permit much later."""
+        """Notes that a task of this value may ask for a permit much later, so that the value's last run is kept for
+        long."""
         self._expected[key] = self._recent.pop(key, None) or self._expected.get(key)
         _keep_longest(self._expected, key, EXPECTED_MAX)
 
@@ -61,6 +64,7 @@ class LastRuns:
 
 
 def _keep_longest(values: OrderedDict[bytes, Any], key: bytes, values_max: int) -> None:
+    """Makes this key the last to be forgotten, and forgets the first if there are too many."""
     values.move_to_end(key)
     if len(values) > values_max:
         values.popitem(last=False)

@@ -1,9 +1,12 @@
-"""What follows if the holder of an *overruled* claim reports that its task has gone on. The *holder* is the node or
-remote worker that had the claim. The claim was put in doubt (a *suspect*), and resolved as "not executed" while its
-holder was silent (dedup/overruled.py).
+"""What follows if the holder of an *overruled* claim reports that its task has gone on.
 
-A task is killed before it is in doubt, but not if its whole machine is frozen. Then it goes on for a moment when
-the machine wakes, perhaps long after a check or a person has said "not executed".
+A *claim* is the right to run a task, which the *ledger* (the replicated record of tasks) grants. Its *holder* is
+the node or remote worker that has it. A claim is overruled if it was put in doubt (a *suspect*), and resolved as
+"not executed" while its holder was silent (dedup/overruled.py).
+
+A holder that cannot reach the ledger kills its task before the task is in doubt, but not if its whole machine is
+frozen. Then the task goes on for a moment when the machine wakes, perhaps long after a check or a person has said
+"not executed". The columns say what the holder reports of that old attempt:
 
     the task is now           it has finished                        it ran on, without a clear end
     waiting                   executed                               a late effect
@@ -11,7 +14,7 @@ the machine wakes, perhaps long after a check or a person has said "not executed
     running, or has ended     a late effect                          a late effect
 
 A *late effect* is a note that the task may have taken effect twice. It stays in the ledger until a person dismisses
-it. None is noted for a task that may be repeated.
+it. None is noted if the resolution said that a second run does no harm (``may_repeat``).
 """
 
 from __future__ import annotations
@@ -39,8 +42,11 @@ from oncekeeper.raft.ledger.input_checks import check_name, check_text
 from oncekeeper.raft.ledger.state import LedgerState, put
 
 ENTRIES_MAX: Final = 65_536
-"""How many runs and keys of overruled claims are kept. The holders of most are dead, and never report."""
-_SILENT = ("lapsed", "replaced")  # the values of ``Suspect.why`` whose holder may still run the task
+"""How many overruled claims are kept; consecutive ids count as one. The holders of most are dead, and never
+report."""
+_SILENT = ("lapsed", "replaced")
+"""The reasons for a doubt (``Suspect.why``) after which the holder may still run the task: it went silent, or
+another start of it has taken its name."""
 
 
 def overrule(state: LedgerState, ids: Ids, suspect: Suspect, may_repeat: bool) -> None:
@@ -50,7 +56,9 @@ def overrule(state: LedgerState, ids: Ids, suspect: Suspect, may_repeat: bool) -
 
 
 def hear_late(state: LedgerState, holder: int, fence: int, ids: Ids, fact: Fact) -> None:
-    """Takes a holder's last report about those of the ids whose claim was overruled, and ignores all others."""
+    """Takes a holder's last report about those of the ids whose claim was overruled, and ignores all others.
+    ``holder`` and ``fence`` name the claim. The fact RAN_ON means that the task ran past its deadline, without a
+    clear end."""
     for part, claim in state.overruled.find(holder, fence, merged([ids])):
         state.overruled.remove(part, claim)
         if fact in (Fact.FINISHED, Fact.RAN_ON):

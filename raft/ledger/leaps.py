@@ -5,8 +5,9 @@ time fires twice. But after a clock was far ahead, that would stop the schedule.
 time (node/leader/schedule_clock.py decides where to). A move back begins a new *era* of the schedule, whose tasks
 have other ids: the times that have fired too early fire again when they come.
 
-The ledger remembers the last leaps of each schedule, with the time of its own clock. By these the leader recognises
-a clock that it has had before.
+The *ledger* (the cluster's replicated state) remembers the last leaps of each schedule, each with the time of the
+ledger's own clock, which does not leap with the wall clock. From these the leader can compute what the wall clock
+would show without a leap, and so recognises a clock that was set right again.
 """
 
 from __future__ import annotations
@@ -21,8 +22,10 @@ from oncekeeper.raft.ledger.records import Leap, ScheduleClock
 from oncekeeper.raft.ledger.state import LedgerState
 
 LEAPS_SINCE: Final = 8
+"""The first version of the ledger's rules that has leaps."""
 STEP_MS_MAX: Final = 5 * 60_000
-"""A clock that changes by more than this has leapt. After a smaller step back, a schedule waits."""
+"""A wall clock that changes by more than this has leapt. After a smaller step back, a schedule just waits until the
+clock has passed its last time."""
 LEAPS_MAX: Final = 16
 """How many leaps of each schedule are remembered."""
 TIME_MS_MAX: Final = 2**47  # the year 6429; Python cannot show years above 9999
@@ -47,13 +50,18 @@ def move_schedule(state: LedgerState, command: MoveSchedule) -> Done | Stale:
         return Stale()
     fires_again = known.fired_ms > command.to_ms
     if fires_again and any(each == name for each, _ in state.firings):
-        return Stale()  # the task of a firing must get the same id from every leader
+        # A task of this schedule is still on its way to the task log. Its id contains the era, and every leader
+        # must compute the same id. So no new era may begin yet.
+        return Stale()
     clock = clock_of(state, name)
+    # A move back into the times that the last leap has missed shows that the clock was ahead since that leap.
     was_ahead = any(gap.left_ms <= command.to_ms < gap.missed_until_ms for gap in clock.leaps[-1:])
     _note(state, name, Leap(known.last_ms, state.now_ms, was_ahead=was_ahead), clock.era + fires_again)
     fired_ms = 0 if fires_again else known.fired_ms
     state.schedules[name] = replace(known, revision=state.index, since_ms=command.to_ms, fired_ms=fired_ms)
-    state.set_aside.pop(name, None)  # its times are those of the former clock
+    # An earlier form of the schedule may be kept for a rollback. Drop it, because its times are by the former
+    # clock.
+    state.set_aside.pop(name, None)
     state.events.append(ScheduleChanged(name))
     return Done()
 

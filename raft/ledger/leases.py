@@ -1,10 +1,14 @@
 """The leases of remote workers.
 
-A *lease* is a remote worker's registration in the ledger, as a *session* is a node's. It holds *claims* (the right
-to run tasks) as a session does, but a worker proposes nothing itself: a node claims tasks for it, and any node
-renews it. So the claims of a worker outlive every node. A lease that is not renewed in time *lapses*; it is
-*absent* first, while its tasks may still run (raft/ledger/absences.py). Leases are numbered from LEASES_FROM, so a
-claim's number tells which kind of holder it has.
+A *lease* is a remote worker's registration in the *ledger* (the replicated record of tasks), as a *session* is a
+node's. It holds *claims* (the right to run tasks) as a session does, but a worker proposes nothing itself: a node
+claims tasks for it, and any node renews it. So the claims of a worker outlive every node. A lease that is not
+renewed in time *lapses*; it is *absent* first, while its tasks may still run (raft/ledger/absences.py). Leases are
+numbered from LEASES_FROM, so a holder's number tells whether it is a lease or a session.
+
+A worker's *incarnation* grows with each lease that it loses. Its *code* is the list of handlers that it declares,
+known by a digest, and a newer code has a higher *rank*. The answer ``Gone`` tells a worker that the lease it asks
+for has ended.
 """
 
 from __future__ import annotations
@@ -23,15 +27,18 @@ from oncekeeper.raft.ledger.worker_codes import forget_codes, new_code
 LEASES_SINCE = 6
 """The first version of the ledger that knows remote workers."""
 LEASES_MAX = 2_000
-"""A proposal has a settlement for each worker, and must stay within ``commands_max``."""
+"""The most live leases. One batch of a node's commands may report results for each worker, and must stay within
+``commands_max``."""
 DIGEST_BYTES = 16
 QUEUES_MAX = 1024
 MANY_QUEUES_SINCE = 8
+"""The first version of the ledger in which a worker may name QUEUES_MAX queues."""
 FEW_QUEUES_MAX = 64
-"""How many queues a worker may name before that version."""
+"""How many queues a worker may name before MANY_QUEUES_SINCE."""
 
 
 def enlist(state: LedgerState, command: Enlist) -> Joined | Gone:
+    """Gives a remote worker a lease, or renews the one that ``command.continues`` names."""
     check_name("name", command.name)
     if isinstance(absent := absent_named(state, command.name), WorkerLease):
         if command.incarnation < absent.incarnation or command.continues not in (0, absent.session):
@@ -40,11 +47,13 @@ def enlist(state: LedgerState, command: Enlist) -> Joined | Gone:
             _check_room(state)
             resume(state, absent)
             return _renew(state, absent)
-        close(state, absent, "lapsed")  # such a worker has killed its tasks
+        # The worker has begun anew, or its release cannot go on under an absent lease. In both cases it has killed
+        # its tasks, so they may be put in doubt now.
+        close(state, absent, "lapsed")
         return Gone(command.continues)
     if command.continues:
         known = state.leases.get(command.continues)
-        # A ledger that was recovered may have given the number to another worker.
+        # After a recovery from a backup, the ledger may have given the number to another worker.
         if known is None or known.node != command.name:
             return Gone(command.continues)
         return _renew(state, known)

@@ -2,7 +2,9 @@
 
 The ledger records which tasks are *claimed* (a node may run them), and how tasks have ended. Each node has a
 *replica* of it. Commands come in *proposals*, each of which is one *entry* of the replicated log (not of the task
-log). A claim's *fence* is a number that tells it from the task's earlier claims.
+log). A claim's *fence* is a number that tells it from the task's earlier claims. A node holds claims under its
+*session*, a registration that ends without heartbeats. A program *speaks* the versions of the ledger's rules that
+it knows.
 
 ``effects = ledger.apply(index, payload)``. Replicas that apply the same entries have the same state and give the
 same answers; ``digest`` compares them. The ledger has no clock, no I/O and no randomness: its time moves only by
@@ -14,9 +16,10 @@ command cannot act on gets an outcome that names the id's state. A broken invari
 the node must stop. A node whose program is too old for this ledger must stop too (``NewerLedger``). ``apply``
 raises nothing else.
 
-``apply`` first looks up the token (proposer, sequence) of a proposal, so it is safe to propose the same again
-(raft/ledger/tokens.py). The rules are in the modules claims, sessions, suspects, schedules and queues beside
-this one; the state, and the functions that change it, are in state.py.
+``apply`` first looks up the *token* of a proposal: its proposer's id and its sequence number. A known token gets
+its first answers again, and changes nothing. So it is safe to repeat a proposal (raft/ledger/tokens.py). The rules
+are in the modules claims, sessions, suspects, schedules and queues beside this one; the state, and the functions
+that change it, are in state.py.
 """
 
 from __future__ import annotations
@@ -77,7 +80,9 @@ _CHECKED = (
 CHECKSUM_ITEMS_MAX = 4000
 """A state with more items than this is large. Its checksum covers only its counts, because a digest of everything
 would hold up the node."""
-CONTAINER_ITEMS = 32  # a container of range ids may take as long as so many other items
+CONTAINER_ITEMS = 32
+"""Executed ids that are numbers are stored in blocks of 65,536. A digest of one block may take as long as that of
+so many other items."""
 
 # Each function checks its whole command before it changes anything.
 _RULES: Final[Mapping[type, Callable[[LedgerState, Any], Answer]]] = {
@@ -126,16 +131,18 @@ _RULES: Final[Mapping[type, Callable[[LedgerState, Any], Answer]]] = {
 }
 
 _UNREADABLE = Proposal(0, 0, ())
+"""Stands in the result of ``apply`` for an entry that could not be decoded."""
 
 
 class Ledger(ScheduleReads):
     """One replica's ledger. Only one thread at a time may use it."""
 
     def __init__(self, bloom_seed: int, settings: LedgerSettings | None = None, speaks: int = NEWEST) -> None:
-        """``bloom_seed`` and ``settings`` must be equal on all replicas of a cluster.
+        """``bloom_seed`` (the seed for hashing executed keys) and ``settings`` must be equal on all replicas of a
+        cluster.
 
-        ``speaks`` below NEWEST makes the ledger behave like that of an older program (``ledger_version_max``).
-        """
+        ``speaks`` below NEWEST makes the ledger behave like that of an older program (the setting
+        ``ledger_version_max``)."""
         self._state = LedgerState(bloom_seed, settings or LedgerSettings(), speaks)
 
     # --- changes ----------------------------------------------------------------------------------------------
@@ -179,6 +186,8 @@ class Ledger(ScheduleReads):
         state.wall_ms = proposal.wall_ms
         answers = tuple([self._answer(command) for command in commands])
         state.tokens.keep(proposer, sequence, answers, state.now_ms)
+        # Tasks may wait for their turn among those of one customer or the like (``per``). Tell the nodes for which
+        # of these *values* the commands have made room.
         if state.values.freed:
             state.events.append(c.ValuesFreed(tuple(state.values.freed)))
             state.values.freed.clear()
@@ -228,9 +237,9 @@ class Ledger(ScheduleReads):
             raise CodecError(f"the snapshot's head says version {version}, its body says {loaded.version}")
 
         def become() -> None:
-            loaded.executed.succeed(self._state.executed)
+            loaded.executed.succeed(self._state.executed)  # frees the old set's memory bit by bit
             self._state = loaded
-            self._listing = (-1, [])
+            self._listing = (-1, [])  # the cached list of tasks in doubt
 
         return become
 
@@ -262,10 +271,10 @@ class Ledger(ScheduleReads):
         return digest
 
     def checksum(self) -> bytes:
-        """Returns a digest that takes some milliseconds at most.
+        """Returns a digest that takes some milliseconds at most, so that nodes can compare their ledgers often.
 
-        For a large state it covers only numbers, such as the index and the counts, and not the ids. It is empty if
-        there is none."""
+        For a large state it covers only numbers, such as the index and the counts, and not the ids. It is empty for
+        a large state before version 6."""
         state = self._state
         items = state.states.unended.runs + state.states.failed.entries + state.executed.keyed_count
         items += state.tokens.spans + len(state.leases)
@@ -273,12 +282,13 @@ class Ledger(ScheduleReads):
         items += len(state.values.permits) + state.values.starts.total
         items += len(state.firsts)
         items += len(state.values.last_runs) + len(state.values.lost_leads)
-        if state.version >= FAILED_APART_SINCE:  # older programs must get the same checksum
+        # Programs that know only earlier versions do not count these. All must agree on whether a state is large.
+        if state.version >= FAILED_APART_SINCE:
             items += state.executed.range_containers * CONTAINER_ITEMS
         if items <= CHECKSUM_ITEMS_MAX:
             return self.digest()
         if state.version < VALUES_SINCE:
-            return b""  # releases 0.1.1 and 0.2.0 compute it differently, and nodes of either may compare it
+            return b""  # releases 0.1.1 and 0.2.0 would get different checksums for the same state
         numbers = state.version, state.index, state.now_ms, state.next_id, state.last_session
         text = _CHECKED.format(*numbers, **msgspec.structs.asdict(state.counts()))
         return hashlib.blake2b(text.encode(), digest_size=DIGEST_BYTES).digest()

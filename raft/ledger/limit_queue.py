@@ -1,17 +1,17 @@
 """The queue in which sessions wait for limits, oldest task first. It exists from ledger version 6 on.
 
-A *session* is a node's registration in the ledger. If a limit of rate or concurrency refuses its claim to run
-tasks, it gets a ``LimitTicket``. That names all limited queues and handlers that the tasks need (``scopes``), and
-since when the oldest of these tasks could run (``sort_key``). Tickets are sorted by that time, and all scopes share
-this one order. With an order for each scope, two sessions could each be first in one scope, and wait for each other
-for ever.
+A *session* is a node's registration in the *ledger*, the replicated record of tasks. If a limit of rate or
+concurrency refuses its claim to run tasks, the session gets a place in this queue, a ``LimitTicket``. The ticket
+names all limited queues and handlers that the tasks need (``scopes``), and since when the oldest of these tasks
+could run (``sort_key``). Tickets are sorted by that time, and all scopes share this one order. With an order for
+each scope, two sessions could each be first in one scope, and wait for each other for ever.
 
 A ticket counts only while all of its scopes have something free. So tasks that wait a day for their handler's rate
 take nothing from the other handlers of their queue. The first ticket that counts may take all that is free. So
 whenever the limits allow a waiting task to start, at least one session is allowed to start a task.
 
-A session further back gets the same share as those in front of it, if enough is free. A strict order would need a
-Raft entry for each task.
+A session further back that asks first may take an equal share of what is free, and leaves as much for each ticket
+in front of it. A strict order would need a Raft entry for each task.
 """
 
 from __future__ import annotations
@@ -23,12 +23,13 @@ from typing import Final
 import msgspec
 
 TICKET_MS: Final = 2_000
-"""How long a session keeps its ticket after it could have asked again."""
+"""A session keeps its ticket until its rates allow a start again, and so much longer. By then it must have asked
+again."""
 
 Scopes = tuple[str, ...]
 SortKey = tuple[int, int]
-"""The time from which a task could run (the log's wall clock), and a number that orders tasks of the same
-millisecond."""
+"""The time from which a task could run (wall clock), and a number that orders tasks of the same millisecond. A node
+subtracts a long time for each level of priority, so more urgent tasks come first."""
 
 
 class Waiter(msgspec.Struct, frozen=True, array_like=True):
@@ -63,8 +64,8 @@ class LimitQueue:
         """Returns how many tasks the waiter may start now. ``free``: how many a scope allows in total."""
         if not all(map(free, waiter.scopes)):
             return 0
-        known: dict[str, int] = {}
-        rivals: dict[str, int] = {}
+        known: dict[str, int] = {}  # what each scope has free
+        rivals: dict[str, int] = {}  # for each scope: the tickets in front that could start a task in it now
         for ticket in self.tickets:
             if ticket.sort_key > sort_key or ticket.waiter == waiter:
                 break

@@ -1,16 +1,16 @@
 """Limits for the whole cluster: how many tasks of a queue or handler run at once, and start within a time.
 
-To run tasks, a node sends a *claim* for their ids, and the ledger *grants* it. The ledger knows the node by its
-*session*, the number of its present registration. It sees every claim, so it grants no more than a limit allows.
-The other ids of the claim are answered ``LIMITED``.
+To run tasks, a node sends a *claim* for their ids, and the *ledger* (the replicated record of tasks) *grants* it.
+The ledger knows the node by its *session*, the number of its present registration. The ledger sees every claim, so
+it grants no more than a limit allows. The other ids of the claim are answered ``LIMITED``.
 
 A limit belongs to a *scope*, ``queue:NAME`` or ``handler:NAME``. The ledger does not know the queue and the handler
 of an id, so a claim names the scopes whose limits hold for its ids. It also names the last change of the limits
 that its node knew (``revision``). A claim that was made under older limits is answered LIMITED as a whole.
 
 **Never more than N run.** The ledger counts the open claims of a scope. A claim closes when its task has ended, or
-some time (its *grace*) after its node has gone silent, and the task is killed before that. So every running task is
-counted.
+some time (its *grace*) after its node has gone silent. A node that cannot reach the ledger kills the task before
+then. So every running task is counted.
 
 **Never more than N start in any window of W.** The ledger keeps the grants of the last W, and grants no more than N
 in that time (a sliding window log). Two things could make the tasks start closer together than their grants:
@@ -20,7 +20,8 @@ in that time (a sliding window log). Two things could make the tasks start close
   that gets slow answers asks for more time: with a fixed time, a busy cluster would give back all tasks for ever.
 - *Ledger time*, the ledger's own clock, moves in steps: the leader reads its clock, appends the time since its last
   reading, and waits until that entry is applied. The reading for the first step after a grant may be from before
-  the grant, and the second step counts from that reading. So only the steps after these two count for the window.
+  the grant. The second step adds the time since that reading, so it may contain time from before the grant, too. So
+  only the steps after these two count for the window.
 
 So the ledger remembers each grant for W + ``start_within_ms`` after the second step. The price is that a queue that
 always has work starts slightly fewer than N tasks in a window.
@@ -28,7 +29,7 @@ always has work starts slightly fewer than N tasks in a window.
 **The oldest task is next.** A session that is refused gets a *ticket*: a place in the *limit queue*, which holds
 sessions, not tasks (raft/ledger/limit_queue.py). A ``Waiter`` names the session, its pool of workers and the
 scopes, and its *sort key* says how urgent and how old its first task is. Before version 6 of the ledger's rules,
-which old journals still need, the refused sessions take turns in each scope (``Usage.waiting``).
+under which old entries are still replayed, the refused sessions take turns in each scope (``Usage.waiting``).
 """
 
 from __future__ import annotations
@@ -45,8 +46,10 @@ from oncekeeper.raft.ledger.limit_queue import Scopes as Scopes
 LIMIT_QUEUE_SINCE = 6
 """From this version of the ledger on, the refused sessions of all scopes wait in one limit queue."""
 SLICES = 50
-"""A window has this many slices. Grants in the same slice are merged, and get the time of the last one."""
+"""A window has this many slices of time. To save memory, the grants of one slice are kept as one, with the time of
+the last."""
 NO_LIMIT = 1 << 40
+"""Stands for "any number of tasks"."""
 ANY_REVISION = -1
 """A claim with this ``revision`` is never refused for older limits. A recovery, which rebuilds a ledger that has
 lost changes, names it: it claims tasks only to put them in doubt or to end them, and runs none."""
@@ -68,7 +71,8 @@ class Limit(msgspec.Struct, frozen=True, array_like=True):
     """Where the limit comes from. "code": the application declares it. "hand": a person has set it, and the code
     cannot replace it."""
     by: str = ""
-    """With "hand": the person's name. With "code": the application's name for a queue, and "" for a handler."""
+    """With "hand": the person's name. With "code": for a queue, the name of the application that has declared it
+    last, which alone may remove it; "" for a handler."""
     since_ms: int = 0
     """When it was set (ledger time)."""
 
@@ -79,6 +83,7 @@ class Limit(msgspec.Struct, frozen=True, array_like=True):
 
 
 START_WITHIN_MS_MAX = 10_000
+"""The longest ``start_within_ms`` that a claim may name."""
 
 
 def usual_start_within_ms(window_ms: int) -> int:
@@ -94,7 +99,8 @@ class Grants(msgspec.Struct, frozen=True, array_like=True):
     """The index of the last of these entries. The index of the entry that grants a claim is the claim's *fence*."""
     count: int
     at_ms: int = 0
-    """The ledger time of the last step that ``steps`` has counted."""
+    """The ledger time of the last step that ``steps`` has counted. From the second step on, this is where the
+    window begins."""
     steps: int = 0
     """How many steps of ledger time have passed since the grant, up to 2. The window begins after the second,
     because both may contain time from before the grant."""
@@ -112,7 +118,8 @@ class Usage(msgspec.Struct, array_like=True):
     grants: list[Grants] = []
     """The starts that still count for its rate, the oldest first."""
     waiting: dict[int, int] = {}
-    """Before version 6: the refused sessions in order, and until when each keeps its ticket."""
+    """Before version 6: the refused sessions, in the order of their turns, each with the ledger time until which it
+    keeps its place."""
 
     @property
     def is_empty(self) -> bool:
@@ -153,8 +160,9 @@ class LimitTable:
         self.revision = index
 
     def step_ms(self, longest_ms: int, other_windows: Iterable[int] = ()) -> int:
-        """Returns the time between two steps of ledger time: a 20th of the shortest window, so that this is
-        measured well, but between 50 ms and ``longest_ms``. ``other_windows``: those of rates with ``per``."""
+        """Returns how often the leader should move ledger time: a 20th of the shortest window of any rate, so that
+        the steps add little to the window, but between 50 ms and ``longest_ms``. ``other_windows``: those of the
+        rates that hold for each customer or the like (``per``), which are not in this table."""
         windows = [limit.window_ms for limit in self.by_scope.values() if limit.starts]
         windows += other_windows
         return max(50, min(longest_ms, min(windows, default=20 * longest_ms) // 20))
@@ -204,7 +212,7 @@ class LimitTable:
     def room(self, waiter: Waiter, sort_key: SortKey, now_ms: int, version: int) -> tuple[int, int]:
         """Returns (count, wait_ms): how many tasks the waiter may start now, and if it is none, for how long.
 
-        As in ``free``, ``wait_ms`` is 0 if no rate is used up. Running tasks or earlier tickets are in the way.
+        If both numbers are 0, no rate is used up: running tasks or earlier tickets are in the way.
         """
         if not waiter.scopes:
             return NO_LIMIT, 0
@@ -224,7 +232,8 @@ class LimitTable:
         )
 
     def ticket_until_ms(self, waiter: Waiter, sort_key: SortKey, version: int) -> int:
-        """Returns until when the waiter keeps its ticket; 0: it has none, or one with a later sort key."""
+        """Returns until when the waiter keeps its ticket (ledger time). 0 if it has none, or if its ticket stands
+        further back than this sort key would."""
         if version >= LIMIT_QUEUE_SINCE:
             ticket = self.queue.ticket_of(waiter)
             return ticket.until_ms if ticket is not None and ticket.sort_key <= sort_key else 0
@@ -242,12 +251,13 @@ class LimitTable:
             limit = self.by_scope.get(scope)
             if limit is None or not limit.starts:
                 continue
-            # The ledger may grant a claim in several parts.
+            # The ledger may grant a claim in several parts. Count them as one grant.
             before = usage.grants.pop().count if usage.grants and usage.grants[-1].fence == fence else 0
             usage.grants.append(Grants(fence, fence, before + count, within_ms=within_ms))
 
     def refused(self, ticket: LimitTicket, got: int, version: int) -> None:
-        """A session got fewer tasks than it asked for. If it got some, it loses the ticket that it had."""
+        """Gives this ticket to a session that got fewer tasks than it asked for. If it ``got`` some, it has had its
+        turn, and first loses the place that it had."""
         if got:
             self.satisfied(ticket.waiter)
         if version >= LIMIT_QUEUE_SINCE:
@@ -257,14 +267,14 @@ class LimitTable:
             self._usage(scope).waiting[ticket.waiter.session] = ticket.until_ms
 
     def satisfied(self, waiter: Waiter) -> None:
-        """A session got all that it asked for."""
+        """Ends the ticket of a session that got all that it asked for."""
         self.queue.leave(waiter)
         for scope in waiter.scopes:
             if scope in self.usage:
                 self.usage[scope].waiting.pop(waiter.session, None)
 
     def release(self, ids: Ids) -> list[str]:
-        """The claims of these ids are closed. Returns the scopes for which some session waits now."""
+        """Gives the places of these closed claims back. Returns the scopes for which some session waits now."""
         awaited: list[str] = []
         for count, scopes in self.charged.spans(ids):
             for scope in scopes or ():
@@ -276,7 +286,8 @@ class LimitTable:
         return awaited
 
     def never_started(self, ids: Ids, fence: int) -> None:
-        """These ids, which are still charged, were given back: their starts do not count."""
+        """Takes back the starts of these ids, whose node has given them back unstarted. Call it before
+        ``release``."""
         for count, scopes in self.charged.spans(ids):
             for scope in scopes or ():
                 grants = self.usage[scope].grants
@@ -286,7 +297,8 @@ class LimitTable:
                         break
 
     def tick(self, now_ms: int, sessions: Container[int]) -> None:
-        """Ledger time has moved to ``now_ms``."""
+        """Forgets the grants and tickets that are over, after a step of ledger time. ``sessions``: the live
+        ones."""
         for scope in list(self.usage):
             usage = self.usage[scope]
             limit = self.by_scope.get(scope)

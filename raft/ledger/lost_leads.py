@@ -1,9 +1,10 @@
 """The possible leads of merged tasks, after a recovery. A part of the ledger's state from version 8 on.
 
-With ``unique`` or ``debounce``, tasks of one *value* of ``per``, such as one customer, are *merged*: one of them,
-the *lead*, runs in place of the others. A *recovery* rebuilds the ledger after its last changes were lost, and may
-not know which task was the lead (node/recovery/lost_merges.py). The merged task then counts as executed. So the
-tasks that wait for it also wait for each task that may be its lead."""
+With ``unique`` or ``debounce``, tasks of one *value* (the arguments that ``per`` names, such as one customer) are
+*merged*: one of them, the *lead*, runs in place of the others. A *recovery* rebuilds the *ledger*, the replicated
+record of tasks, after its last changes were lost, and may not know which task was the lead
+(node/recovery/lost_merges.py). The merged task then counts as executed, although its lead may not have finished. So
+the tasks that wait for the merged one also wait for each task that may be its lead."""
 
 from __future__ import annotations
 
@@ -17,7 +18,7 @@ from oncekeeper.dedup.runmap import RunMap
 class LostMerge(msgspec.Struct, frozen=True, array_like=True):
     """Each of these tasks of one value may have been merged into one of the ``leads``."""
 
-    key: bytes  # of the value
+    key: bytes  # a hash of the value
     ids: Ids
     leads: Ids
 
@@ -35,7 +36,9 @@ class LostLeads:
         """The merged tasks and the possible leads of each value, by the value's key."""
         self._values: RunMap[bytes] = RunMap()
         """The key of each merged task's value."""
-        self.noted_ms = row.noted_ms  # ledger time of the last recovery that has added something
+        self.noted_ms = row.noted_ms
+        """When a recovery has last added something, by the ledger's own clock. The whole table is forgotten some
+        time after that."""
         for each in row.merges:
             self.add(each)
 

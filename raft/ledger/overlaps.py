@@ -1,13 +1,13 @@
 """Schedules with ``overlap="skip"``: a firing is left out while the task of the last one has not ended.
 
-A *firing* is one time at which a schedule submits its task. The ledger's command ``Fire`` decides this, in the
-entry that would make the next task. So it holds whichever node leads. A task has ended if it is executed, dead or
-cancelled. The ledger notes the last task of every schedule, so the rule holds from the first firing after a
-schedule was changed to "skip". A task that a person fires by hand is no firing.
+A *firing* is one time at which a schedule submits its task. The *ledger*, the replicated record of tasks, decides
+whether to leave it out when it applies the leader's command ``Fire``. So the rule holds whichever node leads. A
+task has ended if it is executed, dead or cancelled. The ledger notes the last task of every schedule, so the rule
+holds from the first firing after a schedule was changed to "skip". A task that a person fires by hand is no firing.
 
-The ledger knows neither a task that was never claimed nor one that ended long ago. To tell them apart, it notes how
-each last task stands before it forgets any ids. A task that the log has lost looks like one that waits. So it holds
-its schedule back until a person cancels it, and ``oncekeeper attention`` says so.
+The ledger has no state for a task that has not started yet, nor for one that ended long ago. To tell them apart, it
+notes whether each last task has ended before it forgets any ids. A task that the task log has lost looks like one
+that waits. So it holds its schedule back until a person cancels it, and ``oncekeeper attention`` says so.
 """
 
 from __future__ import annotations
@@ -33,8 +33,9 @@ def overlap_of(state: LedgerState, name: str) -> Overlap:
     schedule = state.schedules.get(name)
     if schedule is None or not schedule.fired_ms:
         return Overlap()
-    # No firing of version 6 has made a task yet, but an earlier one may have. If the ledger does not know that
-    # task, it counts as ended: it may be forgotten, or catch_up may have left its time out.
+    # The schedule last fired before version 6 of the ledger, which began to note last tasks. So compute that task's
+    # id. If the ledger does not know the task, it counts as ended: it may be forgotten, or it never existed,
+    # because the option ``catch_up`` left its time out.
     has_ended = (name, schedule.fired_ms) not in state.firings
     return Overlap(task=firing_id(name, schedule.fired_ms), task_ms=schedule.fired_ms, has_ended=has_ended)
 
@@ -63,6 +64,7 @@ def leave_out(state: LedgerState, name: str, overlap: Overlap, at_ms: int) -> No
 
 
 def note_task(state: LedgerState, name: str, overlap: Overlap, at_ms: int) -> None:
+    """Notes the task of this firing as the schedule's last one."""
     task = firing_id(name, at_ms, clock_of(state, name).era)
     state.overlaps[name] = replace(
         overlap, task=task, task_ms=at_ms, has_ended=False, in_a_row=0, held_since_ms=0

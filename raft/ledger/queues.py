@@ -1,12 +1,14 @@
 """Commands for id ranges, queues and handler classes, and for cancelling, closing, reviving and holding tasks.
 
-To *revive* is a person's retry of a dead or cancelled task. To *close* a dead letter is to give it up for good. To
-*hold* a task is to delay its start while it is rescheduled. A handler's *class* says whether its tasks are short or
-long, and whether they compute.
+The *ledger* is the replicated record of tasks. To *revive* is a person's retry of a dead or cancelled task. To
+*close* a dead letter is to give it up for good. To *hold* a task is to delay its start while it is rescheduled. An
+*id range* is consecutive numbers that a client reserves for its tasks. A *fence* is the index of the Raft entry
+that last let a task run. A handler's *class* says whether its tasks are short or long, and whether they compute.
 
 A command for tasks answers with a list of ``Span``: an outcome for each run of its ids (``put`` appends one).
-``state.parts`` splits the ids into runs with the same *value*, their state in the ledger. None is the value of new
-and of executed tasks, which ``state.unknown`` tells apart.
+SETTLED means that the command has done what it asks for, BUSY that the task runs or is in doubt, and MERGED that
+another task runs in its place. ``state.parts`` splits the ids into runs with the same *value*, their state in the
+ledger. None is the value of new and of executed tasks, which ``state.unknown`` tells apart.
 """
 
 from __future__ import annotations
@@ -52,6 +54,7 @@ from oncekeeper.raft.ledger.value_table import IN_TURNS_SINCE
 KINDS = ("cpu", "io")
 LENGTHS = ("short", "long")
 HOLD_MS_MAX = 60_000
+"""The longest hold. It need only last while a reschedule changes the task log."""
 SCOPES = ("queue", "handler")
 OWNERS = ("code", "hand")  # who has set a limit: the application, or a person
 LIMIT_MAX = 1_000_000_000
@@ -100,21 +103,27 @@ def cancel(state: LedgerState, command: Cancel) -> Answered:
         elif isinstance(value, Dead):
             put(spans, count, Outcome.DEAD)
         else:
+            # The task runs, or is in doubt. ``after_attempt`` lets this attempt end, and allows no further one.
             if command.after_attempt and state.version >= STEERING_SINCE:
                 state.steering.last_attempts.set(part, command.by)
                 if isinstance(value, OpenClaim):
                     state.events.append(LastAttempt(part, value.session))
+            # ``running`` also makes the holder stop the attempt.
             if command.running and isinstance(value, OpenClaim) and state.version >= STOPPED_SINCE:
                 state.stopped.set(part, command.by)
                 for permit in state.values.of(part) if state.version >= IN_TURNS_SINCE else ():
-                    # Merge no further submit into this task: it would be cancelled with it.
+                    # With ``unique``, new submits may be merged into this task, and then end with it. Allow no more
+                    # of these, because they would be cancelled, too.
                     state.values.close(permit)
             put(spans, count, Outcome.BUSY)
     return Answered(tuple(spans))
 
 
 def revive(state: LedgerState, command: Revive) -> Answered:
-    """Allows the dead and cancelled tasks among ``ids`` to run again, from attempt 1."""
+    """Allows the dead and cancelled tasks among ``ids`` to run again, from attempt 1.
+
+    The proposer has first stored (*parked*) the tasks' messages, which a node appends to the task log again.
+    ``command.forgotten``: the proposer knows that the tasks have failed, although the ledger has forgotten them."""
     parked = parked_submits(state, command, state.check_ids("ids", command.ids))
     check_text("by", command.by)
     takes_forgotten = command.forgotten and state.version >= STEERING_SINCE
@@ -125,6 +134,7 @@ def revive(state: LedgerState, command: Revive) -> Answered:
 
     def revive_part(ids: Ids, count: int, old: Dead | Cancelled | None) -> None:
         state.move(ids, count, old, Waiting(old.fence if old else 0, 1, now, "revived", now))
+        # Forget the earlier attempts, except that the task needs a process of its own.
         state.remember(ids, lambda past: Past(runs_apart=past.runs_apart))
         if state.version >= STEERING_SINCE:
             state.steering.revived_ms = now
@@ -142,6 +152,8 @@ def revive(state: LedgerState, command: Revive) -> Answered:
         elif isinstance(value, MergedTask):
             put(spans, count, Outcome.MERGED)
         elif isinstance(value, Dead | Cancelled) and command.reopens and state.version >= STEERING_SINCE:
+            # A workflow's retry reopens its step, even a closed one. ``seen_index`` and ``seen_ms`` name the
+            # failure that it means, so that a repeated command does not undo a later end.
             if value.fence <= command.seen_index and value.at_ms <= command.seen_ms:
                 revive_part(part, count, value)
             else:
@@ -149,6 +161,8 @@ def revive(state: LedgerState, command: Revive) -> Answered:
         elif isinstance(value, Closed) or _was_cancelled_later(state, command, value):
             put(spans, count, Outcome.CANCELLED)
         elif isinstance(value, Dead | Cancelled):
+            # The ledger's clock moves in steps, so ``_was_cancelled_later`` misses a cancel within the step that
+            # the proposer saw. For such cancels, ``steering.cancels`` has the index of the entry.
             for some, number, index in cut(part, state.steering.cancels.spans(part)):
                 if index is not None and 0 < command.seen_index < index:
                     put(spans, number, Outcome.CANCELLED)
@@ -163,8 +177,9 @@ def revive(state: LedgerState, command: Revive) -> Answered:
 
 
 def _was_cancelled_later(state: LedgerState, command: Revive, value: object) -> bool:
-    """Whether the task was cancelled after the proposer had prepared this retry. Another retry may have used up the
-    task's stored message in between, and then no node would ever read the revived task."""
+    """Whether the task was cancelled after the proposer had prepared this retry, at the entry ``seen_index`` and
+    the time ``seen_ms``. Another retry may have used up the task's parked message in between. If this one revived
+    the task, no node would ever read it."""
     if state.version < SEEN_ENDS_SINCE or not command.seen_index or not isinstance(value, Cancelled):
         return False
     return value.fence > command.seen_index or value.at_ms > command.seen_ms
@@ -233,6 +248,7 @@ def hold(state: LedgerState, command: Hold) -> Answered:
                 if not command.hold_ms:
                     state.events.append(Freed(part))
             if new_ms:
+                # The last command of a reschedule has ``hold_ms`` 0. By then the task log has the new time.
                 state.steering.reschedule(part, new_ms, is_stored=not command.hold_ms)
             put(spans, count, Outcome.SETTLED)
     return Answered(tuple(spans))
@@ -246,7 +262,9 @@ def put_queue(state: LedgerState, command: PutQueue) -> Done:
     if known is None and len(state.queues) >= state.settings.queues_max:
         reject(f"queue: {len(state.queues)} queues are known, as many as queues_max allows")
     if known is None or known.paused != command.paused:
-        since_ms = time_at(state, state.wall_ms)  # a person may do this while no container runs
+        # Where nodes have no disks, the ledger's clock stands still while none runs, and a person may pause a queue
+        # then. ``time_at`` adds the time that has passed.
+        since_ms = time_at(state, state.wall_ms)
         state.queues[command.queue] = QueueSetting(command.paused, command.by, since_ms)
         if command.paused or known is not None:
             state.events.append(QueueChanged(command.queue, command.paused))
@@ -270,7 +288,9 @@ def put_limit(state: LedgerState, command: PutLimit) -> Done:
         _check_limit(limit)
         limit = msgspec.structs.replace(limit, since_ms=state.now_ms)
         if known is not None and msgspec.structs.replace(known, by=limit.by, since_ms=state.now_ms) == limit:
-            if owner == "code":  # only the application that declared it last may end it
+            # Nothing has changed but ``by``. Note which application has declared the limit last, because only that
+            # one may remove it.
+            if owner == "code":
                 state.limits.by_scope[command.scope] = msgspec.structs.replace(known, by=limit.by)
             return Done()
         if known is None and len(state.limits.by_scope) >= state.settings.classes_max:

@@ -1,14 +1,19 @@
-"""Reads of the ledger's state. They change nothing.
+"""Reads of the ledger, the replicated record of who may run which task, and how tasks have ended.
 
-    claim        the right to run a task. Its *fence* is its number
+    claim        the right to run a task. Its *fence* is its fencing token
     holder       the *session* of a node, or the *lease* of a remote worker, that has a claim
     incarnation  one run of a node or remote worker
-    suspect      a task in doubt. It is *held* if a person must decide
+    suspect      a task whose claim was lost, and that may have taken effect. It is *held* if a person must decide
     ledger time  the ledger's own clock
     span         one answer for some neighbouring ids
+    container    a node without a disk, whose ledger is in a database
+    merged       with ``unique`` or ``debounce``: another task, the *lead*, runs in its place and *stands for* it
+    code         one version of the application, with its list of handlers
+    firing       one time at which a schedule submits its task
     canonical    the order of ids on which all replicas agree: numbers ascending, then keys ascending
 
-A variable ``value`` is a task's state in the ledger. Only ``values`` is about the values of ``per``.
+A variable ``value`` is a task's state in the ledger. Only ``values`` is about the arguments that a handler's option
+``per`` names, such as one customer. A task needs a *permit* for those before it can be claimed.
 """
 
 from __future__ import annotations
@@ -49,6 +54,7 @@ from oncekeeper.raft.ledger.suspects import open_claims, standing
 from oncekeeper.raft.ledger.value_table import ValueTable
 
 KEY_MEMORY_BYTES = 21
+"""About how much memory the idempotency key of one executed task needs, with its share of the Bloom filter."""
 
 
 class TaskState(msgspec.Struct, frozen=True):
@@ -57,7 +63,8 @@ class TaskState(msgspec.Struct, frozen=True):
     Times are ledger time. Fields that do not apply to the state are empty."""
 
     state: str
-    """new, unallocated, claimed, suspect, waiting, merged, executed, dead, cancelled."""
+    """One of: new, unallocated (a number that the cluster has given to no client), claimed, suspect, waiting (for
+    another attempt), merged, executed, dead, cancelled."""
     fence: int = 0
     """The fence of the last claim. The ledger does not remember it for executed ids."""
     session: int = 0
@@ -73,8 +80,14 @@ class TaskState(msgspec.Struct, frozen=True):
     why: str = ""
     """Why the id is in this state.
 
-    Suspect: lapsed, replaced, left, doubt. Waiting: retry, released, testimony, ruled, revived, held.
-    Cancelled: "closed" if it was a dead letter."""
+    Suspect: its holder went silent ("lapsed"), started anew ("replaced"), signed off ("left"), or reported that it
+    does not know the result ("doubt").
+
+    Waiting: an attempt failed ("retry"), its claim was given back ("released"), a doubt was ended by the holder's
+    report ("testimony") or by another decision ("ruled"), a person retried it ("revived"), or a reschedule delayed
+    it ("held").
+
+    Cancelled: "closed" if it was a dead letter that a person has given up for good."""
     by: str = ""
     """Who cancelled the task."""
     testified: tuple[int, ...] = ()
@@ -97,7 +110,8 @@ class LedgerReads:
 
     _state: LedgerState
     _listing: tuple[int, list[SuspectRun]] = (-1, [])
-    """A cache of all suspects, with the ``LedgerState.suspects_version`` at which it was made."""
+    """A cache of all suspects in canonical order. The number is the state's count of changes to suspects
+    (``suspects_version``) when the cache was made; -1: not made yet."""
 
     @property
     def applied_index(self) -> int:
@@ -123,21 +137,24 @@ class LedgerReads:
         return self._state.now_ms
 
     def time_at(self, wall_ms: int) -> int:
-        """Returns ``now_ms`` for the ages that people see. It goes on while no container runs."""
+        """Returns ``now_ms`` for the ages that people see. Ledger time stands still while no container runs, so
+        this adds the time that has passed by the wall clock."""
         return time_at(self._state, wall_ms)
 
     @property
     def firsts(self) -> FirstSubmits:
-        """The fingerprint of each id's first submit. Only ``apply`` may change them."""
+        """A checksum of the arguments and options of each id's first submit, so that a different submit of the id
+        cannot run. Only ``apply`` may change them."""
         return self._state.firsts
 
     @property
     def run_doubt(self) -> RunDoubt:
+        """Which runs of workflows may have gone further before a restore from a backup than their histories say."""
         return self._state.run_doubt
 
     @property
     def database_ms(self) -> int:
-        """The time of the database's clock when the ledger's clock last moved; 0 for nodes with disks."""
+        """The time of the database's clock when ledger time last moved; 0 if the nodes are no containers."""
         return self._state.database_ms
 
     @property
@@ -169,7 +186,8 @@ class LedgerReads:
 
     @property
     def codes(self) -> Mapping[bytes, WorkerCode]:
-        """What remote workers have declared, by digest. It is empty only if there has never been such a worker."""
+        """The codes that remote workers have declared, by digest. It is empty only if there has never been such a
+        worker."""
         return MappingProxyType(self._state.codes)
 
     def claimed_by(self, holder: int) -> int:
@@ -180,8 +198,9 @@ class LedgerReads:
     def served_queues(self) -> dict[str, frozenset[str]]:
         """Returns the queues whose tasks each live node takes; an empty set: those of all queues.
 
-        Nodes that take no tasks are left out. After a start of this program, a node counts as one that serves all
-        queues until one of its heartbeats is applied."""
+        Nodes that take no tasks are left out. Only heartbeats name the queues, and no snapshot has them. So after a
+        start of this program, a node counts as one that serves all queues until one of its heartbeats is
+        applied."""
         heard = self._state.heard
         return {
             session.node: frozenset(heard[number].queues if number in heard else ())
@@ -298,7 +317,8 @@ class LedgerReads:
         return [(count, past or NO_PAST) for count, past in self._state.pasts.spans(ids)]
 
     def lost_fence(self, task_id: TaskId) -> int | None:
-        """Returns the fence of the task's first claim that was lost or given back, unless it was retried since."""
+        """Returns the fence of the task's first claim that was lost or given back. None if there was none, or if a
+        person has retried the task since."""
         return self._state.lost_fences.get(task_id)
 
     def retries(self, ids: Ids) -> list[tuple[int, bool]]:
@@ -321,7 +341,8 @@ class LedgerReads:
         return self._claimed_in(self._state.stopped, holder)
 
     def last_attempts_of(self, holder: int) -> tuple[TaskId, ...]:
-        """Returns the tasks of a session or lease that may run on, but must not start."""
+        """Returns the tasks of a session or lease whose further attempts were cancelled. Those that run may finish,
+        but the holder must not start the others."""
         return self._claimed_in(self._state.steering.last_attempts, holder)
 
     def _claimed_in(self, cancels: RunMap[str], holder: int) -> tuple[TaskId, ...]:
@@ -354,7 +375,7 @@ class LedgerReads:
         return tuple(run for holder in holders for run in self.overruled_under(holder))
 
     def overruled_under(self, holder: int) -> tuple[SuspectRun, ...]:
-        """The same for one session or lease."""
+        """Like ``overruled_of``, for one session or lease."""
         claims = self._state.overruled.by_holder.get(holder)
         return tuple(SuspectRun(ids, claim.suspect) for ids, claim in claims.items()) if claims else ()
 
@@ -362,10 +383,13 @@ class LedgerReads:
         return self._state.late_effects.get(task_id)
 
     def late_effects(self) -> list[tuple[Ids, LateEffect]]:
-        """Returns those that nobody has dismissed, in the order of their ids."""
+        """Returns the tasks that may have taken effect twice, because an attempt went on after it was resolved as
+        "not executed". Those that a person has dealt with (*dismissed*) are left out. The order is that of the
+        ids."""
         return [each for each in self._state.late_effects.items() if not each[1].dismissed_by]
 
     def _left_by(self, node: str) -> list[tuple[Ids, Suspect]]:
+        """Returns the suspects whose claim this node had."""
         held = self._state.suspects.get(node)
         if held is None:
             return []
@@ -399,18 +423,20 @@ class LedgerReads:
         return setting is not None and setting.paused
 
     def paused_queues(self) -> frozenset[str]:
-        queues = self._state.queues  # the coordinator asks at each event, and most clusters have none
+        queues = self._state.queues  # a node asks this at each event, and most clusters have none
         return frozenset([name for name, setting in queues.items() if setting.paused] if queues else ())
 
     @property
     def keys_kept_ms(self) -> int:
-        """For how long the ledger surely remembers that a keyed task ran. 0: it has forgotten none so far."""
+        """For how long the ledger surely remembers that a task with an idempotency key ran. 0: it has forgotten
+        none so far."""
         state = self._state
         kept_ms = min(state.settings.keyed_retention_ms, state.now_ms - state.key_keeping.known_from_ms)
         return kept_ms if state.now_ms > kept_ms else 0
 
     @property
     def key_keeping(self) -> KeyKeeping:
+        """For how long the nodes want the idempotency keys of executed tasks to be remembered."""
         return self._state.key_keeping
 
     @property
@@ -423,7 +449,8 @@ class LedgerReads:
         return KEY_MEMORY_BYTES * self.executed_keys + self._state.states.failed.size
 
     def is_fading(self, ids: Ids) -> bool:
-        """Whether some of these ids ended so long ago that a Renew would keep them for longer."""
+        """Whether some of these ids ended so long ago that the ledger may soon forget them. The command ``Renew``
+        would keep them for longer."""
         return is_fading(self._state, ids)
 
     def retried(self, ids: Ids) -> list[TaskId]:
@@ -435,7 +462,8 @@ class LedgerReads:
 
     @property
     def classes(self) -> Mapping[str, HandlerClass]:
-        """The learned class of each handler, by the handler's name."""
+        """What the nodes have measured of each handler, by its name: whether its tasks compute or wait, and are
+        short or long."""
         return MappingProxyType(self._state.classes)
 
     @property
@@ -455,7 +483,8 @@ class LedgerReads:
         return [task_id for ids, _, _ in parts for task_id in ids]
 
     def leads_of(self, ids: Ids) -> list[TaskId]:
-        """Returns the tasks into which these ended ones were merged, as far as the log may not tell that yet."""
+        """Returns the leads of these merged tasks that have ended. Leads that the task log has by now may be
+        missing."""
         ended = self._state.values.ended
         return list(dict.fromkeys(lead for _, lead in ended.spans(ids) if lead is not None)) if ended else []
 
@@ -464,10 +493,13 @@ class LedgerReads:
         return MappingProxyType(self._state.schedules)
 
     def overlap(self, schedule: str) -> Overlap:
+        """Returns whether this schedule leaves out a firing while its last task has not ended, and which task that
+        is."""
         return overlap_of(self._state, schedule)
 
     def held_schedules(self) -> dict[str, Overlap]:
-        """Returns the schedules that have left out a firing behind a task that still has not ended."""
+        """Returns the schedules that have left out a firing because their last task had not ended, if it still has
+        not."""
         state = self._state
         return {
             name: overlap

@@ -1,9 +1,10 @@
 """The starts that count for the rates of values (``per``): a sliding window log, as in raft/ledger/limits.py.
 
-A *value* is what ``per`` names, such as one customer, and its *key* is a hash of it. A *fence* is the index of the
-ledger's entry that granted a start. There may be millions of values, so nothing here is kept for each value except
-a count. The starts of one step of the ledger's clock are one string of keys. A step looks only at the oldest
-groups, and a snapshot only copies the strings.
+A handler may limit its starts in a window of time for each *value*: the arguments that its option ``per`` names,
+such as one customer. A value's *key* is a hash of it. The *ledger* is the replicated record of tasks, and a *fence*
+is the index of the Raft entry in which it granted a start. Its clock (*ledger time*) moves in steps. There may be
+millions of values, so nothing here is kept for each value except a count. The starts of one step of the ledger's
+clock are one string of keys. A step looks only at the oldest groups, and a snapshot only copies the strings.
 """
 
 from __future__ import annotations
@@ -20,7 +21,8 @@ _KEY = struct.Struct(f"{KEY_BYTES}s")
 
 
 class StartGroup(msgspec.Struct, array_like=True):
-    """The starts under rates of one window that the entries from ``first`` to ``fence`` have granted."""
+    """The starts that were granted between two steps of ledger time, under rates with the same window. ``first``
+    and ``fence`` are the indexes of the first and the last entry that granted one."""
 
     window_ms: int
     """The length of the rate's window."""
@@ -28,10 +30,12 @@ class StartGroup(msgspec.Struct, array_like=True):
     fence: int
     keys: bytearray
     """The key of the value of each start, end to end."""
-    within_ms: int = 0  # how long after asking the tasks may start
+    within_ms: int = 0
+    """A node may start a task up to so long after it has asked. So these starts count for that much longer than the
+    window."""
     steps: int = 0
-    """How many steps of ledger time have passed since, up to 2. The window begins only at the second, because the
-    first may contain time from before the grant."""
+    """How many steps of ledger time have passed since the grants, up to 2. The window begins only at the second,
+    because both steps may add time from before the grants."""
     at_ms: int = 0  # the time of the last of these steps
 
     def each_key(self) -> Iterator[bytes]:
@@ -73,13 +77,14 @@ class RecentStarts:
         self.total += 1
 
     def take_back(self, key: bytes, window_ms: int, fence: int) -> None:
-        """A task that was granted under this fence has never started."""
+        """Stops counting one start of this value, because the task that was granted under this fence has never
+        started."""
         groups = reversed(self._groups.get(window_ms, deque()))
         group = next((group for group in groups if group.first <= fence), None)
         if group is None or group.fence < fence:
             return
         at = group.keys.rfind(key)
-        while at > 0 and at % KEY_BYTES:
+        while at > 0 and at % KEY_BYTES:  # a match across the border of two keys is none
             at = group.keys.rfind(key, 0, at + KEY_BYTES - 1)
         if at >= 0:
             del group.keys[at : at + KEY_BYTES]

@@ -1,7 +1,9 @@
 """What the ledger remembers of sessions, workers, queues, people and schedules.
 
-A *session* is a node's registration in the ledger, and a *lease* is a remote worker's. *Ledger time* is the
-ledger's own clock. A *firing* is one time at which a schedule submits its task.
+The *ledger* is the cluster's replicated state, and an *entry* is one of its Raft log. A *session* is a node's
+registration in the ledger, and a *lease* is a remote worker's. "Version N" is that of the ledger's rules which
+brought a record. *Ledger time* is the ledger's own clock. A *firing* is one time at which a schedule submits its
+task.
 
 Snapshots store these records as arrays, so the order of their fields must never change.
 """
@@ -17,23 +19,25 @@ from oncekeeper.raft.ledger.settings import LedgerSettings
 
 
 class KeyKeeping(msgspec.Struct, frozen=True, array_like=True):
-    """For how long the nodes want executed keys to be remembered (raft/ledger/key_keeping.py). Version 7."""
+    """For how long the nodes want the idempotency keys of executed tasks to be remembered
+    (raft/ledger/key_keeping.py). Version 7."""
 
     wishes: tuple[tuple[str, int], ...] = ()
     """(node, milliseconds) for each node whose setting is not the default."""
     wanted_ms: int = LedgerSettings().keyed_retention_ms
-    """The longest time that any node wants. The ledger's ``keyed_retention_ms`` rises to it at once, or sinks to it
-    slowly."""
+    """The longest time that any node wants. The time in force (``keyed_retention_ms``) rises to it at once. It
+    sinks to it slowly, so that the leader can renew in time the keys that waiting tasks need."""
     known_from_ms: int = 0
     """When the retention is raised, keys that the shorter one has dropped do not come back. So keys that were
     executed before this ledger time may be missing."""
 
 
 class RunDoubt(msgspec.Struct, frozen=True, array_like=True):
-    """The runs of workflows that the last restore has put in doubt (raft/ledger/run_doubts.py). Version 8."""
+    """After a restore from a backup, a run of a workflow may start steps again that it had started before. So the
+    steps of older runs count as in doubt, until a person ends that (raft/ledger/run_doubts.py). Version 8."""
 
     before_ms: int = 0
-    """Those that were submitted before this time (wall clock); 0: there was no restore."""
+    """The doubt is about the runs that were submitted before this time (wall clock); 0: there was no restore."""
     trusted_index: int = 0
     """The entry by which a person has ended the doubt; 0: nobody has."""
 
@@ -42,7 +46,8 @@ class RunDoubt(msgspec.Struct, frozen=True, array_like=True):
         return self.before_ms > 0 and not self.trusted_index
 
     def covers(self, fence: int) -> bool:
-        """Whether the claim with this fence was granted before the doubt had ended."""
+        """Whether an attempt was granted before the doubt had ended. ``fence``: the index of the entry that granted
+        it."""
         return self.is_open or fence < self.trusted_index
 
 
@@ -53,7 +58,7 @@ class Session(msgspec.Struct, frozen=True, array_like=True):
     """Its number."""
     node: str
     incarnation: int
-    """Which start of the node has opened it."""
+    """Which start of the node has opened the session. It grows with each start."""
     timeout_ms: int
     """How far each heartbeat moves ``expires_ms`` ahead of the ledger's time."""
     expires_ms: int
@@ -64,12 +69,12 @@ class Session(msgspec.Struct, frozen=True, array_like=True):
 
 
 class WorkerLease(msgspec.Struct, frozen=True, array_like=True):
-    """The lease of a remote worker (raft/ledger/leases.py). Its first fields are named as those of a Session,
-    because claims and suspects name both in the same way."""
+    """The lease of a remote worker (raft/ledger/leases.py). Its first five fields are named as those of a Session,
+    and mean the same, so that the ledger can treat both alike as holders of tasks."""
 
-    session: int
+    session: int  # the lease's number
     node: str  # the worker's name
-    incarnation: int
+    incarnation: int  # grows with each lease that the worker loses
     timeout_ms: int
     expires_ms: int
     since_ms: int
@@ -82,16 +87,17 @@ class WorkerLease(msgspec.Struct, frozen=True, array_like=True):
     """With ``release``: its machine's name and its release of Oncekeeper, for people."""
     release: str
     source: str = ""
-    """A digest of its application's source."""
+    """A digest of its application's source. It tells apart versions that declare the same handlers."""
 
 
 class WorkerCode(msgspec.Struct, frozen=True, array_like=True):
     """The handlers that remote workers have declared."""
 
     handlers: bytes
-    """The encoded list. Only nodes read it."""
+    """The encoded list of handlers. The ledger only stores it for the nodes."""
     scope: tuple[str, ...]
-    """The queues whose handlers the worker's token may declare. Empty: all."""
+    """The queues whose handlers the worker may declare, by the access key with which it has signed in. Empty:
+    all."""
     rank: int
     """Higher for a version of the application that came later, so that the newest can be told during a deploy."""
 
@@ -102,7 +108,7 @@ class NodeCode(msgspec.Struct, frozen=True, array_like=True):
     app: str
     """The application's name."""
     handlers: bytes
-    """The encoded list of its handlers. Only nodes read it."""
+    """The encoded list of its handlers. The ledger only stores it for the nodes."""
     rank: int  # as in WorkerCode
 
 
@@ -125,6 +131,7 @@ class Access(msgspec.Struct, frozen=True, array_like=True):
     """A person or program that may use the cluster."""
 
     role: str
+    """What it may do. The nodes' HTTP API interprets this text."""
     digest: bytes
     """The digest of its key, which no node stores."""
     expires_ms: int  # wall clock; 0: never
@@ -138,7 +145,7 @@ class HandlerClass(msgspec.Struct, frozen=True, array_like=True):
     """What the nodes have learned about the tasks of a handler."""
 
     kind: str
-    """"cpu" or "io"."""
+    """Whether the tasks mostly compute ("cpu") or wait ("io")."""
     length: str
     """"short" or "long"."""
 
@@ -155,13 +162,18 @@ class Schedule(msgspec.Struct, frozen=True, array_like=True):
     by: str  # who changed it last
     paused: bool
     revision: int
-    """Grows with every change of the timetable, and when the schedule is moved after a jump of the clock."""
-    since_ms: int  # firings that were due up to this time never happen
+    """The index of the entry that has last changed the schedule, or moved it after a jump of the clock. A pause or
+    a firing does not count. A leader's firing names it, and is refused if the schedule has changed since."""
+    since_ms: int
+    """Firings that were due up to this time never happen. It is when the schedule got its times or was resumed, or
+    where the leader has moved it."""
     fired_ms: int = 0
     """The latest due time that has fired or was left out. It goes back to 0 only if the schedule follows a clock
     that was set back (``Leap``)."""
     fired: int = 0  # how often it fired
-    missed: int = 0  # how many firings catch_up left out
+    missed: int = 0
+    """How many firings were missed, as while the cluster was down, and not made up for. The timetable's
+    ``catch_up`` decides that."""
 
     @property
     def last_ms(self) -> int:
@@ -186,19 +198,19 @@ class Leap(msgspec.Struct, frozen=True, array_like=True):
     at_ms: int
     """When the jump happened (ledger time)."""
     missed_until_ms: int = 0
-    """If the schedule has only missed its times: the time with which it went on (wall clock). 0 if the leader has
-    moved it."""
+    """If the schedule has only missed its times: the time with which it went on (wall clock). 0 if the jump is one
+    that the leader has ordered, to follow a clock that was changed."""
     was_ahead: bool = False
-    """Whether the leader has moved it back into the times that the jump before had missed. Then the clock was ahead
-    in between."""
+    """Whether the leader has moved the schedule back into the times that the previous jump had missed. That shows
+    that the previous jump came from a clock that was ahead."""
 
 
 class ScheduleClock(msgspec.Struct, frozen=True, array_like=True):
     """How one schedule has followed jumps of the wall clock. Version 8."""
 
     era: int = 0
-    """How often the schedule has gone back behind a time that had fired. This number is a part of its tasks' ids,
-    so a time that fires again makes a new task, and no duplicate."""
+    """How often the schedule was moved back to before a time that had fired. This number is a part of its tasks'
+    ids, so a time that fires again makes a new task, and is not dropped as a duplicate."""
     leaps: tuple[Leap, ...] = ()
     """The last jumps, the oldest first."""
 
@@ -212,12 +224,13 @@ class Overlap(msgspec.Struct, frozen=True, array_like=True):
     """The id of the schedule's last task; empty if there was none."""
     task_ms: int = 0  # the time of that firing (wall clock)
     has_ended: bool = True
-    """Whether ``task`` had ended at the last check. The ledger forgets ended tasks after a time, and could then not
-    tell this one from a task that was never claimed."""
+    """Whether ``task`` had ended when the ledger last looked. The ledger forgets ended tasks after a time, and
+    without this note could not tell this one from a task that has not started yet."""
     in_a_row: int = 0
     """How many firings were left out because ``task`` had not ended."""
     held_since_ms: int = 0  # ledger time of the first of these
-    skipped: int = 0  # how many firings were left out in all
+    skipped: int = 0
+    """How many firings were ever left out because an earlier task had not ended."""
     skipped_ms: int = 0  # the time of the last of these (wall clock)
     behind: bytes = b""
     """The id of the task that had not ended when that firing was left out."""

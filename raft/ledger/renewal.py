@@ -1,7 +1,9 @@
 """Keeps the ledger from forgetting how a task ended while another task still waits for it.
 
-The ledger forgets executed keyed ids, and dead and cancelled ones, after their retention. It does not know which
-tasks come after them. So the leader names these ids again and again (node/leader/memory_renewer.py).
+The *ledger* is the replicated record of tasks. After a time, their *retention*, it forgets dead and cancelled
+tasks, and executed ones that have an idempotency key. It does not know which tasks wait for these. So the leader
+names the awaited ids again and again in ``Renew``, which restarts a retention that is half over
+(node/leader/memory_renewer.py).
 
 A renewal never changes the state of an id. An id that the ledger does not know stays unknown.
 """

@@ -1,9 +1,10 @@
 """Forgets ids that were executed or have failed so long ago that no task log can deliver them again.
 
-A task that was claimed before and waits again has not ended: its queue may be paused for months. If it were
-forgotten, it would begin at attempt 1, with all its retries, and its worker would not look for what an earlier
-attempt has left. Nor is a task forgotten that has the *permit* for its value of ``per``, such as a dead letter that
-holds back its account's later tasks.
+The *ledger* is the replicated record of tasks, and *ledger time* is its clock, which the command ``Advance`` moves.
+A task that was claimed (allowed to run) before and waits again has not ended: its queue may be paused for months.
+If it were forgotten, it would begin at attempt 1, with all its retries, and its worker would not look for what an
+earlier attempt has left. Nor is a task forgotten that has a *permit*, its turn among the tasks of one account or
+the like. For example, a dead letter with a permit holds back its account's later tasks.
 
 A variable ``value`` is a task's state in the ledger. A task with a ``fence`` has been claimed before.
 """
@@ -23,8 +24,8 @@ from oncekeeper.raft.ledger.state import FAILED_APART_SINCE, LedgerState, TaskVa
 RETRIES_KEPT_SINCE = 6
 """The first version of the ledger that never forgets a task that waits for another attempt."""
 FORGOTTEN_AT_ONCE = 256
-"""From version 7 on, one ``Advance`` forgets at most so many runs and keys of failed tasks. A million tasks may
-have expired in one minute, and forgetting them together would stall all nodes at the same moment."""
+"""From version 7 on, one ``Advance`` forgets at most so many failed tasks; consecutive ids count as one. A million
+tasks may have expired in one minute, and forgetting them together would stall all nodes at the same moment."""
 
 
 def retire(state: LedgerState, before_ms: int) -> None:
@@ -32,13 +33,13 @@ def retire(state: LedgerState, before_ms: int) -> None:
     step = state.now_ms // state.FORGET_STEP_MS
     is_new_step = step != before_ms // state.FORGET_STEP_MS
     if is_new_step:
-        shrink(state)
-        note_ends(state)
+        shrink(state)  # the retention of keys, if the nodes want a shorter one
+        note_ends(state)  # of the schedules' last tasks, before these may be forgotten
         state.executed.retire(state.now_ms)
         state.values.retire(state.executed.generation_starts)
         _retire_lost_leads(state)
         _retire_waiting(state, step)
-        retire_late(state)
+        retire_late(state)  # the notes about attempts that may have gone on after their doubt was resolved
         state.firsts.retire(state.now_ms)
     if state.version >= FAILED_APART_SINCE:
         _retire_failed(state, step, FORGOTTEN_AT_ONCE)
@@ -47,15 +48,18 @@ def retire(state: LedgerState, before_ms: int) -> None:
 
 
 def _retire_lost_leads(state: LedgerState) -> None:
-    """After a recovery, a task that waits for a merged one also waits for each task that may have run in its place
-    (a *lost lead*). This forgets those links before the ledger could forget that the leads have ended. Otherwise
-    the wait would never end."""
+    """With ``unique`` or ``debounce``, one task (the *lead*) runs in place of others. A recovery from a backup may
+    not know which one did. Then a task that waits for a replaced one also waits for each possible lead. This
+    forgets those links before the ledger could forget that the leads have ended. Otherwise the wait would never
+    end."""
     kept_ms = min(state.settings.keyed_retention_ms, state.settings.closed_retention_ms)
     if state.values.lost_leads and state.values.lost_leads.noted_ms + kept_ms <= state.now_ms:
         state.values.lost_leads = LostLeads(LostLeadsRow())
 
 
 def _retire_waiting(state: LedgerState, step: int) -> None:
+    """Goes through the waiting tasks whose retention ended before this step. From version 6 on, a task that has
+    been claimed gets a new retention. The others are forgotten, and so count as new tasks again."""
     for expired in state.retiring.numbers():
         if expired >= step:
             return
@@ -73,8 +77,8 @@ def _retire_failed(state: LedgerState, step: int, entries_max: int) -> None:
 
 
 def _forget(state: LedgerState, ids: Ids, value: TaskValue) -> None:
-    """Forgets the tasks, except those that have a permit. Their retention begins anew."""
-    # One cancel may have named a million ids, and none of them has a permit.
+    """Forgets the tasks. Those that have a permit stay, and their retention begins anew."""
+    # A cancelled task never has a permit. Do not look for one, because one cancel may have named a million ids.
     if isinstance(value, Cancelled) or not state.values.permits or not any(state.values.of(ids)):
         state.forget(ids, len(ids), value)
         return

@@ -1,11 +1,13 @@
 """Which runs of workflows are in doubt after a recovery. A part of the ledger's state from version 8 on.
 
-A run goes on from its history in the task log. If that is a copy, the run starts steps that it may have started
-before. These steps were not in the copy, so the recovery cannot put them in doubt. It notes a time instead, and the
-nodes put each step of an older run in doubt when they claim it (node/coordinator/base/restored_steps.py).
+A *run* is one call of a workflow, and its *steps* are the tasks that it starts. A run goes on from its history in
+the task log. If that log was restored from a backup (a *recovery*), the run starts steps that it may have started
+before. These steps were not in the backup, so the recovery cannot put them in doubt. The recovery notes a time in
+the *ledger* (the cluster's replicated state) instead. Nodes then put each step of an older run in doubt when they
+are about to run it (node/coordinator/base/restored_steps.py).
 
-Nothing tells how far a run had come. Not even a step without an effect does: it may have failed, and the run may
-have gone on. So only a person ends the doubt.
+Nothing tells how far a run had come. Even if a check finds that a step had no effect, the step may have failed, and
+the run may have gone on to later ones. So only a person ends the doubt.
 """
 
 from __future__ import annotations
@@ -20,6 +22,7 @@ from oncekeeper.raft.ledger.records import RunDoubt
 from oncekeeper.raft.ledger.state import LedgerState
 
 RUN_DOUBTS_SINCE: Final = 8
+"""The first version of the ledger's rules that has this doubt."""
 
 
 def doubt_runs(state: LedgerState, command: DoubtRuns) -> Done:

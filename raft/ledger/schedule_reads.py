@@ -1,4 +1,7 @@
-"""Reads of the codes and clocks by which the leader keeps the schedules. They change nothing."""
+"""Reads of the codes and clocks by which the leader keeps the schedules. They change nothing.
+
+A *code* is one version of the application, which declares schedules. The leader makes the cluster's schedules equal
+to those of the newest code that runs, and compares the nodes' wall clocks to notice one that has jumped."""
 
 from __future__ import annotations
 
@@ -18,6 +21,7 @@ class ScheduleReads(LedgerReads):
         return MappingProxyType(self._state.node_codes)
 
     def code_of(self, node: str) -> bytes | None:
+        """Returns the digest of the code that this node has declared last, or None."""
         return self._state.code_of.get(node)
 
     def running_codes(self, asking: str) -> set[NodeCode]:
@@ -28,7 +32,7 @@ class ScheduleReads(LedgerReads):
 
     @property
     def declared_index(self) -> int:
-        """The last entry in which the leader has changed the application's schedules."""
+        """The index of the last Raft entry in which a leader has changed the application's schedules."""
         return self._state.declared_index
 
     def clocks(self) -> dict[str, int | None]:
@@ -37,4 +41,5 @@ class ScheduleReads(LedgerReads):
         return {each.node: state.clocks.get(number) or None for number, each in state.sessions.items()}
 
     def schedule_clock(self, schedule: str) -> ScheduleClock:
+        """Returns how this schedule has followed jumps of the wall clock."""
         return clock_of(self._state, schedule)

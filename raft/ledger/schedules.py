@@ -1,22 +1,27 @@
 """Schedules, and their firings that were decided but may not be in the task log yet.
 
-A *firing* is one time at which a schedule submits its task, and is identified by (schedule, time). ``Fire`` decides
-it, once: it moves the schedule's last time forward, which goes back only if the wall clock has jumped
-(raft/ledger/leaps.py), and stores the firing together with its task. Then any leader may append that task to the
-task log, under an id that is computed from (schedule, time), and report ``Launched``. So another leader can repeat
-each step, and the task still runs once:
+A *firing* is one time at which a schedule submits its task, and is identified by (schedule, time). The *ledger* is
+the cluster's replicated state, and the *task log* has the submitted tasks. The leader's command ``Fire`` decides a
+firing, once: it stores the firing together with its task, and moves the schedule's *last time* forward, up to which
+nothing fires again. That time goes back only if the wall clock has jumped (raft/ledger/leaps.py). Then any leader
+may append that task to the task log, under an id that is computed from (schedule, time), and report ``Launched``.
+So another leader can repeat each step, and the task still runs once:
 
 - a leader that dies before ``Fire`` is decided has changed nothing;
 - a leader that dies after it leaves the firing in the ledger, where the next leader finds it;
-- a task that was appended twice is claimed once;
+- a task that was appended twice runs once, because both copies have the same id;
 - a leader that was frozen, and was replaced, may believe that times were missed which its successor has fired. So
   each ``Fire`` names the time that it follows, and is refused if another one was decided since.
 
-The ledger does not decide when a firing is due, because it has no wall clock and does not interpret timetables.
-It does decide whether a firing is left out because the last one's task has not ended (raft/ledger/overlaps.py).
+The ledger does not decide when a firing is due, because it has no wall clock and does not interpret timetables. It
+does decide whether a firing is left out because the last one's task has not ended (the option ``overlap``,
+raft/ledger/overlaps.py).
 
 From version 8 on, a change or deletion may *set a schedule aside*, because the code that declares it may come back.
-If it is put again within ``ASIDE_MS``, it goes on where it was, and ``catch_up`` decides about the times since.
+If it is put again within ``ASIDE_MS``, it goes on where it was, and its option ``catch_up`` decides which of the
+missed times still fire.
+
+The answer ``Stale`` means that a command rests on an outdated view of the schedule, and has changed nothing.
 """
 
 from __future__ import annotations
@@ -52,12 +57,14 @@ from oncekeeper.raft.ledger.state import LedgerState
 
 CATCH_UPS: Final = ("none", "latest", "all")
 OWNERS: Final = ("code", "hand")
+"""Who has made a schedule: the application's code, or a person. Neither may change or delete the other's."""
 WHEN_BYTES_MAX: Final = 256
 ASIDE_MS: Final = 86_400_000
 AFTER_SINCE: Final = 7
 """From this version on, a firing is refused unless it follows the time that it names (``Fire.after_ms``)."""
 _MISSED_MAX: Final = 2**40
 _TTR_MS_MAX: Final = 2**40
+"""The longest time limit of a schedule's task."""
 
 
 def put_schedule(state: LedgerState, command: PutSchedule) -> Done | Stale:
@@ -97,7 +104,11 @@ def _has_times_of(schedule: Schedule, timetable: Timetable) -> bool:
 
 
 def _begin_change(state: LedgerState, command: PutSchedule | DeleteSchedule) -> bool:
-    """Returns False if the command comes from a leader that has not seen the last change of another one."""
+    """Returns False if the command comes from a leader that has not seen another leader's last change of the
+    application's schedules. Otherwise notes this entry as the last change, and drops what was set aside too long
+    ago.
+
+    ``seen_index`` is the last entry that the leader had applied; 0 in a person's command."""
     if state.version < RANKS_SINCE or not command.seen_index:
         return True
     if state.declared_index != state.index:
@@ -137,8 +148,8 @@ def _forget(state: LedgerState, name: str) -> None:
     state.overlaps.pop(name, None)
     state.schedule_clocks.pop(name, None)
     state.set_aside.pop(name, None)
-    if state.version >= 2:
-        # Delete its firings too. If their queue cannot be written, they would stay here for ever.
+    if state.version >= 2:  # version 1 kept the firings, and must replay as it did
+        # Delete the schedule's firings too. If the task log refuses their tasks, they would stay here for ever.
         for firing in [each for each in state.firings if each[0] == name]:
             del state.firings[firing]
 
@@ -212,6 +223,7 @@ def fire(state: LedgerState, command: Fire) -> Done | Stale:
         if state.version >= OVERLAPS_SINCE:
             note_task(state, name, overlap, at_ms)
     if command.missed:
+        # Remember the gap. If the wall clock was only set ahead, the leader will recognise its return by this.
         note_gap(state, name, last_ms, at_ms)
     state.schedules[name] = replace(
         known, fired_ms=at_ms, fired=known.fired + runs, missed=known.missed + command.missed
@@ -222,6 +234,8 @@ def fire(state: LedgerState, command: Fire) -> Done | Stale:
 
 def launched(state: LedgerState, command: Launched) -> Done:
     check_name("name", command.name)
+    # The *era* counts how often the schedule has gone back in time, and is a part of its tasks' ids. A report from
+    # an earlier era is about another task, even if the time is the same.
     if state.version < LEAPS_SINCE or command.era == clock_of(state, command.name).era:
         state.firings.pop((command.name, command.at_ms), None)
     return Done()

@@ -1,11 +1,13 @@
 """Sessions and the ledger's clock.
 
-A *session* is a node's registration in the ledger. Its heartbeats renew it, and it *lapses* without them. An
-*incarnation* is one run of a node. *Ledger time* moves only by ``Advance``, in which the timekeeper (the leader)
-reports how much monotonic time has passed. One ``Advance`` adds a limited time at most. The first ``Advance`` of a
-new timekeeper adds nothing, because the time that it measured may overlap with time that its predecessor has added
-already. If ledger time ran too fast, a session could lapse before its node has stopped working. If it runs a little
-slow, a session only lapses later. raft/ledger/standstills.py makes up for long times without a timekeeper.
+A *session* is a node's registration in the *ledger*, the replicated record of tasks. Its heartbeats renew it, and
+it *lapses* without them. A silent session is *absent* first, while its tasks may still run, and a heartbeat makes
+it live again. When it closes, those tasks are in doubt. An *incarnation* is one run of a node. *Ledger time* moves
+only by ``Advance``, in which the timekeeper (the leader) reports how much monotonic time has passed. One
+``Advance`` adds a limited time at most. The first ``Advance`` of a new timekeeper adds nothing, because the time
+that it measured may overlap with time that its predecessor has added already. If ledger time ran too fast, a
+session could lapse before its node has stopped working. If it runs a little slow, a session only lapses later.
+raft/ledger/standstills.py makes up for long times without a timekeeper.
 
 So ledger time ends a session up to two seconds late, and later still if the leader has died. From version 5 on,
 the leader does not wait for that: it measures by itself how long a node has been silent, and proposes ``Lapse``
@@ -52,6 +54,7 @@ def join(state: LedgerState, command: Join) -> Joined:
         "timeout_ms", command.timeout_ms, settings.session_timeout_ms_min, settings.session_timeout_ms_max
     )
     check_text("http", command.http, HTTP_BYTES_MAX)
+    # ``speaks`` is the highest version of the ledger's rules that the node knows. Version 1 did not check it.
     if state.version >= 2 and command.speaks < state.version:
         reject(f"{command.node} speaks ledger versions up to {command.speaks}, and this ledger has version "
                f"{state.version}: install the release of Oncekeeper there that the other nodes run")  # fmt: skip
@@ -71,6 +74,8 @@ def join(state: LedgerState, command: Join) -> Joined:
     if live is not None and state.sessions[live].incarnation < command.incarnation:
         close(state, state.sessions[live], "replaced")
         live = None
+    # A repeated Join keeps its session. A new session gets the index of this Raft entry as its number, if that is
+    # free.
     number = live if live is not None else max(state.index, state.last_session + 1)
     session = Session(
         session=number,
@@ -95,7 +100,8 @@ def join(state: LedgerState, command: Join) -> Joined:
 def _remember_node(state: LedgerState, session: Session) -> None:
     state.nodes[session.node] = NodeSeen(session.incarnation, state.now_ms)
     if len(state.nodes) > state.settings.nodes_max:
-        # Forget the node that joined longest ago and has no session. It may then join with any incarnation.
+        # Forget the node that joined longest ago and has no session. The ledger can then no longer refuse an older
+        # incarnation of that node.
         gone = state.nodes.keys() - {
             session.node,
             *state.session_of,
@@ -155,6 +161,8 @@ def advance(state: LedgerState, command: Advance) -> Advanced:
         takes_over = state.timekeeper != ""
         state.timekeeper = command.timekeeper
         if takes_over and state.now_ms == before:
+            # The clock stays as it is. But this counts as a step for the rates, whose windows begin at the second
+            # step after a task's start.
             state.limits.tick(state.now_ms, state.sessions)
             state.values.tick(state.now_ms)
             return Advanced(state.now_ms)

@@ -1,4 +1,8 @@
-"""The ledger's limits and durations."""
+"""The limits and durations of the *ledger*, the cluster's replicated record of tasks.
+
+A *proposal* is a batch of commands, and one Raft entry. A *claim* is the right to run a task, held by the *session*
+of a node or the *lease* of a remote worker. A task's id is a number (a *range id*), or the hash of an idempotency
+key (a *keyed id*). Durations are by the ledger's own clock."""
 
 from __future__ import annotations
 
@@ -24,21 +28,27 @@ class LedgerSettings(msgspec.Struct, frozen=True, array_like=True):
     and so is each keyed id. From version 7 on, failed tasks do not count."""
     sessions_max: int = 1024
     """How many sessions may be live."""
-    nodes_max: int = 4096  # nodes whose incarnation is remembered; the earliest to join is forgotten first
-    range_ids_max: int = 1_048_576  # in one AllocateIds
+    nodes_max: int = 4096
+    """Of how many nodes the last start is remembered, so that an older process of a node cannot join again. The
+    earliest to join is forgotten first."""
+    range_ids_max: int = 1_048_576
+    """How many range ids a client may reserve with one command."""
     queues_max: int = 4096
     """How many queues may ever have been paused or resumed."""
     classes_max: int = 65_536
-    """How many handlers may have a learned class. It also bounds the numbers of limits and of orders."""
+    """How many handlers may have a learned class (whether their tasks compute, and are long). The same bound holds
+    for the limits of queues and handlers, and for the names that ``ordered`` gives."""
     schedules_max: int = 10_000
     schedule_bytes_max: int = 65_536
-    """The size of the body of a schedule's task."""
+    """The largest size of the arguments of a schedule's task."""
     session_timeout_ms_min: int = 50
     """With ``session_timeout_ms_max``: the timeouts that a session or lease may ask for."""
     session_timeout_ms_max: int = 600_000
-    advance_ms_max: int = 1000  # the most that one Advance can add
+    advance_ms_max: int = 1000
+    """The most time that one command (``Advance``) can add to the ledger's clock."""
     retry_delay_ms_max: int = 400 * 86_400_000
-    """The longest delay of a retry. It also bounds graces and other waits."""
+    """The longest delay of a retry. It also bounds other waits, such as the time for which a silent node's tasks
+    may run on."""
     keyed_retention_ms: int = 35 * 86_400_000  # how long executed keyed ids are remembered
     closed_retention_ms: int = 35 * 86_400_000  # the same for dead and cancelled ids
     tokens_per_proposer: int = 256
@@ -48,7 +58,8 @@ class LedgerSettings(msgspec.Struct, frozen=True, array_like=True):
     """Bounds the memory of these answers, for all proposers together. The unit is the *span*: one outcome for some
     neighbouring ids."""
     proposers_max: int = 4096
-    """For how many proposers they are remembered."""
+    """For how many proposers these answers are remembered."""
     proposer_idle_ms: int = 3_600_000
     """A proposer is forgotten after so long without a proposal."""
-    firings_max: int = 4096  # decided firings of all schedules that may not be in the task log yet
+    firings_max: int = 4096
+    """How many tasks of schedules may be decided, and not yet known to be in the task log."""

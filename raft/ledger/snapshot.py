@@ -1,16 +1,18 @@
 """Turns the whole ledger into bytes, and back.
 
-Equal ledgers give equal bytes, because every table is written in an order that depends on its content alone. The
-indexes and counters beside the map of states are not written; they are built again from that map. A snapshot
-contains the ledger's settings, because answers depend on them. A replica that restores the snapshot takes them
-over.
+The *ledger* is the replicated record of tasks. Its *map of states* has each task that is neither new nor executed:
+ids that are numbers as *runs* (start, count), and hashed idempotency keys one by one. Equal ledgers give equal
+bytes, because every table is written in an order that depends on its content alone. The indexes and counters beside
+the map of states are not written; they are built again from that map. A snapshot contains the ledger's settings,
+because answers depend on them. A replica that restores the snapshot takes them over.
 
-A field that a later version of the ledger adds must be at the end of ``_Body`` (or of ``LedgerSettings``), with a
-default. It is written only from that version on (``_FIELDS``), so that the bytes and digests of older versions stay
-as they are.
+The ledger's rules have versions. A field that a later version adds must be at the end of ``_Body`` (or of
+``LedgerSettings``), with a default. It is written only from that version on (``_FIELDS``), so that the bytes and
+digests of older versions stay as they are.
 
-``freeze`` runs on the event loop. It takes only views and shallow copies of the tables that grow with the number of
-tasks. Another thread makes their bytes piece by piece, while entries are applied.
+``freeze`` runs on the event loop. It takes only shallow copies or views (which keep the old content of what changes
+later) of the tables that grow with the number of tasks. Another thread makes their bytes piece by piece, while
+entries are applied.
 
     from version 7 on   tag | length | the row (``_Body``, as MessagePack) | failed tasks | executed set
     before              the row, with the failed tasks and the executed set in it
@@ -67,24 +69,26 @@ from oncekeeper.raft.ledger.value_table import AddedRow, ValuesRow, ValueTable
 
 
 class _Body(msgspec.Struct, frozen=True, array_like=True):
-    """The state as it is stored. A field without a comment is the field of LedgerState with the same name.
+    """The state as it is stored. Unless it says otherwise, a field is that of LedgerState with the same name.
 
     Only the order of the fields is stored, not their names. Dictionaries are stored as pairs."""
 
     bloom_seed: int
+    """The seed of the hashes in the executed set. Each cluster has its own."""
     settings: LedgerSettings
-    index: int
-    now_ms: int
-    timekeeper: str
-    next_id: int
-    last_session: int
-    sessions: tuple[Session, ...]
-    nodes: tuple[tuple[str, NodeSeen], ...]
-    queues: tuple[tuple[str, QueueSetting], ...]
-    classes: tuple[tuple[str, HandlerClass], ...]
+    index: int  # of the last Raft entry that was applied
+    now_ms: int  # the ledger's own clock
+    timekeeper: str  # the node that has last moved that clock
+    next_id: int  # the lowest number that no client has got as a task's id
+    last_session: int  # the number of the newest session
+    sessions: tuple[Session, ...]  # the registrations of the live nodes
+    nodes: tuple[tuple[str, NodeSeen], ...]  # the last start of each node that has joined, by name
+    queues: tuple[tuple[str, QueueSetting], ...]  # whether each is paused, by name
+    classes: tuple[tuple[str, HandlerClass], ...]  # by handler: whether its tasks compute, and are long
     schedules: tuple[tuple[str, Schedule], ...]
     proposers: tuple[ProposerRow, ...]
-    """The remembered answers to proposals (``LedgerState.tokens``)."""
+    """The answers to each node's recent batches of commands, so that a repeated batch changes nothing
+    (``LedgerState.tokens``)."""
     values: tuple[TaskValue, ...]
     """The distinct states in the map from ids to states, in the order of their first ids."""
     runs: tuple[tuple[int, int, int], ...]
@@ -94,42 +98,48 @@ class _Body(msgspec.Struct, frozen=True, array_like=True):
     executed: memoryview
     """The bytes of the executed set. Empty if they follow the row."""
     firings: tuple[Firing, ...] = ()
-    """Has a default, because snapshots from before there were schedules do not contain it."""
-    version: int = 1
-    limits: LimitsRow = LimitsRow()
-    stopped: tuple[tuple[Ids, str], ...] = ()
-    access: tuple[tuple[str, Access], ...] = ()
-    pasts: tuple[tuple[Ids, Past], ...] = ()
+    """The tasks that schedules are about to submit. Snapshots from before there were schedules lack this field and
+    all later ones."""
+    version: int = 1  # of the ledger's rules
+    limits: LimitsRow = LimitsRow()  # the limits of queues and handlers, and what is used of them
+    stopped: tuple[tuple[Ids, str], ...] = ()  # tasks that were cancelled while they ran, and by whom
+    access: tuple[tuple[str, Access], ...] = ()  # who may use the cluster, by name
+    pasts: tuple[tuple[Ids, Past], ...] = ()  # what is known of tasks' earlier attempts
     limit_tickets: tuple[LimitTicket, ...] = ()
     """The sessions that wait for a limit, in their order."""
-    leases: tuple[WorkerLease, ...] = ()
-    leases_given: int = 0
+    leases: tuple[WorkerLease, ...] = ()  # the registrations of the live remote workers
+    leases_given: int = 0  # how many leases there have ever been
     codes: tuple[tuple[bytes, WorkerCode], ...] = ()
+    """The handlers that remote workers have declared, by digest."""
     value_permits: ValuesRow = ValuesRow()
-    """The permits of ``LedgerState.values``, and the starts that count for their rates."""
+    """The permits that let tasks run under the limits or the order of one customer or the like (``per``), and the
+    starts that count for such rates. From ``LedgerState.values``."""
     overlaps: tuple[tuple[str, Overlap], ...] = ()
+    """For each schedule: whether its tasks may overlap, and its last task."""
     absent_sessions: tuple[Session, ...] = ()
-    """With ``absent_leases``: ``LedgerState.absent``."""
+    """With ``absent_leases``: the silent nodes and remote workers whose tasks may still run
+    (``LedgerState.absent``)."""
     absent_leases: tuple[WorkerLease, ...] = ()
-    key_keeping: KeyKeeping = KeyKeeping()
+    key_keeping: KeyKeeping = KeyKeeping()  # for how long the nodes want executed keys to be remembered
     queues_of_permits: tuple[tuple[TaskId, str], ...] = ()
     """What version 7 has added to ``LedgerState.values``: the queues of some permits."""
     overruled: tuple[tuple[Ids, Overruled], ...] = ()
-    late_effects: tuple[tuple[Ids, LateEffect], ...] = ()
+    """Attempts that were resolved as "not executed" while their node or worker was silent."""
+    late_effects: tuple[tuple[Ids, LateEffect], ...] = ()  # such attempts that went on after all
     added_to_values: AddedRow = AddedRow()
-    """What version 8 has added to it."""
-    steering: SteeringRow = SteeringRow()
-    node_codes: tuple[tuple[bytes, NodeCode], ...] = ()
-    code_of: tuple[tuple[str, bytes], ...] = ()
-    ranks: tuple[tuple[bytes, int], ...] = ()
-    schedule_clocks: tuple[tuple[str, ScheduleClock], ...] = ()
-    set_aside: tuple[tuple[str, SetAside], ...] = ()
-    declared_index: int = 0
-    database_ms: int = 0
-    worked_ms: int = 0
-    firsts: FirstSubmitsRow = FirstSubmitsRow()
-    lost_fences: tuple[tuple[Ids, int], ...] = ()
-    run_doubt: RunDoubt = RunDoubt()
+    """What version 8 has added to ``LedgerState.values``."""
+    steering: SteeringRow = SteeringRow()  # keeps late commands from undoing a cancel or reschedule
+    node_codes: tuple[tuple[bytes, NodeCode], ...] = ()  # the versions of nodes' applications, by digest
+    code_of: tuple[tuple[str, bytes], ...] = ()  # the digest that each node runs, by the node's name
+    ranks: tuple[tuple[bytes, int], ...] = ()  # the order in which those versions first ran
+    schedule_clocks: tuple[tuple[str, ScheduleClock], ...] = ()  # how each followed jumps of the wall clock
+    set_aside: tuple[tuple[str, SetAside], ...] = ()  # schedules whose code has gone, and may come back
+    declared_index: int = 0  # the last entry in which the application's schedules were changed
+    database_ms: int = 0  # only for nodes without disks: the database's clock when ``now_ms`` last moved
+    worked_ms: int = 0  # only for these: the wall clock then, or at a later claim or settlement
+    firsts: FirstSubmitsRow = FirstSubmitsRow()  # a checksum of each id's first submit
+    lost_fences: tuple[tuple[Ids, int], ...] = ()  # the fencing token of each task's first lost attempt
+    run_doubt: RunDoubt = RunDoubt()  # which runs of workflows a restore has put in doubt
 
 
 _FIELDS = {
@@ -148,9 +158,10 @@ _FIELDS = {
 BINARY_BYTES_MAX = 2**32 - 1
 """The largest byte string in MessagePack: some 200 million keyed ids.
 
-Before version 7, only a larger executed set is written behind the row, in which its field is then empty."""
-_APART = struct.Struct(">BQ")
-_APART_TAG = 0xC1  # MessagePack never uses this byte
+Before version 7 the executed set is a byte string in the row. Only if it is larger than this does it follow the
+row, and its field in the row is then empty."""
+_APART = struct.Struct(">BQ")  # begins a snapshot in which tables follow the row: the tag, the row's length
+_APART_TAG = 0xC1  # MessagePack never uses this byte, so no older snapshot begins with it
 
 _encoder = msgspec.msgpack.Encoder()
 _decoder: msgspec.msgpack.Decoder[_Body] = msgspec.msgpack.Decoder(_Body)
@@ -163,6 +174,8 @@ class FrozenState:
         """``fields``: the bytes of the row's fields, by name. Those of the large tables are replaced later."""
         self._version = state.version
         self._fields = fields
+        """The encoded fields of the row, by name, each in parts. Those of the large tables are only
+        placeholders."""
         self._unended = state.states.unended.copy()
         """With the next five: copies or views of the large tables, which are encoded only later."""
         self._pasts = state.pasts.copy()
@@ -281,6 +294,7 @@ def freeze(state: LedgerState) -> FrozenState:
 
 
 def _without_grace(value: TaskValue) -> object:
+    """Returns a state as versions before 7 store it: a claim lacks ``grace_ms``, and "o" is its tag."""
     return ("o", value.fence, value.session, value.attempt) if isinstance(value, OpenClaim) else value
 
 

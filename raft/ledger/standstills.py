@@ -1,17 +1,19 @@
 """Lets the ledger's clock catch up after it has stood still, because no container ran or reached the database.
 Version 8.
 
-A *container* is a node without a disk, whose ledger is in the database. *Ledger time* moves only by the leader's
-command ``Advance``. Retries, rates, debounces and the memory of idempotency keys count in it. So the first
-``Advance`` after a standstill adds the time that has passed. Three rules keep that from ending anything early:
+A *container* is a node without a disk, whose *ledger* (the replicated record of tasks) is in the database. *Ledger
+time* moves only by the leader's command ``Advance``. Retries, rates, debounces and the memory of idempotency keys
+count in it. So the first ``Advance`` after a standstill adds the time that has passed. Three rules keep that from
+ending anything early:
 
 - Only time counts on which the database's clock and the containers' clocks agree.
-- It counts from the last claim or settlement. After an outage these may come before the ``Advance``, and the
-  delays that they begin must not be cut short.
-- The deadlines of nodes and remote workers (*holders*) move with the clock, and so does the memory of proposals.
-  These may still run, and only have lost the database.
+- It counts from the last command that granted a task (a *claim*) or ended an attempt (a *settlement*). After an
+  outage these may come before the ``Advance``, and the delays that they begin must not be cut short.
+- The deadlines of nodes and remote workers (*holders*) move with the clock, and so does the memory of proposals. A
+  holder may still be running, and only have lost the database. Its tasks must not be put in doubt, and it may
+  repeat a proposal.
 
-Nodes with disks have no common clock, and name none.
+Nodes with disks have no common clock, so their ``Advance`` has no ``database_ms``, and nothing catches up.
 """
 
 from __future__ import annotations
@@ -29,31 +31,36 @@ Holder = TypeVar("Holder", bound=Session | WorkerLease)
 
 STANDSTILLS_SINCE: Final = 8
 STANDSTILL_MS: Final = 5_000
-"""A change of the leader stops the clock for less than this."""
+"""Only a longer gap between two ``Advance`` commands is a standstill. A change of the leader takes less."""
 RETURN_MS_MAX: Final = 60_000
-"""How much longer the others may take to come back from an outage, after the first container has."""
+"""After an outage of the database, other containers may come back later than the first. Their deadlines move by the
+outage's length once more, but by this at most."""
 RETENTION_PARTS: Final = 4
-"""One standstill counts for at most this part of the time for which ends are remembered. The leader must be able to
-renew what waiting tasks need before it is forgotten (node/leader/memory_renewer.py)."""
+"""The ledger remembers for a time how tasks have ended. One standstill counts for at most that time divided by this
+number. Other tasks may wait for ended ones, and the leader must be able to renew their memory before it is
+forgotten (node/leader/memory_renewer.py)."""
 
 
 def note_work(state: LedgerState) -> None:
-    """Call it for each claim and settlement."""
+    """Notes the proposer's wall clock as the time from which a standstill counts. Call it for each claim and
+    settlement."""
     if state.database_ms:
         state.worked_ms = max(state.worked_ms, state.wall_ms)
 
 
 def catch_up(state: LedgerState, command: Advance) -> None:
-    # A command that has waited for the database is older than the times that the ledger has.
+    # ``after_ms`` is the ``database_ms`` that the proposer last saw in the ledger. If the ledger has another one,
+    # the command has waited for the database, and its times are outdated.
     if state.version < STANDSTILLS_SINCE or not command.database_ms or command.after_ms != state.database_ms:
         return
-    away_ms = command.database_ms - state.database_ms if state.database_ms else 0
-    passed_ms = min(away_ms, state.wall_ms - state.worked_ms)
+    away_ms = command.database_ms - state.database_ms if state.database_ms else 0  # by the database's clock
+    passed_ms = min(away_ms, state.wall_ms - state.worked_ms)  # worked_ms: see note_work
     state.database_ms = command.database_ms
     state.worked_ms = state.wall_ms
     if away_ms <= STANDSTILL_MS:
         return
     leap_ms = _leap_ms(state, passed_ms)
+    # If the proposer has a session from before the standstill, containers were running, and the database was away.
     has_outlived = command.timekeeper in state.session_of or absent_named(state, command.timekeeper)
     _prolong_holders(state, leap_ms + (min(away_ms, RETURN_MS_MAX) if has_outlived else 0))
     for _ in range(2):  # a rate's window begins at the second step after a start

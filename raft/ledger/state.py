@@ -1,11 +1,14 @@
 """The ledger's state, and the functions that change the state of an id.
 
-Here an id's *value* is its entry in ``states``, such as an OpenClaim. Only ``LedgerState.values`` is about the
-values of ``per``.
+The *ledger* is the replicated record of who may run which task, and how tasks have ended. Here an id's *value* is
+its entry in ``states``, such as an OpenClaim. ``LedgerState.values`` is about something else: the arguments that a
+handler's option ``per`` names, such as one customer.
 
-A *claim* is the right to run a task, and its *fence* is its number. Its *holder* is the *session* of a node, or the
-*lease* of a remote worker. A *suspect* is a task in doubt. An *entry* is one proposal, a batch of commands, in the
-replicated log; only in ``entries`` is it an item of ``states``.
+A *claim* is the right to run a task, and its *fence* is its fencing token. Its *holder* is the *session* of a node,
+or the *lease* of a remote worker. A *suspect* is a task in doubt. An *entry* is one proposal, a batch of commands,
+in the replicated log; only in ``entries`` is it an item of ``states``. A *range id* is a task's id that is a
+number, and a *key* is one that is the hash of an idempotency key. A *container* is a node without a disk.
+``Advance`` is the leader's command that moves the ledger's clock.
 
 Every id that is neither new nor executed has one value in ``states``; executed ids are in ``executed``; every
 other id is new. An id changes only by ``move``, ``amend``, ``execute`` and ``forget``. They also update the indexes
@@ -111,7 +114,7 @@ class Counts(msgspec.Struct, frozen=True):
     cancelled: int
     retrying: int
     allocated: int
-    """How many range ids were given out, whether they were used or not."""
+    """How many range ids were given to clients, whether they were used or not."""
     merged: int = 0
     """How many tasks wait for the end of another one that runs in their place."""
     spared: int = 0  # those of ``executed`` that were merged, and never ran
@@ -139,7 +142,8 @@ class LedgerState:
 
         No rule may depend on it, because a replica that started from a snapshot knows fewer heartbeats."""
         self.clocks: dict[int, int] = {}
-        """The wall clock of each session's node at its last heartbeat. No rule may depend on it either."""
+        """The wall clock of each session's node at its last heartbeat, so that the leader can notice a clock that
+        has jumped. No rule may depend on it either."""
         self.wall_ms = 0
         """The proposer's wall clock, in the proposal that is being applied."""
         self.settings = settings
@@ -150,8 +154,8 @@ class LedgerState:
         self.timekeeper = ""
         """The node that proposed the last ``Advance``."""
         self.database_ms = 0
-        """Only for containers: the database's clock at the last ``Advance``. The ledger's clock stands
-        still while no container runs, and catches up by this one afterwards. 0 for nodes with disks."""
+        """Only for containers: their database's clock at the last ``Advance``. The ledger's clock stands still
+        while no container runs, and afterwards catches up by the database's. 0 for nodes with disks."""
         self.worked_ms = 0
         """Only for containers: the proposer's wall clock at that ``Advance``, or at a later claim or settlement.
         The clock catches up only for the time since then, so that a delay which has just begun is not cut short."""
@@ -164,13 +168,15 @@ class LedgerState:
         self.session_of: dict[str, int] = {}
         """The number of each node's live session, by the node's name."""
         self.nodes: dict[str, NodeSeen] = {}
-        """The nodes that have ever joined, by name, so that an older incarnation cannot join again."""
+        """The last start (*incarnation*) of each node that has joined, by name, so that an older process of the
+        node cannot join again."""
         self.leases: dict[int, WorkerLease] = {}
         """The live leases of remote workers, by number."""
         self.lease_of: dict[str, int] = {}
         """The number of each worker's live lease, by the worker's name."""
         self.absent: dict[int, Session | WorkerLease] = {}
-        """The silent sessions and leases that still hold claims (raft/ledger/absences.py)."""
+        """The silent sessions and leases whose tasks may still run, by number. They get no new claims
+        (raft/ledger/absences.py)."""
         self.leases_given = 0
         """How many leases there have ever been."""
         self.codes: dict[bytes, WorkerCode] = {}
@@ -181,15 +187,18 @@ class LedgerState:
         self.code_of: dict[str, bytes] = {}
         """The digest that each node has declared last, by the node's name."""
         self.ranks: dict[bytes, int] = {}
-        """The order in which nodes and remote workers first ran each version. The highest rank is the newest."""
+        """For each version of the application, by its digest: a number that grows in the order in which nodes and
+        remote workers first ran them. The highest is the newest."""
         self.states = TaskStates()
         """The state of each task that is neither new nor executed."""
         self.steering = Steering()
-        """What keeps a late command from undoing a person's cancel or reschedule."""
+        """What keeps a command that arrives late from undoing a person's cancel or reschedule, and which running
+        tasks get no further attempt."""
         self.run_doubt = RunDoubt()
         """Which runs of workflows may have gone further before a restore than their histories say."""
         self.firsts = FirstSubmits()
-        """The fingerprint of each id's first submit, so that a later submit with other arguments cannot run."""
+        """A checksum of each id's first submit, so that a later submit of the id with other arguments cannot
+        run."""
         self.executed = ExecutedSet(bloom_seed, settings.keyed_retention_ms)
         """The ids of the executed tasks."""
         self.key_keeping = KeyKeeping()
@@ -205,14 +214,16 @@ class LedgerState:
         self.queues: dict[str, QueueSetting] = {}
         """The queues that were ever paused or resumed, by name."""
         self.classes: dict[str, HandlerClass] = {}
-        """What the nodes have learned about each handler, by its name."""
+        """What the nodes have measured of each handler, by its name: whether its tasks compute or wait, and are
+        short or long."""
         self.limits = LimitTable()
         """The limits of queues and handlers, and what is used of them."""
         self.values = ValueTable()
-        """The permits that tasks hold for their values (``per``), such as one customer."""
+        """The *permits* of tasks with ``per``. Such a task can be claimed only while it has one, which limits or
+        orders the tasks of each customer or the like."""
         self.merged = IdIndex()
-        """The tasks that never run, because another one runs in their place (``unique``, ``debounce``). They are
-        listed under that task's ``Permit.merge``."""
+        """The tasks that never run, because another one, their *lead*, runs in their place (``unique``,
+        ``debounce``). They are listed under a number in the lead's permit (``Permit.merge``)."""
         self.stopped: RunMap[str] = RunMap()
         """The running and suspect tasks that were cancelled, and by whom. A change that would let such a task run
         again makes it cancelled instead."""
@@ -220,9 +231,11 @@ class LedgerState:
         """What is known of a task's earlier attempts, such as how many were lost in crashes. Few tasks have
         this."""
         self.lost_fences: RunMap[int] = RunMap()
-        """The fence of a task's first claim that was lost or given back (lost_fences.py). Few tasks have this."""
+        """The fence of a task's first claim that was lost or given back. It lets a node tell the application only
+        once of a dead letter, even if a crash made the task fail twice (lost_fences.py). Few tasks have this."""
         self.overruled = OverruledClaims()
-        """The claims that were resolved as "not executed" while their holder was silent. It may still report."""
+        """The claims that were in doubt, and were resolved as "not executed" while their holder was silent. The
+        holder may still report that the task has finished."""
         self.late_effects: RunMap[LateEffect] = RunMap()
         """The tasks whose overruled attempt went on after all, so that they may have taken effect twice."""
         self.access: dict[str, Access] = {}
@@ -230,12 +243,16 @@ class LedgerState:
         self.schedules: dict[str, Schedule] = {}
         """The schedules, by name."""
         self.firings: dict[tuple[str, int], Firing] = {}
-        """The firings whose task may not be in the log yet, by schedule and time."""
-        self.overlaps: dict[str, Overlap] = {}  # by the schedule's name
+        """The tasks that schedules have decided to submit, and that may not be in the task log yet, by schedule and
+        time."""
+        self.overlaps: dict[str, Overlap] = {}
+        """For each schedule, by its name: its last task, and whether the next is left out while that one has not
+        ended."""
         self.schedule_clocks: dict[str, ScheduleClock] = {}
         """How each schedule has followed a wall clock that leapt, by the schedule's name."""
         self.set_aside: dict[str, SetAside] = {}
-        """Schedules as they were before their code went away, in case it comes back. By name."""
+        """Schedules as they were before the code that declares them went away, in case it comes back in a rollback.
+        By name."""
         self.declared_index = 0
         """The index of the last entry in which the leader changed the schedules that the code declares. A change
         from a leader that has not seen this entry is refused."""
@@ -248,7 +265,8 @@ class LedgerState:
         """The answers to recent proposals, so that a repeated proposal changes nothing."""
         self.events: list[Event] = []  # events of the proposal that is being applied
         self.retiring = IdIndex()
-        """The ids in the state Waiting, by the ``FORGET_STEP_MS`` in which their retention ends."""
+        """The ids in the state Waiting, by the number of the step of ``FORGET_STEP_MS`` in which their retention
+        ends."""
         self.count_by_state: dict[type[TaskValue], int] = {
             OpenClaim: 0,
             Suspect: 0,
@@ -279,6 +297,8 @@ class LedgerState:
         """Changes the value of ``ids`` from ``old`` (None: they are new) to ``new``.
 
         ``count`` is the number of ids. No id may be in the batch twice."""
+        # A task may have been cancelled while it ran or was in doubt: ``stopped``, or with only its further
+        # attempts (``last_attempts``). If it would now wait for another attempt, it is cancelled instead.
         last_attempts = self.steering.last_attempts
         if last_attempts and isinstance(old, OpenClaim | Suspect) and isinstance(new, Waiting):
             for part, _, by in cut(ids, last_attempts.spans(ids)):
@@ -316,7 +336,8 @@ class LedgerState:
             self.end_merged(lead, is_executed=new is None)
 
     def end_merged(self, lead: Permit, is_executed: bool) -> None:
-        """Ends the tasks that were merged into one that has ended."""
+        """Ends the tasks that were merged into a lead that has ended: they count as executed if it was, and are
+        cancelled otherwise."""
         for part, count, value in list(self.under(self.merged, lead.merge)):
             self.events.append(MergeEnded(part, lead.id, lead.handler, is_executed))
             self.values.ended.set(part, lead.id)
@@ -406,7 +427,7 @@ class LedgerState:
             raise LedgerCorrupt(f"{count} ids leave {old}, which holds fewer")
 
     def _uncharge(self, ids: Ids, old: TaskValue) -> None:
-        """A claim that is closed does not count for the limits any more."""
+        """Gives the places of a closed claim back to the limits of its queue and handler."""
         if self.limits.charged and type(old) is OpenClaim:
             self.events += map(LimitChanged, self.limits.release(ids))
 
@@ -446,7 +467,8 @@ class LedgerState:
 
     @property
     def entries(self) -> int:
-        """How many runs and keys count for ``entries_max``."""
+        """How many items of ``states`` count for the setting ``entries_max``. Consecutive range ids with one value
+        are one item."""
         failed = 0 if self.version >= FAILED_APART_SINCE else self.states.failed.entries
         return self.states.unended.runs + failed
 
@@ -533,7 +555,8 @@ class LedgerState:
 
 
 def put(spans: list[Span], count: int, outcome: Outcome, fence: int = 0, detail: int = 0) -> None:
-    """Appends an answer for ``count`` ids to the spans. The last span is extended if it has the same answer."""
+    """Appends an answer for ``count`` ids to a command's answer, which has one *span* for each stretch of ids with
+    the same outcome. The last span is extended if it has the same answer."""
     if spans:
         last = spans[-1]
         if last.outcome is outcome and last.fence == fence and last.detail == detail:

@@ -1,15 +1,18 @@
 """What the ledger remembers so that something late cannot undo a person's cancel or reschedule. Version 8.
 
+The *ledger* is the replicated record of tasks, and a *claim* is its permission to run one.
+
 A person may retry a dead or cancelled task, whose message is *parked* (stored apart) for that. The command may
 arrive late, when somebody else has retried the task and it was cancelled again. The parked message is used up then,
-and a task that the late command made waiting would wait for ever. So the command says how far its proposer's
-replica was, and does not undo a later cancel. A cancelled task has only its ledger time, which moves in steps. So a
-cancel in the same step as a retry also gets the index of its entry (``cancels``).
+and a task that the late command made waiting would wait for ever. So the command names the Raft index and the
+ledger time that its proposer had seen, and does not undo a later cancel. But the state of a cancelled task has only
+the time, and the ledger's clock moves in steps. So if a cancel falls into the same step as a retry, the ledger also
+keeps the index of the cancel's entry (``cancels``).
 
-A reschedule changes the due time of all copies that the task log has of a task. But a leader that stood still may
-append another copy of a retried task at any time, with the old due time. And the task may be on its way to a node
-that has borrowed it. So the ledger keeps the new time (``due_times``), and grants no claim before it, by the clock
-of the claiming node.
+A reschedule changes the due time of all copies that the task log has of a task. But a leader that was frozen in the
+middle of a person's retry may append another copy of the task at any time, with the old due time. And the task may
+be on its way to another node, which runs it for the partition's owner. So the ledger keeps the new time
+(``due_times``), and grants no claim before it, by the clock of the claiming node.
 
 The cancel of a workflow's run must not interrupt its steps, and must not let them be tried again. So the ledger
 notes that their present attempt is the last (``last_attempts``), also while they are in doubt.
@@ -31,6 +34,7 @@ from oncekeeper.dedup.task_states import TaskValue
 T = TypeVar("T")
 
 STEERING_SINCE: Final = 8
+"""The first version of the ledger's rules that has these tables."""
 
 
 class SteeringRow(msgspec.Struct, frozen=True, array_like=True):
@@ -84,8 +88,9 @@ class Steering:
             self.last_attempts.remove(ids)
 
     def reschedule(self, ids: Ids, due_ms: int, is_stored: bool) -> None:
-        """A reschedule takes several steps, and its node may die after any of them. So until the task log has the
-        new time (``is_stored``), the earlier of the old and the new time counts."""
+        """Notes the new time of these tasks. A reschedule takes several steps, and its node may die after any of
+        them. Until the task log has the new time (``is_stored``), either time may turn out to hold. So the ledger
+        keeps the earlier one, which holds back no task for too long."""
         for part, _, former_ms in cut(ids, self.due_times.spans(ids)):
             if is_stored or (former_ms is not None and due_ms < former_ms):
                 self.due_times.set(part, due_ms)

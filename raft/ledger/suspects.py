@@ -1,12 +1,14 @@
 """Tasks in doubt (``Suspect``): how a claim becomes one, what evidence counts, and what resolves it.
 
-A claim is the right to run a task, and its *fence* is a number that tells it from the task's other claims. Its
-*holder* is a node or a remote worker; an *incarnation* is one run of that program. If the holder is lost, the task
-may or may not have taken effect. A holder that has only gone silent first gets a *grace*, a time in which its tasks
-may still finish. Two things end the doubt:
+The *ledger* is the replicated record of tasks. A claim is the right to run a task, and its *fence* is a number that
+tells it from the task's other claims. Its *holder* is a node or a remote worker; an *incarnation* is one run of
+that program, and a *session* is its registration in the ledger. If the holder is lost, the task may or may not have
+taken effect. A holder that has only gone silent first gets a *grace*, a time in which its tasks may still finish.
+Two things end the doubt:
 
 - *testimony* (the command ``Testify``): the holder reports what its own records say of the attempt;
-- a *resolution* (the command ``Rule``): the handler's check or policy, or a person, gives a ``Verdict``.
+- a *resolution* (the command ``Rule``): the handler's check (a function that looks for the effect) or its policy
+  for doubts, or a person, gives a ``Verdict``.
 
 So no task runs again merely because of a timeout.
 
@@ -25,12 +27,14 @@ the task went on. Then the ledger stops the next attempt, or notes a possible se
 
 The testimony "failed" makes a task waiting even after its last allowed failure. The ledger does not know how many
 retries a handler allows, and a task may be called dead only once a node has *parked* its message (stored it for a
-person). The node that claims it next sees the failures in its *past*, the record of its earlier attempts
-(dedup/pasts.py), and gives it up. Only a late settlement can say "dead", because its node has parked the task
-before.
+person). The node that claims it next sees the failures in the task's *past*, the record of its earlier attempts
+(dedup/pasts.py), and makes it a dead letter. Only a late settlement can say "dead", because its node has parked the
+task before.
 
 In this file an id's *value* is its state in the ledger, such as an OpenClaim or a Suspect. It is None if the task
 is new or executed. A command's answer is a list of *spans*, each with the outcome for some neighbouring ids.
+SETTLED means that the command was accepted, and FENCED that it is about another claim, or contradicts what is
+known.
 """
 
 from __future__ import annotations
@@ -133,7 +137,8 @@ def testify(state: LedgerState, command: Testify) -> Answered:
     holders = state.overruled.holders_named(command.node)
     for testimony in command.testimonies:
         # For an overruled claim the ledger takes one last report, and then forgets the claim. "Unknown" must not be
-        # that report: a node that has joined again says it of tasks that its own workers have yet to report.
+        # that report. A node that has joined again says "unknown" of tasks that its workers have not reported yet,
+        # and their report may be "finished".
         for holder in holders if testimony.fact is not Fact.UNKNOWN else ():
             hear_late(state, holder, testimony.fence, testimony.ids, testimony.fact)
         _testify_of(state, command, testimony, spans)
@@ -165,6 +170,7 @@ def take_report(
 
     Returns False if the testimony is refused because it contradicts an earlier one."""
     if incarnation in suspect.testified:
+        # This incarnation has said "started" or "unknown" before. It may repeat that, but not say anything else.
         return report.fact in _OPEN
     if report.fact is Fact.NEVER_STARTED and suspect.testified:
         # An earlier testimony says that the task was started, or may have been. If a later incarnation finds no

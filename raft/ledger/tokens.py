@@ -1,13 +1,14 @@
 """Makes proposals idempotent: remembers the first answers to each token (proposer, sequence).
 
-A *proposal* is a batch of commands for the ledger. Each *proposer* has a random id, and numbers its proposals
-(*sequence*). The size of answers is counted in *spans*, each of which is the outcome for some neighbouring ids.
+A *proposal* is a batch of commands for the *ledger*, the cluster's replicated state machine. *Ledger time* is its
+own clock. Each *proposer* has a random id, and numbers its proposals (*sequence*). The size of answers is counted
+in *spans*, each of which is the outcome for some neighbouring ids.
 
 A node that got no answer proposes the same again. It must then get the first answers, and the commands must not
 take effect twice. The memory is limited: it holds the last sequences of each proposer, a number of proposers, and a
 total size. A sequence that is older than the remembered ones is refused, because it may have been applied before.
-So all unanswered sequences of a proposer must be among its remembered last ones (node/effects/proposer.py), and it
-takes a new random id at each start.
+So a proposer must not run so far ahead that an unanswered sequence is forgotten (node/effects/proposer.py). It
+takes a new random id at each start, because its sequences begin at 1 again.
 
 A proposer that was idle for an hour of ledger time is forgotten, and so is the least recently used one if there are
 too many. The ledger would take its next proposal for that of a new proposer, and apply it. So nobody may repeat a
@@ -43,7 +44,8 @@ class ProposerRow(msgspec.Struct, frozen=True, array_like=True):
 class _Proposer(msgspec.Struct, eq=False):
     highest: int
     """The highest sequence that was applied."""
-    floor: int  # this sequence and those below it are refused
+    floor: int
+    """A sequence up to this one is refused unless ``window`` has it, because its answers may be forgotten."""
     used_ms: int = 0
     """The ledger time of its last proposal."""
     spans: int = 0
@@ -61,6 +63,7 @@ class Tokens:
     def set_limits(self, per_proposer: int, spans_max: int, proposers_max: int, idle_ms: int) -> None:
         """Changes the limits. Answers above the new limits are dropped when the next answer is added."""
         self._per_proposer = per_proposer
+        """How many of each proposer's last sequences are remembered."""
         self._spans_max = spans_max
         self._proposers_max = proposers_max
         self._idle_ms = idle_ms
@@ -110,7 +113,8 @@ class Tokens:
             self._forget(proposer)
 
     def prolong(self, by_ms: int) -> None:
-        """Remembers all proposers so much longer."""
+        """Remembers all proposers so much longer. Call it when ledger time leaps ahead after an outage, because a
+        node may still repeat a proposal from before."""
         for known in self._proposers.values():
             known.used_ms += by_ms
 

@@ -1,10 +1,12 @@
 """The permits that tasks hold for their values (``per``). A part of the ledger's state from version 6 on.
 
-A *value* is what ``per`` names, such as one customer. A task with a ``ValueRule`` is granted a claim only while it
-has a permit (raft/ledger/values.py gives it one). The ledger knows nothing of the tasks that wait for a permit, so
-its memory does not grow with their number. A *lead* is a task that runs in place of others, which were *merged*
-into it (``unique``, ``debounce``). *Ledger time* is the ledger's own clock. A *recovery* rebuilds the ledger after
-its last changes were lost.
+A handler's option ``per`` names some of its arguments. What a task has there is its *value*, such as one customer,
+and a ``ValueRule`` limits or orders the tasks of each value. The *ledger*, the replicated record of tasks, grants a
+*claim* (the right to run) for such a task only while the task has a *permit* (raft/ledger/values.py gives it one).
+The ledger knows nothing of the tasks that wait for a permit, so its memory does not grow with their number. A
+*lead* is a task that runs in place of others, which were *merged* into it (``unique``: the first of them runs;
+``debounce``: the last). It *stands for* them. *Ledger time* is the ledger's own clock. A *recovery* rebuilds the
+ledger after its last changes were lost. *The log* is the task log, not Raft's.
 
     the rule has       the task keeps its permit until
     only limits        its attempt has ended; a retry needs a new permit
@@ -34,14 +36,15 @@ from oncekeeper.raft.ledger.recent_starts import RecentStarts, StartGroup
 VALUES_SINCE = 6
 """The first version of the ledger that has permits."""
 IN_TURNS_SINCE = 7
-"""A value may have several permits although its tasks must not overlap: after a recovery, a stop, or when a handler
-has submitted its successor. From this version on, only the first can be claimed."""
+"""A value may have several permits although its tasks must not overlap: after a recovery, after a running task was
+cancelled, or when a handler has submitted the next task of its own value. From this version of the ledger on, only
+the task with the first permit can be claimed."""
 SUBMITS_SINCE = 8
 """From this version on, the ledger knows when a unique or debounced task was submitted, and when it expires. It
 also has the other tables of ``AddedRow``."""
 UNCLAIMED_MAX = 32
-"""How many tasks of one value may have a permit and wait for a worker. So one value cannot take all places in front
-of a node's workers."""
+"""How many tasks of one value may have a permit and wait for a worker. Otherwise one value could fill a node's
+whole list of tasks that wait for workers."""
 PERMITS_MAX = 1_048_576
 """How many permits all values together may have."""
 STARTS_MAX = 8_388_608
@@ -50,13 +53,17 @@ permit."""
 RUNNING_LOOK_MS = 50
 """When a node should look again whether a task may be claimed, if other tasks of its value are in the way."""
 RATE_LOOK_MS_MAX = 600_000
-"""The longest such wait, if the value's rate is used up."""
+"""If the value's rate is used up, a node looks again after a tenth of the mean time between two starts, but after
+this time at the latest."""
 CLOCKS_APART_MS = 5_000
-"""The margin for comparing times of different clocks. It is more than one step of ledger time."""
+"""The margin for comparing times of different clocks. Ledger time moves in steps, and this is more than one
+step."""
 FOR_EVER = -1
-"""The key in ``ValueTable.spared`` for range ids, which are never forgotten."""
+"""The key in ``ValueTable.spared`` for tasks whose id is a number (a *range id*). The ledger never forgets that
+these were executed."""
 LEAD_FAILED = "the failure of task "
-"""With an id behind it: who has cancelled a merged task."""
+"""A merged task is cancelled if its lead fails. People see this text and the lead's id in place of the name of who
+has cancelled it."""
 EXPIRED = "its expiry"  # shown to people in place of the name of who cancelled the task
 _where = attrgetter("partition", "handler")
 
@@ -72,7 +79,8 @@ class Permit(msgspec.Struct, array_like=True, gc=False):
     partition: int  # with ``offset``: where the task stood in the log when it got the permit
     offset: int
     since_ms: int
-    """When the permit was given (ledger time). With debounce, a newer task takes this time over."""
+    """When the permit was given (ledger time). With debounce, a newer task that replaces this one takes over this
+    time."""
     is_open: bool = False
     """Whether further tasks of the value are merged into this one."""
     is_running: bool = False
@@ -82,9 +90,11 @@ class Permit(msgspec.Struct, array_like=True, gc=False):
     merge: int = 0
     """The tasks that were merged into this one name it by this number, and not by its id. So with debounce, a newer
     task can take them all over at once. 0: there are none."""
-    first_ms: int = 0  # debounce: when the first task of the burst was submitted (wall clock)
+    first_ms: int = 0
+    """With debounce: when the first of the tasks that this one stands for was submitted, itself included (wall
+    clock). Otherwise 0."""
     last_ms: int = 0
-    """Debounce: when the last task of the burst was submitted (wall clock)."""
+    """The same for the last of these tasks."""
 
     @property
     def due_ms(self) -> int:
@@ -93,7 +103,10 @@ class Permit(msgspec.Struct, array_like=True, gc=False):
         return min(self.last_ms + rule.debounce_ms, self.first_ms + rule.debounce_max_ms)
 
     def debounce_left_ms(self, wall_ms: int, ledger_ms: int) -> int:
-        """``due_ms`` may come from a clock that was ahead. So the ledger's time ends the wait, too."""
+        """Returns how much longer a debounced task must wait.
+
+        ``due_ms`` may come from a submitter's clock that was far ahead. So the wait also ends when ledger time
+        shows that the permit is older than the longest debounce."""
         if self.was_claimed or ledger_ms > self.since_ms + self.rule.debounce_max_ms + CLOCKS_APART_MS:
             return 0
         return max(0, self.due_ms - wall_ms)
@@ -121,7 +134,7 @@ class ValuesRow(msgspec.Struct, frozen=True, array_like=True):
 
 
 class AddedRow(msgspec.Struct, frozen=True, array_like=True):
-    """What version 8 has added to ``ValuesRow``."""
+    """The fields of ``ValueTable`` that version 8 has added, as they stand in a snapshot."""
 
     submits: tuple[tuple[TaskId, SubmitTimes], ...] = ()
     last_runs: LastRunsRow = LastRunsRow()
@@ -136,37 +149,41 @@ class ValueTable:
         self._values: dict[bytes, _Value] = {}
         """The same permits, by the key of their value."""
         self.unclaimed: dict[tuple[int, str], int] = {}
-        """How many tasks have a permit and were not claimed since, by partition and handler."""
+        """How many tasks have a permit and were never claimed, by (partition, handler)."""
         self.leads: dict[int, Permit] = {}
         """The permits into whose tasks others were merged, by ``Permit.merge``."""
         self.queues: dict[TaskId, str] = {}
-        """The queue of each task with ``unique="waiting"`` into which others may be merged. From version 7 on."""
+        """The queue of each open task with ``unique="waiting"``. A new task is not merged into one whose queue is
+        paused, if its own queue is not. From version 7 on."""
         self.submits = dict(added.submits)
-        """When each task was submitted and when it expires, if its rule merges. From version 8 on."""
+        """When each task with a permit was submitted and from when its expiry counts, if its rule merges. From
+        version 8 on."""
         self.last_runs = LastRuns(added.last_runs)
         """The last executed task of debounced values, so that an older one does not run after it."""
         self.lost_leads = LostLeads(added.lost_leads)
         """The possible leads of merged tasks, where a recovery has lost the real one."""
         self.strays_until_ms = dict(added.strays_until_ms)
-        """A client that does not know a handler is ordered may put its task into any partition. Nodes must then
-        search all partitions, which is slow. For each order, by its name: until when they must (ledger time). An
+        """All tasks of an ordered value belong into one partition. But a client that does not know that a handler
+        is ordered may put its task (a *stray*) into any. Nodes must then search all partitions for earlier tasks,
+        which is slow. For each order, by the name that ``ordered`` gives: until when they must (ledger time). An
         order is missing until its first search."""
         self.merges_given = row.merges_given
         """The highest ``Permit.merge`` so far."""
         self.spared = Counter(dict(row.spared))
-        """People want to know how many tasks have really run, but merged tasks count as executed, too. So these are
-        counted here. The executed set forgets keys in groups (*generations*), and this count must shrink with it.
-        So keys are counted under the start time of their generation, and range ids under FOR_EVER."""
+        """How many merged tasks count as executed without having run. People want to know how many tasks have
+        really run, so views subtract this. The set of executed ids forgets idempotency keys in groups
+        (*generations*), and this count must shrink with it. So such tasks are counted under the start time of their
+        generation, and range ids under FOR_EVER."""
         self.ended: RunMap[TaskId] = RunMap()
-        """For merged tasks that have ended: their lead. An entry stays until the leader has copied it to the
-        log."""
+        """For merged tasks that have ended: their lead, which the tasks that wait for them must know. An entry
+        stays until the cluster's leader has copied it to the log."""
         for ids, lead in row.ended:
             self.ended.set(ids, lead)
         self.starts = RecentStarts(row.starts)
         """The starts that still count for the rates of values."""
         self.freed: list[bytes] = []
-        """The keys of the values that may have got a free permit in the present entry. The ledger names them in an
-        event, so that the nodes look at their waiting tasks again."""
+        """The keys of the values that may have got a free permit in the Raft entry that is being applied. The
+        ledger names them in an event, so that the nodes look at their waiting tasks again."""
         self.add(row.permits)
 
     def row(self) -> ValuesRow:
@@ -189,7 +206,8 @@ class ValueTable:
         return () if value is None else value.permits.values()
 
     def is_in_use(self, key: bytes) -> bool:
-        """Whether the value has a permit or a recent start, so that ``freed`` will name it."""
+        """Whether the value has a permit or a recent start. If so, ``freed`` will name the value when that ends,
+        and a node can wait for this event."""
         return key in self._values or self.starts.of(key) > 0
 
     def open_permit(self, key: bytes) -> Permit | None:
@@ -198,18 +216,21 @@ class ValueTable:
         return None if value is None else value.open
 
     def expires_from_ms(self, task_id: TaskId) -> int:
-        """Returns from when ``expires`` counts for the tasks that this one stands for; 0 if that is not known."""
+        """Returns from when the time until expiry (the handler's ``expires``) counts for this task and those that
+        it stands for; 0 if that is not known."""
         submit = self.submits.get(task_id)
         return 0 if submit is None else submit.expires_from_ms
 
     def stands_for_newer(self, task_id: TaskId, since_ms: int) -> bool:
-        """Whether a task was merged into this one for which ``expires`` counts from this time or later."""
+        """Whether others were merged into this task, and the time until expiry counts from ``since_ms`` or later
+        for one of them or for the task itself."""
         permit = self.permits.get(task_id)
         return permit is not None and bool(permit.merge) and self.expires_from_ms(task_id) >= since_ms
 
     def free(self, key: bytes, rule: ValueRule, ending: int = 0) -> int:
         """Returns how many more tasks of the value may get a permit, once ``ending`` of its running ones have given
-        theirs up. With a rule that merges, limits apply only to claims, so that there is a task to merge into."""
+        theirs up. With a rule that merges, the answer is 1, and the limits are checked only at the claim. Otherwise
+        a value at its limit would have no waiting task with a permit, into which new ones can be merged."""
         if len(self.permits) >= PERMITS_MAX or (rule.starts and self.starts.total >= STARTS_MAX):
             return 0
         if rule.merges:
@@ -242,7 +263,8 @@ class ValueTable:
         if not (value.running or granted) and len(value.permits) == 1:
             return 0
         is_full = 0 < rule.at_once <= value.running + granted
-        # The retry of a debounced task could otherwise undo a later run, with older arguments.
+        # Only the value's first permit may be claimed. Otherwise the retry of a debounced task could follow a later
+        # task's run, and undo it with older arguments.
         if rule.debounce_ms or (rule.takes_turns and version >= IN_TURNS_SINCE):
             is_full |= next(iter(value.permits)) != permit.id
         return RUNNING_LOOK_MS if is_full else 0
@@ -251,6 +273,7 @@ class ValueTable:
         """Returns (count, whether they may be claimed) for the ids in their order."""
         permits = [*map(self.permits.get, ids)]
         values = self._values
+        # The usual case: each task has the only permit of its value, and no rate.
         alone = {
             each.key
             for each in permits
@@ -271,9 +294,9 @@ class ValueTable:
     def have_lined_up(self, ids: Ids, carries_rule: bool) -> list[tuple[int, bool]]:
         """Returns (count, whether they surely got their permit after waiting for their turn) for these ids.
 
-        A recovery gives permits without that wait. It does so only for tasks whose message has a rule
-        (``carries_rule``), and gives these permits the offset 0. So for such a task, the offset 0 proves
-        nothing."""
+        A recovery gives permits without that wait, and gives them the offset 0. It does so only for tasks whose
+        message contains their rule (``carries_rule``). So if such a task has a permit with the offset 0, it may not
+        have waited."""
         if not self.permits:
             return [(len(ids), False)]
         first = 1 if carries_rule else 0
@@ -287,7 +310,8 @@ class ValueTable:
     # --- changes ----------------------------------------------------------------------------------------------
 
     def add(self, permits: Iterable[Permit]) -> None:
-        """Adds each permit before it takes the next one."""
+        """Adds the permits one by one. So a generator of permits sees the table with those that it has yielded
+        before."""
         by_id = self.permits
         values = self._values
         unclaimed = []
@@ -334,7 +358,7 @@ class ValueTable:
             self.queues.pop(permit.id, None)
 
     def put_before_newer(self, permit: Permit) -> None:
-        """Lets the tasks that stand behind this one in its partition also follow it among the permits."""
+        """Moves those permits of the value behind this one whose tasks stand later in the same partition."""
         holders = self._values[permit.key].permits
         for other in list(holders.values()):
             if other.partition == permit.partition and other.offset > permit.offset:
@@ -353,18 +377,21 @@ class ValueTable:
         return permit.merge
 
     def spare(self, ids: Ids, generations: list[int]) -> None:
-        """These merged tasks were added to the executed set, whose generations began at these times."""
+        """Counts these merged tasks in ``spared``, after they were added to the set of executed ids.
+        ``generations``: the start times of that set's generations, the newest last."""
         self.spared[FOR_EVER] += len(ids) - len(ids.keys)
         if ids.keys:
             self.spared[generations[-1]] += len(ids.keys)
 
     def retire(self, generations: list[int]) -> None:
-        """The executed set has only these generations left."""
+        """Drops the counts in ``spared`` of the generations that were forgotten. ``generations``: the start times
+        of the others."""
         for start_ms in self.spared.keys() - {FOR_EVER, *generations}:
             del self.spared[start_ms]
 
     def started(self, ids: Ids, fence: int, within_ms: int) -> None:
-        """These ids were granted, and start up to ``within_ms`` after their node asked."""
+        """Counts these tasks for the rates of their values. The Raft entry with the index ``fence`` has granted
+        their claim, and they start up to ``within_ms`` after their node asked for it."""
         for permit in self.of(ids):
             if permit.rule.starts:
                 self.starts.add(permit.key, permit.rule.window_ms, within_ms, fence)
@@ -378,8 +405,8 @@ class ValueTable:
         self.freed += self.starts.tick(now_ms)
 
     def changed(self, ids: Ids, new: object) -> list[Permit]:
-        """These tasks have a new state; None: they were executed. Returns the permits that were given up, and into
-        whose tasks others were merged."""
+        """Updates the permits of tasks that have the new state ``new``; None: they were executed. Returns the
+        permits of the leads that have ended, so that the caller ends their merged tasks."""
         permits = ended = list(self.of(ids))
         if not permits:
             return ended
@@ -403,14 +430,14 @@ class ValueTable:
             if is_executed:
                 self.last_runs.executed(permit.key, order_of(permit, submit))
             else:
-                self.last_runs.expect(permit.key)  # a person may retry the task
+                self.last_runs.expect(permit.key)  # a person may retry this task, after a newer one has run
 
     def _claim(self, permits: list[Permit]) -> None:
         self._count_unclaimed(filterfalse(attrgetter("was_claimed"), permits), -1)
         for permit in permits:
             value = self._values[permit.key]
             if len(value.permits) - value.running >= UNCLAIMED_MAX:
-                self.freed.append(permit.key)
+                self.freed.append(permit.key)  # the value was at UNCLAIMED_MAX, and has room again
             permit.is_running = permit.was_claimed = True
             value.running += 1
             if permit.is_open and permit.rule.unique != "unfinished":

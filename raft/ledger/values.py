@@ -1,40 +1,45 @@
 """The ledger's commands for tasks with ``per``. ``Admit`` gives each a permit, or merges it into another task.
 
-A *value* is what ``per`` names, such as one customer; its *key* is a hash of it, and its *rule* has the options
-that go with it. A node runs a task only under a *claim* that the ledger has granted. A task with a rule can be
-claimed only while it has a *permit* for its value. ``state.values`` has the permits (raft/ledger/value_table.py).
-With ``unique`` or ``debounce``, tasks are *merged*: one of them, the *lead*, runs and *stands for* the others. A
+A handler's option ``per`` names some of its arguments. What a task has there is its *value*, such as one customer.
+The value's *key* is a hash of it, and its *rule* has the options that hold for each value: limits, ``ordered``,
+``unique`` (of waiting tasks, only the first runs) or ``debounce`` (only the last runs). A node runs a task only
+under a *claim* that the ledger, the replicated record of tasks, has granted. A task with a rule can be claimed only
+while it has a *permit* for its value. ``state.values`` has the permits (raft/ledger/value_table.py). With
+``unique`` or ``debounce``, tasks are *merged*: one of them, the *lead*, runs and *stands for* the others. A
 *suspect* is a task of which nobody knows yet whether it took effect.
 
 ``Admit`` answers for each task SETTLED (it has a permit), LIMITED (no permit is free), MERGED, or else the state
 that the task is in. The other commands here keep the table up to date: ``ChangeRule``, ``Expire``, ``ForgetLeads``,
-``NoteLostMerges`` and ``NoteStrays``. Old journals must replay as they did, so later rules ask for the ledger's
+``NoteLostMerges`` and ``NoteStrays``. Old Raft entries must replay as they did, so later rules ask for the ledger's
 version: IN_TURNS_SINCE brought ``Admit.queue`` and ``Admit.parents``, and SUBMITS_SINCE ``Admit.submits``.
 
 **Exclusion and limits.** A value has only as many permits as its rule allows. The exceptions are a dead letter and
-a suspect that waits for a person: they get a permit even if none is free.
+a suspect that waits for a person: no node would ask for them a second time, so they get a permit even if none is
+free.
 
 **Order.** The ledger does not check whose turn it is. All tasks of a value stand in one partition, and each owner
 of that partition asks for them in the order of the log. An ordered task keeps its permit until it has ended, so the
-next one cannot overtake it. After a recovery from a backup, suspects and dead letters may lack their permits, and
-ask, too.
+next one cannot overtake it. After a recovery from a backup, suspects and dead letters may lack their permits. Nodes
+ask for these, too, so that the later tasks wait again.
 
-**No submit is swallowed.** A new task is merged only into the *open* task of its value. A task stops being open
-with its first claim, so its run begins after all submits that it stands for. ``unique="unfinished"`` is the
-exception that a user asks for: such a task is open until it has ended, is told to stop, or its own handler submits
-the next task of the value.
+**No submit is swallowed.** A new task is merged only into the *open* task of its value, the one that still takes
+such tasks. A task stops being open with its first claim, so its run begins after all submits that it stands for.
+``unique="unfinished"`` is the exception that a user asks for: such a task is open until it has ended, is told to
+stop, or its own handler submits the next task of the value.
 
-**No submit expires early.** A task that stands for others expires only when the last of them would. With
-``unique``, an open task that has expired stands for no new one: it is cancelled when that one asks.
+**No submit expires early.** A task *expires*, and is cancelled, if it has not started within its handler's
+``expires``. A task that stands for others expires only when the last of them would. With ``unique``, an open task
+that has expired stands for no new one: it is cancelled when the new one asks for a permit.
 
 **Older arguments never run last.** A debounced task may ask late, because it has waited or a person has retried it.
 So for debounced tasks the ledger does compare offsets and submit times. It merges the late task into a newer one of
 its value, even if that one has started or was executed (last_runs.py).
 
 A merged task never runs. It counts as executed when its lead is executed, and is cancelled if the lead dies or is
-cancelled. Another task may wait for the merged one and for all that it submits, and must then wait for what the
-lead has submitted. So the ledger remembers the lead of an ended task (``state.values.ended``), until the leader of
-the cluster has copied it to the log (node/leader/merge_lister.py).
+cancelled. Another task may wait for the merged one and for all tasks that its handler submits. That handler ran
+only for the lead, so the wait must be for what the lead has submitted. So the ledger remembers the lead of an ended
+task (``state.values.ended``), until the leader of the cluster has copied it to the task log
+(node/leader/merge_lister.py).
 """
 
 from __future__ import annotations
@@ -109,7 +114,8 @@ def admit(state: LedgerState, command: Admit) -> Answered:
 
 
 def _holds_back(rule: ValueRule, outcome: Outcome) -> bool:
-    """Whether a task that cannot be claimed now needs a permit, so that the later ones wait for it."""
+    """Whether a dead letter or suspect needs a permit, although it cannot be claimed now. Its permit makes the
+    later tasks of its value wait."""
     if outcome is Outcome.DEAD:
         return bool(rule.ordered) and rule.if_dead == "wait"
     return outcome is Outcome.SUSPECT and rule.keeps_order  # ordered, or debounced
@@ -129,7 +135,7 @@ def change_rule(state: LedgerState, command: ChangeRule) -> Done:
 
 
 def forget_leads(state: LedgerState, command: ForgetLeads) -> Done:
-    """Forgets the leads of these merged tasks that have ended, because the log has them now."""
+    """Forgets the leads of these merged tasks that have ended, because the task log has them now."""
     state.check_ids("ids", command.ids)
     state.values.ended.remove(command.ids)
     return Done()
@@ -156,8 +162,8 @@ def note_lost_merges(state: LedgerState, command: NoteLostMerges) -> Done:
     lost_leads = state.values.lost_leads
     for each in command.merges:
         lost_leads.add(each)
-        # One of these tasks may be a lead itself in the backup. The tasks that were merged into it will count as
-        # executed with it, so they get the same possible leads.
+        # In the backup, one of these tasks may be a lead itself. The tasks that were merged into it end when it
+        # does, so its possible leads are theirs, too.
         for permit in state.values.of(each.ids):
             for ids, _, _ in state.under(state.merged, permit.merge) if permit.merge else ():
                 lost_leads.add(replace(each, ids=ids))
@@ -167,7 +173,8 @@ def note_lost_merges(state: LedgerState, command: NoteLostMerges) -> Done:
 
 def note_strays(state: LedgerState, command: NoteStrays) -> Done:
     """Notes until when nodes must search all partitions for *strays*: ordered tasks that stand in any partition,
-    because their submitter did not know the rule. ``command.order`` is the name that ``ordered`` gives."""
+    and not in that of their value, because their submitter did not know the rule. ``command.order`` is the name
+    that ``ordered`` gives."""
     check_text("order", command.order)
     check_number("ms", command.ms, 0, state.settings.retry_delay_ms_max)
     until_ms = state.values.strays_until_ms
@@ -204,15 +211,16 @@ def _checked(rule: ValueRule) -> ValueRule:
 
 
 def _bound_standings(state: LedgerState, command: Admit) -> Iterator[tuple[Ids, int, Outcome, int, int]]:
-    """Like ``_standings``, but STALE for an id that is *bound* to another submit: if the log has several submits of
-    one id with different arguments, only the first that asks may run (fingerprints.py)."""
+    """Like ``_standings``, but the outcome is STALE for a task that must not run: the task log has several submits
+    of its id with different arguments, and another of them has asked first (fingerprints.py)."""
     for ids, count, may_go_on in bind(state, command.ids, command.fingerprints):
         yield from _standings(state, ids) if may_go_on else [(ids, count, Outcome.STALE, 0, 0)]
 
 
 def _standings(state: LedgerState, ids: Ids) -> Iterator[tuple[Ids, int, Outcome, int, int]]:
-    """Yields the ids in parts that are in one state: (ids, count, outcome, fence, detail). NEW: it may be claimed.
-    ``fence`` is the number of a suspect's lost claim, and ``detail`` the holder of an open claim; else 0."""
+    """Yields the ids in parts that are in one state: (ids, count, outcome, fence, detail). NEW: the task may be
+    claimed. ``fence`` is the fencing token of a suspect's lost claim, and ``detail`` the session that holds an open
+    claim; otherwise they are 0."""
     for part, count, task_state in state.parts(ids):
         if task_state is None:
             yield from ((some, number, outcome, 0, 0) for some, number, outcome in state.unknown(part))
@@ -221,12 +229,14 @@ def _standings(state: LedgerState, ids: Ids) -> Iterator[tuple[Ids, int, Outcome
 
 
 def _give_permits(state: LedgerState, command: Admit, ids: Ids, at: int) -> list[tuple[int, bool]]:
-    """Gives permits to tasks that may be claimed, and cannot be merged. Returns (count, whether they have one)."""
+    """Gives permits to tasks that may be claimed, and whose rule does not merge. ``at``: the position of the first
+    of ``ids`` in the command. Returns (how many tasks in a row, whether they have a permit)."""
     values = state.values
     rule = command.rule
     tasks = [*ids]
     end = at + len(tasks)
-    keys = _KEY.findall(command.keys, at * KEY_BYTES, end * KEY_BYTES)  # it has them one after the other
+    # The command has all keys in one string of bytes, end to end.
+    keys = _KEY.findall(command.keys, at * KEY_BYTES, end * KEY_BYTES)
     alike = repeat(command.handler), repeat(rule), repeat(command.partition)
     permits: Iterator[Permit] = map(
         Permit, tasks, keys, *alike, command.offsets[at:end], repeat(state.now_ms)
@@ -246,21 +256,23 @@ def _admit_one(state: LedgerState, command: Admit, task_id: TaskId, at: int) -> 
     key = command.keys[at * KEY_BYTES : (at + 1) * KEY_BYTES]
     task_state = state.states.get(task_id)
     if isinstance(task_state, MergedTask):
-        return Outcome.MERGED  # by an earlier id of this command
+        return Outcome.MERGED  # merged while an earlier id of this command was admitted
     # A task that waits for a person is stored outside of the partitions, and no node would ask for it again. So it
     # gets its permit even if none is free.
     is_parked = isinstance(task_state, Dead) or (isinstance(task_state, Suspect) and bool(task_state.held_by))
     if not (is_parked or values.free(key, rule)):
         return Outcome.LIMITED
     permit = Permit(task_id, key, command.handler, rule, command.partition, command.offsets[at], state.now_ms)
-    # Such a task was claimed before it got this permit, so it must not count as waiting for its first worker.
+    # A suspect or dead letter was claimed before it got this permit. So it must not count among the tasks that wait
+    # for their first worker.
     permit.was_claimed = isinstance(task_state, Suspect | Dead)
     if rule.debounce_ms:
         permit.first_ms = permit.last_ms = command.times_ms[at]
     submit = _submit_of(state, command, at, task_id)
     if submit is not None and rule.debounce_ms and not permit.was_claimed:
         if submit.passes:
-            # It overtakes an older task that still waits. Remember its run, so that the older one does not follow.
+            # This task overtakes an older one of its value, which still waits for its time or for other tasks. Have
+            # the ledger remember the value's last run, so that the older task does not run after it.
             values.last_runs.expect(key)
         if _is_late(submit) and (outcome := _merge_into_newer(state, permit, submit)) is not None:
             return outcome
@@ -274,8 +286,9 @@ def _admit_one(state: LedgerState, command: Admit, task_id: TaskId, at: int) -> 
             _cancel_expired(state, other.id)
             permit.is_open = True
         elif state.entries + values.ended.runs < state.settings.entries_max // 2:
-            # A merged task takes an entry of the ledger, also while it is in ``ended`` (``runs`` counts these).
-            # Half of all entries are kept for claims. Beyond that, the task gets a permit of its own.
+            # The ledger may hold only ``entries_max`` entries. A merged task takes one, also while it is in
+            # ``ended`` (``runs`` counts those). Merging stops at half of the limit, so that there is room for
+            # claims. Beyond that, the task gets a permit of its own below, and runs itself.
             return _merge(state, permit, submit, other)
     values.add([permit])
     if submit is not None:
@@ -283,7 +296,8 @@ def _admit_one(state: LedgerState, command: Admit, task_id: TaskId, at: int) -> 
     if permit.is_open and command.queue and state.version >= IN_TURNS_SINCE:
         values.queues[task_id] = command.queue
     if rule.debounce_ms and permit.was_claimed:
-        # A newer task may have got its permit first, because a node asks for tasks with and without an idempotency
+        # The permits of a value must be in the order of the submits, because only the first can be claimed. But a
+        # newer task may have got its permit before this one: a node asks for tasks with and without an idempotency
         # key in separate commands.
         values.put_before_newer(permit)
     return Outcome.SETTLED
@@ -300,8 +314,9 @@ def _submit_of(state: LedgerState, command: Admit, at: int, task_id: TaskId) -> 
 
 
 def _is_late(submit: SubmitTimes) -> bool:
-    """Whether a newer task may have got its permit first: this one had a delay or ``after`` (``has_waited``), or
-    was appended to the log again (``has_moved``). All other tasks ask in the order of their submits."""
+    """Whether a newer task may have got its permit first: this one had a delay or waited for other tasks
+    (``has_waited``), or was appended to the log again (``has_moved``). All other tasks ask in the order of their
+    submits."""
     return submit.has_waited or submit.has_moved
 
 
@@ -313,6 +328,8 @@ def _merge_into_newer(state: LedgerState, late: Permit, submit: SubmitTimes) -> 
     order = order_of(late, submit)
     last = values.last_runs.of(late.key)
     if last is not None and _is_outdated_by(order, last):
+        # The newer task has ended, and has no permit. Make up one with its id, merge the late task into that, and
+        # end the merge at once.
         lead = replace(late, id=last.id)
         _merge_into(state, late.id, lead)
         del values.leads[lead.merge]
@@ -327,8 +344,9 @@ def _merge_into_newer(state: LedgerState, late: Permit, submit: SubmitTimes) -> 
             _merge_into(state, late.id, other)
             _keep_fresh(state, other, submit)
             return Outcome.MERGED
-        # Somebody has cancelled the newer task while it runs. If this one were merged into it, it would be
-        # cancelled, too. But it must not run either, if that one is executed after all. So it waits.
+        # Somebody has cancelled the newer task while it runs. If the late task were merged into it, the late task
+        # would be cancelled, too. But the late task must not run either, if the newer one is executed after all. So
+        # the late task waits.
         outcome = Outcome.HELD
     return outcome
 
@@ -340,7 +358,8 @@ def _is_outdated_by(task: SubmitOrder, run: SubmitOrder) -> bool:
 
 
 def _expires_unrun(state: LedgerState, command: Admit, submit: SubmitTimes, other: Permit) -> bool:
-    """Whether the open task had expired when this one came, or expires before its retry is due."""
+    """Whether the open task (``other``) will expire without a run: it had expired when the new task (``submit``)
+    came, or it expires before its retry is due."""
     task_state = state.states.get(other.id)
     from_ms = state.values.expires_from_ms(other.id)
     if not (command.expires_ms and from_ms and command.rule.unique) or not isinstance(
@@ -361,16 +380,18 @@ def _cancel_expired(state: LedgerState, task_id: TaskId) -> None:
 
 
 def _must_run_itself(state: LedgerState, command: Admit, at: int, other: Permit) -> bool:
-    """Whether the open task of the value cannot stand for this one."""
+    """Whether the open task of the value (``other``) cannot stand for the command's task with the index ``at``."""
     if other.rule.unique != command.rule.unique:
-        # The rule has changed. Under its own rule, the open task may have started, or have older arguments.
+        # A deploy has changed the rule. Under the former rule, the open task may have started already, or may have
+        # older arguments.
         return True
     if state.version < IN_TURNS_SINCE:
         return False
     queue = state.values.queues.get(other.id, command.queue)
     if queue != command.queue and _is_paused(state, queue) and not _is_paused(state, command.queue):
         return True  # the open task waits in a paused queue, and this one need not
-    # If the open task's handler has submitted this one, that run is over, or as good as over.
+    # With ``unique="unfinished"`` a running task is open. If its own handler has submitted the new task, its run is
+    # nearly over, and cannot do the new task's work.
     return other.was_claimed and other.id in command.parents[at : at + 1]
 
 
@@ -379,14 +400,16 @@ def _is_paused(state: LedgerState, queue: str) -> bool:
 
 
 def _is_untouched(state: LedgerState, task_id: TaskId) -> bool:
-    """Whether the task has neither been claimed, nor retried by a person. A reschedule makes it "held"."""
+    """Whether the task has neither been claimed, nor retried by a person. Such a task has no state in the ledger,
+    unless a reschedule has delayed it ("held")."""
     task_state = state.states.get(task_id)
     return task_state is None or (isinstance(task_state, Waiting) and task_state.how == "held")
 
 
 def _merge(state: LedgerState, new: Permit, submit: SubmitTimes | None, old: Permit) -> Outcome:
     """Merges a task that asks (``new``) with the open one (``old``). The open one stays the lead (MERGED), unless
-    the rule is a debounce and the other has the newer arguments (SETTLED)."""
+    the rule is a debounce and ``new`` has the newer arguments. Then ``new`` takes over the permit and all merged
+    tasks (SETTLED)."""
     values = state.values
     is_newer = new.offset > old.offset if new.partition == old.partition else new.last_ms >= old.last_ms
     # A late debounced task gets here only if ``_merge_into_newer`` has found no newer one.
@@ -410,7 +433,7 @@ def _merge(state: LedgerState, new: Permit, submit: SubmitTimes | None, old: Per
 
 
 def _keep_fresh(state: LedgerState, lead: Permit, merged: SubmitTimes | None) -> None:
-    """The lead must not expire before the task that was merged into it would."""
+    """Puts off the lead's expiry, so that it does not expire before the task that was merged into it would."""
     submits = state.values.submits
     if merged is not None and merged.expires_from_ms > state.values.expires_from_ms(lead.id):
         # A lead that got its permit before SUBMITS_SINCE has no entry in ``submits``.

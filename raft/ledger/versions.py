@@ -1,9 +1,10 @@
 """Versions of the ledger's rules: how programs of two releases can share one ledger.
 
-A program *speaks* the versions that it knows. All replicas must give the same answer to every command, but a
-cluster is upgraded node by node. So the rules depend on the version that is part of the ledger's state, never on
-the release of the program. A new ledger has version 1. The leader proposes the next version when every node has
-reported that its program knows it (node/leader/version_raiser.py).
+The *ledger* is the cluster's replicated state machine. A program *speaks* the versions of its rules that it knows.
+All replicas must give the same answer to every command, but a cluster is upgraded node by node. So the rules depend
+on the version that is part of the ledger's state, never on the release of the program. A new ledger has version 1.
+The leader proposes the next version when every node has reported that its program knows it
+(node/leader/version_raiser.py).
 
 What version 1 answers, and the bytes and digests of its state, never change, because new programs replay old
 journals. The same holds for every version that was released.
@@ -77,38 +78,39 @@ from oncekeeper.raft.ledger.state import LedgerState
 NEWEST: Final = 8
 """The highest version that this program knows.
 
+Version 2 adds the limits of queues and handlers, and the cancelling of running tasks.
 Version 3 has the same rules as version 2. From version 3 on, the members of the cluster may change, because
 programs that know only version 2 would count other majorities (raft/messages.py, MEMBERS). The later ones add:
 
-4  People and programs with a key of their own (raft/ledger/access.py).
-5  A leader may end the session of a silent node (raft/ledger/sessions.py).
-6  The sessions that wait for limits have one order in all scopes (raft/ledger/limits.py).
+4  People and programs with an access key of their own (raft/ledger/access.py).
+5  A leader may end the registration (*session*) of a silent node (raft/ledger/sessions.py).
+6  The nodes that wait for limits have one order for all queues and handlers (raft/ledger/limits.py).
    The ledger remembers how attempts were lost (dedup/pasts.py), and forgets no task that waits for a retry.
-   Dead letters can be closed.
-   Tasks hold permits for their values (raft/ledger/values.py).
+   Dead letters can be given up for good (*closed*).
+   Tasks need *permits* under the limits or the order of one customer or the like (raft/ledger/values.py).
    Remote workers have leases (raft/ledger/leases.py).
-   A schedule can leave out firings that would overlap (raft/ledger/overlaps.py).
-7  Failed tasks take no room from claims (``FAILED_APART_SINCE``).
-   The nodes choose for how long keys are remembered (raft/ledger/key_keeping.py).
-   Claims outlast a pause of their holder (raft/ledger/absences.py).
-   A firing names the time that it follows (raft/ledger/schedules.py).
-   Of the permits of an ordered or "unfinished" value, only the first can be claimed (``IN_TURNS_SINCE``).
-   No task is merged into one that was stopped, or that has submitted it.
-   A permit can get a new rule (raft/ledger/values.py).
+   A schedule can leave out a time while its last task has not ended (raft/ledger/overlaps.py).
+7  Failed tasks do not count for the ledger's size limit (``FAILED_APART_SINCE``).
+   The nodes choose for how long idempotency keys are remembered (raft/ledger/key_keeping.py).
+   A running task outlasts a pause of its node or remote worker (raft/ledger/absences.py).
+   A schedule fires only if the leader knows its last time (raft/ledger/schedules.py).
+   If a customer's tasks must not overlap, only the one with the first permit may run (``IN_TURNS_SINCE``).
+   With ``unique``, a task that was cancelled while it ran, or has submitted a new one, does not replace that one.
+   A permit can get new limits after a deploy (raft/ledger/values.py).
    A late retry does not undo a later cancel (``SEEN_ENDS_SINCE``).
-   A claim can name tasks that must be executed (``AFTER_SINCE``).
-8  A holder's report counts also after its task was resolved (raft/ledger/late_reports.py).
-   No task expires with an older one that stands for it, and an older debounced task never runs last
-   (``SUBMITS_SINCE``).
-   A recovery can name the tasks into which others may have been merged (raft/ledger/lost_leads.py).
+   A request to run tasks can name others that must be executed first (``AFTER_SINCE``).
+8  A lost node's report counts also after its task's doubt was resolved (raft/ledger/late_reports.py).
+   A task that runs in place of newer ones does not expire before they would, and an older debounced task never
+   runs last (``SUBMITS_SINCE``).
+   A recovery from a backup can name the tasks that may have run in place of others (raft/ledger/lost_leads.py).
    A recovery can put the runs of workflows in doubt (raft/ledger/run_doubts.py).
-   Nodes tell each other of ordered tasks that were submitted without their rule.
-   A late retry or a late copy undoes no cancel and no reschedule (raft/ledger/steering.py).
-   The application's versions have ranks (raft/ledger/code_versions.py).
-   Schedules follow a clock that has leapt (raft/ledger/leaps.py).
+   Nodes tell each other of ordered tasks that a client may have put into the wrong partition.
+   A late retry, or a late copy of a task, undoes no cancel and no reschedule (raft/ledger/steering.py).
+   The ledger knows which of the application's versions is the newer (raft/ledger/code_versions.py).
+   Schedules follow a wall clock that has jumped (raft/ledger/leaps.py).
    An id is bound to the arguments and options of its first submit (dedup/first_submits.py).
-   The clock of containers catches up after a standstill (raft/ledger/standstills.py).
-   The ledger remembers the first claim that a task has lost (raft/ledger/lost_fences.py).
+   The ledger's clock catches up after a time in which no diskless node ran (raft/ledger/standstills.py).
+   The ledger remembers a task's first lost attempt, so ``on_dead`` is told once (raft/ledger/lost_fences.py).
    A remote worker may name more queues (``MANY_QUEUES_SINCE``).
    A cancel can let the present attempt end, and a workflow's retry can reopen the closed letter of its step."""
 
@@ -143,7 +145,8 @@ _NEW_FACTS: Final[Mapping[Fact, tuple[int, Fact]]] = {
     Fact.UNKNOWN: (PASTS_SINCE, Fact.STARTED),
     Fact.RAN_ON: (OVERRULED_SINCE, Fact.STARTED),
 }
-"""The facts that version 1 does not have: the version that introduced each, and what stands for it until then."""
+"""A *fact* is what a node reports about an attempt that is in doubt. For those that version 1 does not have: the
+version that introduced each, and the fact that nodes report in its place until then."""
 
 NEW_SETTINGS: Final[Mapping[int, Mapping[str, Any]]] = {}
 """The fields of LedgerSettings that get a new value when the ledger is raised to a version, by version."""
@@ -189,6 +192,7 @@ def raise_version(state: LedgerState, command: RaiseVersion) -> Done:
         raise NewerLedger(command.version, state.speaks)
     state.version = command.version
     if command.version == FIRSTS_SINCE:
+        # The tasks that have run so far were not bound to their first submit. Note up to where that holds.
         state.firsts.note_unknown(state.index, state.wall_ms)
     changed = NEW_SETTINGS.get(command.version)
     if changed:

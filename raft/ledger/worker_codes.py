@@ -1,8 +1,9 @@
 """The handlers that remote workers have declared.
 
-Each version of the workers' application (a "code") has a list of handlers. Nodes without an application use these
-lists. The last one stays when its workers have gone, so that a cluster without workers still takes tasks and fires
-schedules.
+Each version of the workers' application (a "code") has a list of handlers. The *ledger*, the cluster's replicated
+state, keeps these lists for the nodes that have no application of their own. A code's *scope* is the queues whose
+handlers its worker may declare; empty: all. The last code stays when its workers have gone, so that a cluster
+without workers still takes tasks and fires schedules.
 """
 
 from __future__ import annotations
@@ -17,6 +18,8 @@ CODES_MAX = 64
 
 
 def new_code(state: LedgerState, command: Enlist) -> WorkerCode:
+    """Returns the record for a code that the ledger does not have. Its rank is the number of leases given so far,
+    the new one included, so a later code has a higher rank."""
     check_number("the length of handlers", len(command.handlers), 1, CODE_BYTES_MAX)
     if len({lease.code for lease in state.leases.values()}) >= CODES_MAX:
         reject(f"code: the live workers run {CODES_MAX} different versions, as many as there may be")
@@ -24,7 +27,8 @@ def new_code(state: LedgerState, command: Enlist) -> WorkerCode:
 
 
 def forget_codes(state: LedgerState) -> None:
-    """Forgets each code without a worker, if another code may declare all the handlers that it does."""
+    """Forgets each code without a worker, the oldest first, if the scope of another code includes its own. So each
+    queue keeps a code. Above CODES_MAX, such codes are forgotten in any case."""
     used = {lease.code for lease in state.all_leases()}
     for digest in sorted(state.codes.keys() - used, key=lambda each: (state.codes[each].rank, each)):
         scope = set(state.codes[digest].scope)
