@@ -271,7 +271,7 @@ class LocalNodeApi:
                 "too many tasks were in doubt at once: if this node is killed now, a person may be asked about "
                 "tasks that never started; a restart mends it"
             )
-        return (*node.notes.values(), *filter(None, [*trouble, node.log.trouble, node.recovery_note()]))
+        return (*node.notes.values(), *filter(None, [*trouble, node.log.trouble, node.mode.recovery_note()]))
 
     async def propose(self, commands: tuple[Command, ...], timeout_ms: int) -> tuple[Answer, ...]:
         if any(isinstance(command, AllocateIds) for command in commands):

@@ -20,6 +20,7 @@ from oncekeeper.node.api import Unavailable
 from oncekeeper.node.cluster.supervisor import EXIT_BAD_CONFIG
 from oncekeeper.node.effects.retrying_log import RetryingLog
 from oncekeeper.node.leader.schedule_declarer import LoadedCode, ScheduleDeclarer
+from oncekeeper.node.mode import NodeMode
 from oncekeeper.node.pools.events import (
     WorkerStartError,
 )
@@ -37,19 +38,16 @@ from oncekeeper.worker.messages import HandlerInfo
 _log = logging.getLogger("oncekeeper.node")
 
 TICK_MS = 1_000  # how often to read the log in any case, because a wake-up may have been lost
-LEADERLESS_MS = 3_000
 STORING_TICKS = 30
 
 
 class Node(Wiring):
     _storing_ticks = 0
-    holds_claims = False
-    """Whether it claims only tasks that may simply run again, because its database refuses new logins."""
     admit_application: Callable[[str, Iterable[HandlerInfo]], Awaitable[None]] | None = None
     """Gets the name and the handlers of the application before the node joins. May raise OncekeeperError."""
 
-    def __init__(self, parts: Parts) -> None:
-        super().__init__(parts)
+    def __init__(self, parts: Parts, mode: NodeMode) -> None:
+        super().__init__(parts, mode)
         self._declarer = self.jobs.schedules.declarer = ScheduleDeclarer(
             self.ledger,
             node=self.config.node_id,
@@ -136,6 +134,7 @@ class Node(Wiring):
 
     async def _be_admitted(self) -> None:
         """Returns when the ledger is known to belong to the log. Recovers the cluster first if a note says so."""
+        await self.mode.skip_lost_ids(self.ledger, RetryingLog(self.log, self.notes), self.proposer)
         while self.is_restored or not self.guard.is_admitted:
             if self.is_restored or self.parts.restore_note.at_ms():
                 self.is_restored = True
@@ -143,6 +142,7 @@ class Node(Wiring):
             await self.guard.until_admitted()
         if self.replica.is_leader:
             self.jobs.begin_to_lead()
+        self.mode.admitted(is_stopping=self._stop.is_set())
 
     async def until_ids_are_safe(self, timeout_ms: int) -> None:
         """Waits until the ledger may give out ids. Raises Unavailable."""
@@ -156,6 +156,7 @@ class Node(Wiring):
             await asyncio.sleep(0.02)
 
     async def _recover(self) -> None:
+        await self.mode.until_recovery_may_begin()
         has_outbox = any(info.has_outbox for info in self.pools.handlers.values())
         if has_outbox:
             # Workers serve the outbox from their first lease on. This one is over already, so no task starts.
@@ -165,6 +166,8 @@ class Node(Wiring):
         # under it never started.
         alone = self.parts.incarnations.next()
         log = RetryingLog(self.log, self.notes)
+        # Nodes with another ledger may have used the log, and may still do so.
+        may_log_be_ahead = self._is_log_remote and not self.mode.is_ledger_with_log
         recovery = Recovery(
             self.parts.restore_note,
             self.config,
@@ -173,7 +176,7 @@ class Node(Wiring):
             self.proposer,
             alone,
             self.jobs.fire_for_recovery,
-            self._may_log_be_ahead,
+            may_log_be_ahead,
             finished=self.parts.finished,
             has_outbox=has_outbox,
         )
@@ -182,32 +185,9 @@ class Node(Wiring):
         self.is_restored = False
         self.guard.hurry()
 
-    @property
-    def _may_log_be_ahead(self) -> bool:
-        """Whether nodes with another ledger may have used the log, and may still do so."""
-        return self._is_log_remote
-
     async def _caught_up(self) -> None:
-        await self._until_replica_is_ready()
+        await self.mode.until_ready(self.replica, self.clock)
         self._spawn(self.guard.run())
-
-    async def _until_replica_is_ready(self) -> None:
-        # Until the replica is ready it is an observer: it learns from the others, and proposes nothing.
-        tell_ms = self.clock.monotonic_ms() + LEADERLESS_MS
-        while not (status := self.replica.status()).ready:
-            await asyncio.sleep(0.02)
-            if self.clock.monotonic_ms() > tell_ms:
-                tell_ms += 10 * LEADERLESS_MS
-                if status.leader:
-                    _log.warning("this node takes no part yet: it is catching up with %s", status.leader)
-                    continue
-                away = ", ".join(name for name, connected in status.links.items() if not connected)
-                _log.warning(
-                    "this node takes no part yet: it waits for a leader that it can follow. Nodes that it cannot "
-                    "reach: %s. The first leader of a new cluster needs all nodes, later ones need a majority "
-                    "whose disks are whole",
-                    away or "none",
-                )
 
     async def _start_pools(self) -> None:
         if self.deployer is not None:

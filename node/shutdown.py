@@ -25,7 +25,7 @@ from oncekeeper.node.pools.pools import WorkerPools
 from oncekeeper.node.ports import HttpPart, Parts
 from oncekeeper.node.remote.runners import Runners
 from oncekeeper.node.session.assignment import Assignment
-from oncekeeper.node.session.generation import GenerationGuard
+from oncekeeper.node.session.generation import WAIT_S, GenerationGuard
 from oncekeeper.node.session.session import SessionKeeper
 from oncekeeper.node.telemetry.unsettled import ends_text
 from oncekeeper.raft.ledger.ledger import Ledger
@@ -58,16 +58,34 @@ class Shutdown:
     _committer: PositionCommitter
     _jobs: LeaderJobs
     _tasks: Collection[asyncio.Task[Any]]
+    _keeps_journals: bool
 
     exit_code = 0
     """Not 0: a part of the node has failed. That may also happen while it winds down."""
-    keeps_journals = True
-    has_given_up = False
+    _has_given_up = False
     """Whether the database will never take this container back, so that a drain would wait in vain."""
 
     @property
     def _drain_ms(self) -> int:
-        return 0 if self.has_given_up else self._parts.config.drain_ms_max
+        return 0 if self._has_given_up else self._parts.config.drain_ms_max
+
+    async def finish_tasks(self) -> None:
+        """Claims nothing more, and waits for the running handlers while the ledger can record their ends. Unlike
+        ``wind_down`` it has no deadline, because no platform is about to kill this process.
+
+        If the ledger is out of reach, the handlers get the time of a drain, and nothing waits for the database:
+        until this process has ended, the platform starts no other."""
+        clock = self._parts.clock
+        self._feed(m.Drain())
+        await self._session.stop_taking_tasks()
+        while self._coordinator.running_tasks > self._pools.storing and self._replica.status().has_quorum:
+            await asyncio.sleep(WAIT_S)
+        until_ms = clock.monotonic_ms() + self._parts.config.drain_ms_max
+        while not self._replica.status().has_quorum:
+            if not self._pools.may_take_effect or clock.monotonic_ms() > until_ms:
+                self._has_given_up = True
+                return
+            await asyncio.sleep(WAIT_S)
 
     async def wind_down(self, http: HttpPart) -> None:
         drained_ms = self._parts.clock.monotonic_ms() + self._drain_ms
@@ -92,8 +110,9 @@ class Shutdown:
         # Only now: as long as our session is live, no other node can follow the tasks that we gave to remote
         # workers.
         await self._runners.remote.stop()
-        while not (self.keeps_journals or self._is_settled) and self._parts.clock.monotonic_ms() < drained_ms:
-            await asyncio.sleep(0.01)
+        if not self._keeps_journals:
+            while not self._is_settled and self._parts.clock.monotonic_ms() < drained_ms:
+                await asyncio.sleep(0.01)
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(self._settle_s()):
                 while not self._is_settled:
@@ -124,7 +143,7 @@ class Shutdown:
     @property
     def _lacks_database(self) -> bool:
         """A database that is silent causes an error only late, but the lease ends within seconds."""
-        return not self.keeps_journals and (self._session.fenced or not self._replica.status().has_quorum)
+        return not self._keeps_journals and (self._session.fenced or not self._replica.status().has_quorum)
 
     async def _tell_waits(self, drained_ms: float) -> None:
         """Names the tasks early, because the platform may kill this process before its drain is over."""
@@ -143,7 +162,7 @@ class Shutdown:
 
     def _tell_left(self) -> None:
         ends = ends_text(self._coordinator.unsettled())
-        if self.keeps_journals:
+        if self._keeps_journals:
             _log.warning("the ledger could not be told of all that ran: the rest is left to its evidence")
         elif ends:
             _log.warning("the database has not recorded these ends, so the tasks will be in doubt: %s", ends)

@@ -43,6 +43,7 @@ from oncekeeper.node.history.model import Finished
 from oncekeeper.node.history.store import HistoryLimits, HistoryStore
 from oncekeeper.node.http.server import HttpServer
 from oncekeeper.node.local_api import LocalNodeApi
+from oncekeeper.node.mode import RaftMode
 from oncekeeper.node.node import Node
 from oncekeeper.node.peers import PeerClient
 from oncekeeper.node.pools.events import PoolEvent, PoolSettings
@@ -341,7 +342,7 @@ async def run_node(config: NodeConfig) -> int:
     _log.info("node %s, pid %d, of cluster %s", config.node_id, os.getpid(), config.cluster_id)
     secret = read_secret(config.cluster_dir)
     tls = load_tls(config)
-    node = Node(real_parts(config, secret, tls, umask))
+    node = Node(real_parts(config, secret, tls, umask), RaftMode())
     api = LocalNodeApi(node, history_database(config))
     http = http_server(api, config, secret, tls)
     writing = keep_running(

@@ -44,6 +44,7 @@ from oncekeeper.node.effects.wake_pacer import WakePacer
 from oncekeeper.node.history.entry_times import EntryTimes
 from oncekeeper.node.leader.jobs import LeaderJobs
 from oncekeeper.node.ledger_events import LedgerEvents
+from oncekeeper.node.mode import NodeMode
 from oncekeeper.node.pools.events import (
     HandlersChanged,
     PoolEvent,
@@ -58,7 +59,7 @@ from oncekeeper.node.ports import Parts
 from oncekeeper.node.remote.runners import Runners
 from oncekeeper.node.session.assignment import assignment_of
 from oncekeeper.node.session.fitness import Fitness
-from oncekeeper.node.session.generation import GenerationGuard, LedgerBehind
+from oncekeeper.node.session.generation import LedgerBehind
 from oncekeeper.node.session.ledger_comparison import LedgerComparison, LedgersDiffer
 from oncekeeper.node.session.member_news import MemberNews
 from oncekeeper.node.session.reach import ReachKeeper
@@ -82,15 +83,16 @@ from oncekeeper.worker.messages import HandlerInfo, Report
 _log = logging.getLogger("oncekeeper.node")
 
 BARRIER_MS = 2_000
+QUIET_CHECKS = 60
+"""A node whose heartbeats go to the database of the log need seldom ask whether it reaches the log."""
 NEEDS_A_PERSON = (NewerLedger, LedgersDiffer, LedgerBehind, ListUnusable)
 
 
 class Wiring:
-    _guard_kind = GenerationGuard
-
-    def __init__(self, parts: Parts) -> None:
+    def __init__(self, parts: Parts, mode: NodeMode) -> None:
         self.config = config = parts.config
         self.parts = parts
+        self.mode = mode
         self.clock = parts.clock
         self.log = parts.log
         self.records = parts.records
@@ -103,6 +105,8 @@ class Wiring:
         self._tasks: set[asyncio.Task[Any]] = set()
         self._stop = asyncio.Event()
         self._is_removed = False
+        self.holds_claims = False
+        """Whether it claims only tasks that may simply run again, because its database refuses new logins."""
         self._sized: set[str] = set()
         """The lanes whose workers have told how many slots they have. The others have those of ``parts.slots``."""
         self._build_core(parts, config)
@@ -132,13 +136,17 @@ class Wiring:
 
     def _coordinator_settings(self) -> CoordinatorSettings:
         config = self.config
+        # Only a node that keeps its journals comes back after a crash, and says what became of its claims.
+        comes_back = self.mode.keeps_journals
         return CoordinatorSettings(
             node=config.node_id,
-            testimony_wait_ms=config.testimony_wait_ms,
+            keeps_journals=self.mode.keeps_journals,
+            has_links=self.mode.has_links,
+            testimony_wait_ms=config.testimony_wait_ms if comes_back else 0,
             check_wait_ms=config.check_wait_ms,
             grace_ms=config.grace_ms,
             grace_ms_max=config.grace_ms_max,
-            began_alone=len(config.peers) == 1,
+            began_alone=comes_back and len(config.peers) == 1,
             served=config.served_queues,
             tells_errors=not config.encryption_keys,
         )
@@ -168,7 +176,7 @@ class Wiring:
         )
         self.settled = SettledWaiters(self.ledger, self.replica.want_news)
         self._is_log_remote = not plugin_of(config.log).is_of_one_machine
-        self.guard = self._guard_kind(
+        self.guard = self.mode.guard_kind(
             self.log,
             self._is_log_remote,
             self.ledger,
@@ -284,6 +292,7 @@ class Wiring:
             self.session,
             self.notes,
             self.assignment,
+            quiet_checks=QUIET_CHECKS if self.mode.is_ledger_with_log else 0,
         )
         self._committer = PositionCommitter(
             self.coordinator, self._disk, self.crash, lambda: self.replica.saves
@@ -322,6 +331,7 @@ class Wiring:
             self._committer,
             self.jobs,
             self._tasks,
+            keeps_journals=self.mode.keeps_journals,
         )
         self._events: LedgerEvents = LedgerEvents(
             parts,
@@ -345,7 +355,12 @@ class Wiring:
 
     def stop(self) -> None:
         """Makes ``run`` end, after running tasks have finished and are settled."""
+        self.mode.stopping()
         self._stop.set()
+
+    async def finish_tasks(self) -> None:
+        """Call it before ``stop`` if the running tasks shall get more time than a drain gives them."""
+        await self._shutdown.finish_tasks()
 
     def _fatal(self, error: BaseException) -> None:
         """Stops the node at once, because one of its parts can no longer be trusted.
@@ -417,8 +432,10 @@ class Wiring:
 
     def _heartbeat(self, session: int) -> Heartbeat:
         heartbeat = self._comparison.heartbeat(session)
-        if not session:
+        if not session:  # the caller only asks which version this node speaks
             return heartbeat
+        self.jobs.time.heartbeat_follows()
+        self._tell_ready_workers()  # no event tells of a process that retires
         return replace(heartbeat, offers=packed_offers(self.coordinator.offers(self.clock.lease_ms())))
 
     def _joined(self, session: int, incarnation: int) -> None:
@@ -469,6 +486,8 @@ class Wiring:
         self._feed(m.Reported(tuple(reports)))
 
     def _pool_event(self, event: PoolEvent) -> None:
+        if not isinstance(event, Printed):
+            self._tell_ready_workers()
         log_event(event, stopping=self._stop.is_set())
         self.fitness.noticed(event)
         if isinstance(event, Printed) and event.line.task:
@@ -481,6 +500,20 @@ class Wiring:
             self._feed(known if event.keeps_spare else replace(known, without_spare=frozenset({event.lane})))
         if isinstance(event, HandlersChanged):
             self._handlers_changed(declares=True)
+
+    def hold_claims(self, holds: bool) -> None:
+        """Only for a node that keeps no journals."""
+        self.holds_claims = holds
+        self._tell_ready_workers()
+
+    def _tell_ready_workers(self) -> None:
+        if not self.mode.keeps_journals:
+            # Later, because the pools may be in the middle of a change.
+            asyncio.get_running_loop().call_soon(lambda: self._feed(m.WorkersReady(self._ready_rooms())))
+
+    def _ready_rooms(self) -> dict[str, int]:
+        rooms = self.pools.ready_rooms()
+        return dict.fromkeys(rooms, 0) if self.holds_claims else rooms
 
     def _was_read(self, *answers: m.WasRead) -> None:
         for answer in answers:
@@ -495,11 +528,9 @@ class Wiring:
     # --- the application ------------------------------------------------------------------------------------
 
     def _may_come(self, handler: str) -> bool:
+        if self.mode.awaits_unknown_handlers and handler not in self.runners.handlers:
+            return True
         return self.runners.may_come(handler)
-
-    def recovery_note(self) -> str:
-        """Says for how long a recovery keeps all tasks from starting; "" if it does not, or nobody knows."""
-        return ""
 
     def _expects(self, handler: str) -> bool:
         return self.deployer is not None and self.deployer.expects(handler)

@@ -18,9 +18,10 @@ from oncekeeper.diskless.backlog_tables import store_report
 from oncekeeper.errors import LogUnusable
 from oncekeeper.host.background import keep_running
 from oncekeeper.node.api import NodeApi
-from oncekeeper.node.diskless.node import DisklessNode
+from oncekeeper.node.node import Node
 from oncekeeper.node.ports import HttpPart
 from oncekeeper.node.views.counts.backlog import count_backlog
+from oncekeeper.raft.stored.replica import StoredReplica
 
 LOOK_S: Final = 0.5
 PAUSE_S_MIN: Final = 5.0
@@ -64,8 +65,9 @@ class BacklogReporter:
     """An HttpPart around ``inner``, because the node stops that part when its work has ended and its log is still
     open."""
 
-    def __init__(self, node: DisklessNode, writer: ReportWriter, inner: HttpPart) -> None:
+    def __init__(self, node: Node, replica: StoredReplica, writer: ReportWriter, inner: HttpPart) -> None:
         self._node = node
+        self._replica = replica
         self._writer = writer
         self._inner = inner
         self._running: asyncio.Task[None] | None = None
@@ -94,7 +96,7 @@ class BacklogReporter:
                 self._writer.forget()
                 continue
             try:
-                pause_s = await self._writer.write(node.replica.standing.number, has_leader=True)
+                pause_s = await self._writer.write(self._replica.standing.number, has_leader=True)
             except LogUnusable as error:
                 # The node says elsewhere that the database is away. Without reports, the view wants a container.
                 _log.debug("the backlog is not reported: %s", error)
@@ -102,7 +104,7 @@ class BacklogReporter:
 
     async def _report_last(self) -> None:
         node = self._node
-        replica = self._node.replica
+        replica = self._replica
         if not (node.guard.is_admitted and replica.status().has_quorum and await replica.barrier()):
             return
         await replica.stop()  # a further row would make the report look outdated

@@ -19,7 +19,6 @@ from oncekeeper.node.diskless.container_metrics import ContainerMetrics
 from oncekeeper.node.diskless.database_wait import when_database_answers
 from oncekeeper.node.diskless.database_watch import DatabaseWatch
 from oncekeeper.node.diskless.health import Health
-from oncekeeper.node.diskless.node import DisklessNode
 from oncekeeper.node.diskless.system import run_container
 from oncekeeper.node.local_api import LocalNodeApi
 from oncekeeper.node.node import Node
@@ -34,7 +33,7 @@ class ContainerRunner:
         self._url = url
         self._settings = given_settings(flags)
         self.config = own_config(self._settings, folder)
-        self.node: DisklessNode | None = None
+        self.node: Node | None = None
         self._watch = DatabaseWatch(url)
         self.metrics = ContainerMetrics(self.health)
         self._is_stopped = False
@@ -44,7 +43,6 @@ class ContainerRunner:
         """Returns the exit code. Raises ConfigError or OncekeeperError."""
 
         def built(node: Node, api: LocalNodeApi) -> None:
-            assert isinstance(node, DisklessNode)
             self.node = node
             node.admit_application = partial(admit_application, node.config.log)
             self._duties.append(keep_running("the watch of the database", partial(self._watch.run, node)))

@@ -16,7 +16,7 @@ from oncekeeper.log.postgresql.connection import Connection
 from oncekeeper.log.postgresql.log import PostgresLog
 from oncekeeper.log.postgresql.origin import first_id, read_former_data
 from oncekeeper.node.diskless.lost_times import read_lost_times, record_lost_time
-from oncekeeper.node.diskless.node import StoredNote
+from oncekeeper.node.diskless.mode import StoredNote
 from oncekeeper.node.telemetry.lost_commits import LostCommits
 from oncekeeper.raft.ledger.ledger import Ledger
 

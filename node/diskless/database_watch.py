@@ -22,7 +22,7 @@ from oncekeeper.log.postgresql.provider_urls import public_url
 from oncekeeper.log.postgresql.server_connection import ServerConnection
 from oncekeeper.log.postgresql.server_record import Hindrance, record_of
 from oncekeeper.node.diskless.database_wait import in_daemon_thread
-from oncekeeper.node.diskless.node import DisklessNode
+from oncekeeper.node.node import Node
 
 LOOK_S = 1.0
 LOGIN_S = 20.0
@@ -45,7 +45,7 @@ class DatabaseWatch:
         self.stopped_for = ""
         """Why it has stopped the node; empty if it has not."""
 
-    def troubles(self, node: DisklessNode | None) -> dict[str, str]:
+    def troubles(self, node: Node | None) -> dict[str, str]:
         """Returns ``Health.troubles``."""
         found: dict[str, str] = {purpose: each.value for purpose, each in self._record.troubles().items()}
         if node is None:
@@ -64,7 +64,7 @@ class DatabaseWatch:
             found.setdefault("workers", storing)
         return found
 
-    async def run(self, node: DisklessNode) -> None:
+    async def run(self, node: Node) -> None:
         """Returns when it has stopped the node."""
         test_at_s = time.monotonic() + LOGIN_S
         while not (why := self._reason_to_restart()):
@@ -84,7 +84,7 @@ class DatabaseWatch:
     def _log_in(self) -> None:
         ServerConnection.open(self._address.parameters, "command").close()
 
-    def _hold_claims(self, node: DisklessNode) -> None:
+    def _hold_claims(self, node: Node) -> None:
         refusal = self._record.refusal
         if (refusal is not None) == node.holds_claims:
             return

@@ -50,6 +50,7 @@ from oncekeeper.node.history.store import HistoryLimits, HistoryStore
 from oncekeeper.node.http.routes import ROUTES
 from oncekeeper.node.http.server import HttpServer
 from oncekeeper.node.local_api import LocalNodeApi
+from oncekeeper.node.mode import RaftMode
 from oncekeeper.node.node import Node
 from oncekeeper.node.system import parts_with
 from oncekeeper.node.telemetry.lost_commits import LostCommits
@@ -208,7 +209,8 @@ class _IdleNode:
                 ask_peer=_no_peer,
                 close_peers=None,
                 connect_peer=None,
-            )
+            ),
+            RaftMode(),  # DisklessMode would need a replica that takes part
         )
 
     def _record(self, effects: Effects) -> None:

@@ -22,7 +22,7 @@ from oncekeeper.node.cluster.roster import Roster
 from oncekeeper.node.diskless.answerer import Answerer
 from oncekeeper.node.diskless.backlog_reporter import BacklogReporter, ReportWriter
 from oncekeeper.node.diskless.database_note import DatabaseNote
-from oncekeeper.node.diskless.node import DisklessNode
+from oncekeeper.node.diskless.mode import DisklessMode
 from oncekeeper.node.diskless.peers import ContainerPeers
 from oncekeeper.node.effects.log_access import RemoteLog
 from oncekeeper.node.effects.wake import NewsWake
@@ -41,16 +41,17 @@ from oncekeeper.raft.stored.replica import StoredReplica
 _log = logging.getLogger("oncekeeper.node")
 
 
-class ServingNode(DisklessNode):
+class ServingNode(Node):
     """For a program that runs the node in its own process, and lets others connect to it."""
 
     server: HttpServer
     token: str
 
 
-def container_parts(config: NodeConfig, listener: LogListener, history: SharedHistory, umask: int) -> Parts:
+def container_parts(
+    config: NodeConfig, listener: LogListener, history: SharedHistory, note: DatabaseNote, umask: int
+) -> Parts:
     roster = Roster(config.node_id, config.peers, 0, lambda index, peers: None)
-    note = DatabaseNote(wall_ms)
 
     def make_replica(ledger: Ledger, *callbacks: Any) -> StoredReplica:
         rows = PostgresRows(parse_url(config.log))
@@ -105,7 +106,9 @@ async def run_container(
     listener = PLUGIN.news(config.log_place)
     listener.is_calm = listener.expects_pooler = True
     history = SharedHistory(config.log, config.cluster_id, ring_of(config.log_place))
-    node = ServingNode(container_parts(config, listener, history, umask))
+    note = DatabaseNote(wall_ms)
+    parts = container_parts(config, listener, history, note, umask)
+    node = ServingNode(parts, DisklessMode(note, config, parts.clock))
     api = LocalNodeApi(node, history)
     api.watch.rest_scans = 2
     node.token = http_token(secret)
@@ -114,7 +117,7 @@ async def run_container(
     writer = ReportWriter(api, listener.ask, parse_url(config.log).schema)
     async with _serving_workers(api):
         return await run_until_stopped(
-            node, api, BacklogReporter(node, writer, answerer), lambda _: on_node(node, api)
+            node, api, BacklogReporter(node, note.replica, writer, answerer), lambda _: on_node(node, api)
         )
 
 

@@ -78,6 +78,7 @@ class LeaderJobs:
         self.time = TimeKeeper(config.node_id, ledger, proposer, clock, is_leader, barrier)
         if isinstance(replica, StoredReplica):
             self.time.database_ms = lambda: replica.standing.at_ms
+            self.time.steps_with_heartbeats = True
         self._requeuer = TaskRequeuer(
             ledger, disk, is_leader=self.leads, barrier=barrier, wake=parts.wake.wake
         )

@@ -19,6 +19,8 @@ from oncekeeper.raft.ledger.ledger import Ledger
 from oncekeeper.raft.ledger.standstills import STANDSTILL_MS, STANDSTILLS_SINCE
 
 ADVANCE_MS = 500
+DISKLESS_ADVANCE_MS = 1_020
+"""Just above the time between heartbeats, so that at rest the ledger's clock moves only in their rows."""
 WINDOW_KEPT_MS = 2_000
 """The ledger knows the window of a value's rate only while it counts starts. It forgets them just before the next
 tasks start, and a long step at that moment would lengthen each window. So the steps stay short for this time."""
@@ -35,14 +37,16 @@ class TimeKeeper:
 
     _windows: dict[int, float] = field(factory=dict, init=False)
     """When the ledger last had starts under each window."""
-    longest_ms = ADVANCE_MS
+    steps_with_heartbeats = False
+    """Set in a container, where each further row costs a transaction."""
     database_ms: Callable[[], int] = field(default=lambda: 0, init=False)
     """In a container: returns the time of the last row that it has read."""
     _is_due: asyncio.Event = field(factory=asyncio.Event, init=False)
 
-    def step_soon(self) -> None:
-        """Makes the next step now, so that it shares a commit with what the caller proposes."""
-        self._is_due.set()
+    def heartbeat_follows(self) -> None:
+        """In a container, makes the next step now, so that it shares a commit with the heartbeat."""
+        if self.steps_with_heartbeats:
+            self._is_due.set()
 
     async def _wait(self, wait_s: float) -> None:
         self._is_due.clear()
@@ -85,4 +89,5 @@ class TimeKeeper:
         now_ms = self._clock.monotonic_ms()
         kept = {each: at_ms for each, at_ms in self._windows.items() if now_ms - at_ms < WINDOW_KEPT_MS}
         self._windows = kept | dict.fromkeys(self._ledger.values.starts.windows, now_ms)
-        return self._ledger.limits.step_ms(self.longest_ms, self._windows)
+        longest_ms = DISKLESS_ADVANCE_MS if self.steps_with_heartbeats else ADVANCE_MS
+        return self._ledger.limits.step_ms(longest_ms, self._windows)

@@ -265,7 +265,7 @@ class Recovery:
         data = await self.log.run(self.note.former_data)
         if data is None or not self.has_outbox:
             return data
-        # Each container waits this long before it lets its workers move rows (node/diskless/node.py).
+        # Each container waits this long before it lets its workers move rows (node/diskless/mode.py).
         wait_ms = self.config.session_timeout_ms + self.config.grace_ms
         return dataclasses.replace(data, outbox_ms=data.recovery_ms + wait_ms)
 

@@ -53,11 +53,11 @@ class Fitness:
     """What this node shows to people about its troubles, by topic."""
     _assignment: Assignment
     """Decides which partitions are this node's. It knows whether the log does that itself, as Kafka does."""
+    _quiet_checks: int = 0
+    """After an answer of the log, so many checks do not ask it."""
 
     lacks = ""
     """Why this node cannot work: "log" or "workers"; "" if it can."""
-    quiet_checks = 0
-    """After an answer of the log, so many checks do not ask it."""
     _unasked_checks = 0
     """How many checks have passed since the log was last asked."""
     _failed_checks = 0
@@ -117,7 +117,7 @@ class Fitness:
             return self._log_error or ("it does not answer" if self._silent_checks >= SILENT_CHECKS else "")
         self._silent_checks = 0
         self._unasked_checks += 1
-        if self._asked is None or self._log_error or self._unasked_checks > self.quiet_checks:
+        if self._asked is None or self._log_error or self._unasked_checks > self._quiet_checks:
             self._asked = asyncio.ensure_future(self._ask())
             self._unasked_checks = 0
         return self._log_error

@@ -24,7 +24,7 @@ LINES: Sequence[Sequence[str]] = (
     ("chaos/pytest_plugin.py", "node/local_api.py"),
     ("chaos/testing", "node/http", "node/node.py"),
     ("node/wiring.py",),
-    ("node/ledger_events.py", "node/recovery", "node/shutdown.py"),
+    ("node/ledger_events.py", "node/mode.py", "node/recovery", "node/shutdown.py"),
     ("node/remote", "worker/celery"),
     ("chaos/harness", "node/agent", "node/code", "node/leader", "node/session"),
     ("chaos/workload", "node/effects", "node/operations", "node/peers.py"),

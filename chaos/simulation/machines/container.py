@@ -9,7 +9,7 @@ from typing import Any
 from oncekeeper.chaos.simulation.machines.database import DatabaseLink
 from oncekeeper.chaos.simulation.machines.process import Process, build_parts, watched_callbacks
 from oncekeeper.node.cluster.roster import Roster
-from oncekeeper.node.diskless.node import DisklessNode, StoredNote
+from oncekeeper.node.diskless.mode import DisklessMode, StoredNote
 from oncekeeper.node.node import Node
 from oncekeeper.raft.ledger.ledger import Ledger
 from oncekeeper.raft.stored.replica import StoredReplica, WentBack
@@ -43,10 +43,11 @@ class SimulatedContainer(Process):
             return note.replica
 
         config = dataclasses.replace(parts.config, node_id=node_id, peers=peers)
-        return DisklessNode(
+        return Node(
             dataclasses.replace(
                 parts, config=config, roster=roster, restore_note=note, make_replica=make_replica
-            )
+            ),
+            DisklessMode(note, config, parts.clock),
         )
 
     def _notices_restore(self) -> int:

@@ -28,6 +28,7 @@ from oncekeeper.node.cluster.roster import Roster, members_of
 from oncekeeper.node.cluster.supervisor import EXIT_BAD_CONFIG
 from oncekeeper.node.effects.wake import NobodyWakes
 from oncekeeper.node.leader.schedule_firer import ScheduleFirer
+from oncekeeper.node.mode import RaftMode
 from oncekeeper.node.node import Node
 from oncekeeper.node.pools.events import PoolSettings, WorkerStartError
 from oncekeeper.node.pools.pools import WorkerPools
@@ -135,7 +136,7 @@ class Process:
         self.loop.start_after(0.001, self._run)
 
     def build_node(self) -> Node:
-        return Node(build_parts(self))
+        return Node(build_parts(self), RaftMode())
 
     def may_stop_for(self, error: BaseException) -> bool:
         return isinstance(error, JournalFailed | OSError)
