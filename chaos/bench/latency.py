@@ -1,5 +1,10 @@
 """Measures the time from submit to start on an idle cluster, and the CPU time and memory of a cluster without
-work."""
+work.
+
+The cases ``paced`` and ``rest`` of the group ``live`` look alike, but measure only what other task systems have,
+too: handlers on threads, and the memory of all processes together. These groups add ``kind="cpu"``, and the CPU
+time and memory of each node.
+"""
 
 from __future__ import annotations
 

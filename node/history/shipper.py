@@ -5,6 +5,8 @@ PostgreSQL itself says up to which row the file was copied. After any failure th
 and goes on from there. Meanwhile the rows wait in the file. The node keeps this process alive, and reads from its
 output how far it is (node/history/shipper_keeper.py). When its input ends, the node is gone: the process copies the
 last rows, and ends, too.
+
+A container has no file in which rows could wait, so it copies them from memory (node/history/shipped_store.py).
 """
 
 from __future__ import annotations

@@ -16,6 +16,9 @@ that nodes remember of former lives lies below the committed positions, where it
 - Delayed tasks that are deferred late are ignored, too, because they are read again.
 
 The marks also tell where the log ended, and so how many tasks PostgreSQL has lost.
+
+The origin cannot take the place of the life. It must stay the same through a restart, because a new one may put
+tasks in doubt, and only the tables of containers have one.
 """
 
 from __future__ import annotations
