@@ -16,7 +16,6 @@ import shutil
 import signal
 import subprocess
 import sys
-import threading
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -41,6 +40,7 @@ from oncekeeper.cli.starting import (
 )
 from oncekeeper.connection.discovery import DEV_LOCK, DEV_MARK, DEV_TERMINAL
 from oncekeeper.declarations.includes import python_files
+from oncekeeper.host.background import lasting_thread
 from oncekeeper.node.cluster.directory import CONSOLE_LOCK, ClusterDirectory, create, exists, open_cluster
 from oncekeeper.node.cluster.first_use import open_log
 from oncekeeper.node.cluster.locks import hold_lock, is_held
@@ -372,7 +372,7 @@ def show_logs(cluster: ClusterDirectory, show: Callable[[Line], None]) -> None:
                 show(line)
             time.sleep(LOOK_S)
 
-    threading.Thread(target=follow_logs, daemon=True).start()
+    lasting_thread("logs", follow_logs).start()
 
 
 def is_of_interest(line: Line) -> bool:

@@ -18,6 +18,7 @@ from contextvars import Context
 from typing import Protocol
 
 from oncekeeper.context import CurrentTask, Phase, attempt_of
+from oncekeeper.host.background import lasting_thread
 from oncekeeper.worker.frames import WORK_BYTES_MAX, HandlerEnded, Leftover
 
 LOOK_S = 0.1
@@ -59,7 +60,7 @@ class EndedTasks:
             return
         if self._starts.acquire(blocking=False):
             try:
-                Context().run(threading.Thread(target=self._run, name="ended tasks", daemon=True).start)
+                Context().run(lasting_thread("ended tasks", self._run).start)
             except RuntimeError:  # the machine lacks threads: the next task tries again
                 self._starts.release()
                 return

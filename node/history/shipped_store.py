@@ -16,6 +16,7 @@ from pathlib import Path
 import psycopg
 
 from oncekeeper.encryption.keyring import KeyRing
+from oncekeeper.host.background import lasting_thread
 from oncekeeper.message.times import wall_ms
 from oncekeeper.node.history import postgres_copy
 from oncekeeper.node.history.model import Attempt, RecordedEvent, TaskOutput
@@ -104,7 +105,7 @@ class ShippingThread:
         self._is_finishing = False
         self._trim_at_s = time.monotonic() + TRIM_S
         self._has_trimmed = False
-        self._thread = threading.Thread(target=self._run, name="shipper", daemon=True)
+        self._thread = lasting_thread("shipper", self._run)
         history.ship = lambda: records.wait_shipped(self._hurry, SHIP_S)
 
     async def run(self) -> None:

@@ -27,6 +27,7 @@ import msgspec
 
 from oncekeeper.dedup.ids import TaskId
 from oncekeeper.encryption.keyring import NO_KEYS, KeyMissing, KeyRing
+from oncekeeper.host.background import lasting_thread
 from oncekeeper.message.times import wall_ms
 from oncekeeper.node.history.history_file import ROW_MAX, HistoryFile, HistoryUnusable, begin_anew, is_damage
 from oncekeeper.node.history.model import (
@@ -101,7 +102,7 @@ class HistoryStore:
         """Since when rows wait to be copied; 0: none do."""
         self.dropped = 0
         """Rows that were deleted before PostgreSQL had them, since the node started."""
-        self._thread = threading.Thread(target=self._run, name="records", daemon=True)
+        self._thread = lasting_thread("records", self._run)
         self._thread.start()
 
     def _open(self) -> tuple[HistoryFile, int]:

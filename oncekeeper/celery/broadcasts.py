@@ -175,9 +175,9 @@ class BroadcastListener:
             try:
                 for topic, parcel in self._reader.read(WAIT_S):
                     self._put(topic, parcel)
-            except OncekeeperError as error:
+            except Exception as error:  # noqa: BLE001 - it is logged; without this thread the worker would be deaf
                 if not (is_told or self._is_cancelled):
-                    _log.warning("remote control and events cannot be received for now: %s", reason_of(error))
+                    _warn("remote control and events cannot be received", error)
                 is_told = True
                 time.sleep(_AGAIN_S)
             else:
@@ -197,6 +197,11 @@ class BroadcastListener:
 
 def reason_of(error: Exception) -> str:
     return "the nodes' release is too old: upgrade them" if isinstance(error, UnknownTask) else str(error)
+
+
+def _warn(what: str, error: Exception) -> None:
+    unexpected = None if isinstance(error, OncekeeperError) else error
+    _log.warning("%s for now: %s", what, reason_of(error), exc_info=unexpected)
 
 
 class _Sender:
@@ -264,9 +269,9 @@ class _Sender:
             if messages:
                 publish(self._client, messages)
                 self._is_failing = False
-        except OncekeeperError as error:
+        except Exception as error:  # noqa: BLE001 - it is logged, and later messages are still sent
             if self._expects_node and not self._is_failing:
-                _log.warning("events and replies cannot be sent for now: %s", reason_of(error))
+                _warn("events and replies cannot be sent", error)
             with self._changed:
                 self._is_failing = True
                 self._changed.notify_all()

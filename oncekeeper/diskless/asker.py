@@ -21,7 +21,7 @@ import msgspec
 from oncekeeper.connection.api_client import Reply, was_not_carried_out
 from oncekeeper.diskless.questions import ApiRequest, statements
 from oncekeeper.encryption.keyring import KeyRing
-from oncekeeper.errors import ClusterUnreachable, NoContainer, OncekeeperError
+from oncekeeper.errors import ClusterUnreachable, NoContainer
 from oncekeeper.log.port import LogMissing
 
 TAKE_S = 5.0
@@ -127,7 +127,7 @@ class Asker:
                 self._serve()
             except LogMissing as error:
                 self._fail_all(error, NoContainer)
-            except OncekeeperError as error:
+            except Exception as error:  # noqa: BLE001 - the callers raise it, and would else wait in vain
                 self._fail_all(error, ClusterUnreachable)
             finally:
                 self._line.close()

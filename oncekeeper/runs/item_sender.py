@@ -22,6 +22,7 @@ import msgspec
 from oncekeeper.client import Client
 from oncekeeper.context import CurrentTask, TaskHost
 from oncekeeper.errors import InvalidHandler, Refused
+from oncekeeper.host.background import lasting_thread
 from oncekeeper.runs.chunks import PATH, SENT_STEPS_MAX, SentItems, StreamPosition
 
 Send = Callable[[Sequence[SentItems]], Sequence[StreamPosition | None]]
@@ -94,7 +95,7 @@ class ItemSender:
         self._changed = threading.Condition(self._lock)
         self._waiting: dict[StepItems, None] = {}  # those with unsent items, in the order of their turns
         if has_thread:
-            thread = threading.Thread(target=self._run, name="oncekeeper-items", daemon=True)
+            thread = lasting_thread("oncekeeper-items", self._run)
             Context().run(thread.start)  # it must inherit nothing of this task
 
     def add(self, items: StepItems, text: bytes) -> None:

@@ -19,6 +19,7 @@ from typing import Final
 from oncekeeper.client import Client
 from oncekeeper.dedup.ids import TaskId, ids_of
 from oncekeeper.errors import LogUnusable
+from oncekeeper.host.background import lasting_thread
 from oncekeeper.log.port import TaskLog, TooLarge
 from oncekeeper.log.run_port import HistoryRecord, runs_of
 from oncekeeper.retries import GiveUp
@@ -56,12 +57,13 @@ class RunEngine:
         self._short: dict[str, LiveRun] = {}  # the run that was used last is the last one
         self._long: dict[str, LiveRun] = {}
         self._thread: threading.Thread | None = None
+        self._is_closing = False  # whether the thread has taken the None of ``close``
         self._answered: set[RunTurn] = set()  # of those that are being served
 
     def take(self, turn: RunTurn) -> None:
         with self._starting:
             if self._thread is None:
-                thread = threading.Thread(target=self._run, name="oncekeeper-runs", daemon=True)
+                thread = lasting_thread("oncekeeper-runs", self._run)
                 Context().run(thread.start)  # it must inherit nothing of this task
                 self._thread = thread
         self._turns.put(turn)
@@ -71,14 +73,16 @@ class RunEngine:
             self._turns.put(None)
             self._thread.join()
             self._thread = None
+            self._is_closing = False
 
     def _run(self) -> None:
-        while True:
+        while not self._is_closing:
             turns: list[RunTurn | None] = []
             with suppress(Empty):
                 turns.append(self._turns.get(timeout=_SWEEP_S if self._short or self._long else None))
                 while len(turns) < TURNS_MAX:
                     turns.append(self._turns.get_nowait())
+            self._is_closing = None in turns
             by_run: dict[tuple[str, str], list[RunTurn]] = {}
             for turn in turns:
                 if turn is not None:
@@ -88,9 +92,7 @@ class RunEngine:
             while by_run:
                 some = {run: (run, name) for run, name in reversed(by_run)}
                 self._serve([by_run.pop(each) for each in some.values()])
-            self._evict(everything=None in turns)
-            if None in turns:
-                return
+            self._evict(everything=self._is_closing)
 
     def _serve(self, turns: list[list[RunTurn]]) -> None:
         jobs: list[RunJob] = []

@@ -33,6 +33,7 @@ from attrs import define, field
 from confluent_kafka import Consumer, KafkaError, KafkaException, Message, TopicPartition
 
 from oncekeeper.encryption.keyring import NO_KEYS, KeyMissing, KeyRing
+from oncekeeper.host.background import lasting_thread
 from oncekeeper.log.kafka.admin import in_words
 from oncekeeper.log.kafka.buffers import Buffers, MustRejoin
 from oncekeeper.log.kafka.client_log import ClientLog
@@ -116,7 +117,7 @@ class Group:
         self._away = ""  # set while no broker can be reached
         self._is_hurried = threading.Event()  # cleared while the node gathers tasks
         self._is_hurried.set()
-        self._thread = threading.Thread(target=self._run, name="kafka-group", daemon=True)
+        self._thread = lasting_thread("kafka-group", self._run)
 
     # --- the loop's side --------------------------------------------------------------------------------------
 

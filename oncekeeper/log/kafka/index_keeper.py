@@ -14,6 +14,7 @@ from pathlib import Path
 from attrs import define, field
 
 from oncekeeper.errors import LogUnusable
+from oncekeeper.host.background import lasting_thread
 from oncekeeper.log.kafka.admin import Admin
 from oncekeeper.log.kafka.names import KafkaAddress, Names
 from oncekeeper.log.kafka.reader import Reader
@@ -58,7 +59,7 @@ class IndexKeeper:
 
     def __attrs_post_init__(self) -> None:
         self._names = Names(self._address.prefix)
-        self._thread = threading.Thread(target=self._run, name="kafka-indexes", daemon=True)
+        self._thread = lasting_thread("kafka-indexes", self._run)
 
     def start(self) -> None:
         self._thread.start()

@@ -30,6 +30,7 @@ from typing import Any, NamedTuple
 import psycopg
 
 from oncekeeper.errors import LogUnusable
+from oncekeeper.host.background import lasting_thread
 from oncekeeper.log.port import Item
 from oncekeeper.log.postgresql.connection import Connection
 from oncekeeper.log.postgresql.lives import Lives, is_short, read_lives
@@ -146,7 +147,7 @@ class LogListener:
 
         self._on_wake = on_wake
         self._tell = tell
-        threading.Thread(target=self._run, name="oncekeeper-listen", daemon=True).start()
+        lasting_thread("oncekeeper-listen", self._run).start()
 
     def watch(
         self, topic: str, expression: str, on_value: Callable[[Any], None], on_told: Callable[[str], None]
@@ -177,6 +178,8 @@ class LogListener:
                 connection = self._connect()
             except (LogUnusable, psycopg.Error) as error:
                 self._is_away(str(error))
+            except Exception as error:  # noqa: BLE001 - it becomes the node's trouble, and the thread tries again
+                self._is_away(repr(error), error)
             else:
                 self._is_back.clear()
                 if not self._closed.is_set():  # else the loop may have stopped, and would not answer
@@ -204,9 +207,9 @@ class LogListener:
         self._grown(self._log.seen.copy(), self._log.ends())
         return connection
 
-    def _is_away(self, reason: str) -> None:
+    def _is_away(self, reason: str, unexpected: Exception | None = None) -> None:
         if not self._unreachable:
-            _log.error("the task log cannot be reached: %s; trying again", reason)
+            _log.error("the task log cannot be reached: %s; trying again", reason, exc_info=unexpected)
         self._unreachable = f"the task log cannot be reached: {' '.join(reason.split())}"
 
     # --- on the event loop ----------------------------------------------------------------------------------------
@@ -215,11 +218,15 @@ class LogListener:
         if self._closed.is_set():
             self._is_back.set()
             return
-        self._link = LoopConnection(connection, self._notified, self._broken)
-        self._busy_ends.clear()
-        self._expect_rush()
-        self._poll(self._link)
-        self._on_wake(None)
+        try:
+            self._link = LoopConnection(connection, self._notified, self._broken)
+            self._busy_ends.clear()
+            self._expect_rush()
+            self._poll(self._link)
+            self._on_wake(None)
+        except Exception as error:
+            self._broken(repr(error))  # or the thread would wait for the connection for ever
+            raise
 
     def _leave(self, reason: str) -> None:
         link = self._link
@@ -375,7 +382,7 @@ class LogListener:
         ends = dict(self._ends)  # the event loop changes them
         try:
             self._lives.write(self._memory, ends)
-        except OSError as error:
+        except Exception as error:  # noqa: BLE001 - the thread must not begin again while the loop has its connection
             _log.warning("%s: %s", self._memory, error)
         else:
             self._written = (self._lives.life, ends)

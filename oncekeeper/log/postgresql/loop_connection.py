@@ -165,3 +165,7 @@ class LoopConnection:
                 self._loop.call_soon(self._readable)
         except psycopg.Error as error:
             self._failed(error)
+        except Exception as error:
+            # A callback has raised. Later answers would stay unread, and a poll would have no successor.
+            self._break(repr(error))
+            raise
