@@ -4,6 +4,10 @@ To *park* a task is to store its message outside of the partitions, where it hol
 with *dead letters*, which have failed for good, and with *suspects* (tasks in doubt) that are *held* for a person's
 decision. Log entries that cannot be decoded are parked here, too, and so are tasks that were refused because of
 their ids. A *notice* is a task that tells the application of a parked one.
+
+A dead letter's notice is stored before the ledger hears of the failure, so that no crash can lose it. But after
+such a crash the task may still end well. So the notice waits for the task's end (``after``), and its handler is not
+called if the task was executed or cancelled.
 """
 
 from __future__ import annotations
@@ -13,7 +17,7 @@ from hashlib import blake2b
 
 import msgspec
 
-from oncekeeper.dedup.ids import Ids, id_text, keyed_id
+from oncekeeper.dedup.ids import Ids, id_text, ids_of, keyed_id
 from oncekeeper.dedup.value_rules import parse_rule
 from oncekeeper.letters import ON_DEAD, ON_HELD
 from oncekeeper.log.delay_port import enqueued
@@ -34,6 +38,7 @@ ID_USED = (
     "It may be a repeat of that one. If it is none, submit it with a key instead"
 )
 NEVER_GIVEN_OUT = "this task was refused, because id {id} was never given out. Use a key instead"
+_DEAD_KEY = "oncekeeper/dead/"
 
 
 def id_of_entry(partition: int, offset: int, raw: bytes) -> bytes:
@@ -140,23 +145,36 @@ def notices(
     info = told_handler(handler, ON_DEAD if kind == "dead" else ON_HELD, handlers)
     if info is None:
         return ()
-    ids = [id_text(task_id) for task_id in piece.ids]
+    ids = list(piece.ids)
+    waits = kind == "dead"
     left_out = _left_to_runs(piece, handlers) if kind == "dead" else ()
-    if not (told := [at for at in range(piece.count) if at not in left_out]):
-        return ()
-    keys = tuple(f"oncekeeper/{kind}/{ids[at]}/{occasions[at]}" for at in told)
-    bodies = (notice_body(ids[at], handler, arguments[at], reason, bytes_max) for at in told)
-    batch = TaskBatch(
-        queue=info.queue,
-        handler=info.name,
-        ids=Ids((), tuple(keyed_id(info.queue, key) for key in keys)),
-        bodies=tuple(bodies),
-        keys=keys,
-        submitted_ms=wall_ms,
-        submitted_by="the cluster",
-        per=info.per,
-    )
-    return (batch,)
+
+    def notice(at: int) -> TaskBatch:
+        key = f"oncekeeper/{kind}/{id_text(ids[at])}/{occasions[at]}"
+        return TaskBatch(
+            queue=info.queue,
+            handler=info.name,
+            ids=Ids((), (keyed_id(info.queue, key),)),
+            bodies=(notice_body(id_text(ids[at]), handler, arguments[at], reason, bytes_max),),
+            keys=(key,),
+            submitted_ms=wall_ms,
+            submitted_by="the cluster",
+            after=ids_of([ids[at]] if waits else []),
+            if_fails="run" if waits else "",
+            per=info.per,
+        )
+
+    return tuple(notice(at) for at in range(piece.count) if at not in left_out)
+
+
+def is_false_alarm(batch: TaskBatch, ledger: m.LedgerReads) -> bool:
+    """Whether this is the notice of a dead letter, and its task was executed or cancelled instead."""
+    if not (batch.if_fails and batch.submitted_by == "the cluster"):
+        return False
+    if not any(key.startswith(_DEAD_KEY) for key in batch.keys):
+        return False
+    tasks = map(ledger.describe, batch.after)
+    return all(task.state in ("executed", "cancelled") and task.why != "closed" for task in tasks)
 
 
 def _left_to_runs(piece: TaskSlice, handlers: Mapping[str, HandlerInfo]) -> set[int]:

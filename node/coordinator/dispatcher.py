@@ -26,7 +26,7 @@ from oncekeeper.node.coordinator.base.settlements import (
     make_work,
 )
 from oncekeeper.node.coordinator.base.slices import GUEST, SpanReader, TaskSlice
-from oncekeeper.node.coordinator.dead_letters import UndecodableBatch, notices, occasions_of
+from oncekeeper.node.coordinator.dead_letters import UndecodableBatch, is_false_alarm, notices, occasions_of
 from oncekeeper.node.coordinator.in_flight import Claiming
 from oncekeeper.node.coordinator.intake import Intake
 from oncekeeper.node.coordinator.scheduling.fleet import SLOT
@@ -91,6 +91,10 @@ class Dispatcher:
             else:
                 reason = f"handler={piece.batch.handler!r} is not registered by the application"
             self._dead(closing, reason)
+        elif span.detail == 1 and is_false_alarm(piece.batch, self._ledger):
+            self._closings.append(
+                closing.ended(Result.DONE)
+            )  # but a handler that has begun may finish its work
         elif reason := end_before_start(span.detail, past, info, self._settings.lost_attempts_max):
             self._dead(closing, reason)
         elif span.detail == 1 and self._intake.may_have_run(piece):

@@ -1,13 +1,13 @@
-"""``on_dead`` is told once of each dead letter, whenever its node dies."""
+"""``on_dead`` is told once of each dead letter, whenever its node dies, and of no other task."""
 
 from __future__ import annotations
 
 import pytest
 
-from oncekeeper.dedup.ids import ids_of
+from oncekeeper.dedup.ids import ids_of, keyed_id
 from oncekeeper.message.wire import decode_task
 from oncekeeper.node.leader.task_requeuer import append_again
-from oncekeeper.raft.ledger.commands import Leave, Revive, Rule, Verdict
+from oncekeeper.raft.ledger.commands import Cancel, Leave, Revive, Rule, Verdict
 from oncekeeper.raft.ledger.versions import NEWEST
 from oncekeeper.worker.messages import Ended
 from tests.support.coordinated import FakeNode, World, handler, run_schedule, settle_all
@@ -35,11 +35,22 @@ class Shop(World):
             node.answer_all()
         while node.works:
             node.work_one()
+        (dead,) = self.ids
+        self.notices = [keyed_id("default", f"oncekeeper/dead/{dead}/{self.ledger.describe(dead).fence}")]
         assert [task.kind for task in self.log.find_parked(self.ids)] == ["dead"]
         node.kill()
         self.propose((Leave(node.session),))
         node = self.nodes["n1"] = self.new_node("n1", node.incarnation + 1)
         node.join()
+
+    def wait_for_a_person(self):
+        """Goes on until the task is held, and only its notices wait, in the store."""
+        for _ in range(100):
+            run_schedule(self, 20, 0)
+            self.pass_time(500)
+            if self.ledger.counts().held and self.unsettled() == sum(self.log.delays.counts().values()):
+                return
+        raise AssertionError(f"{self.unsettled()} tasks are unsettled: {self.ledger.counts()}")
 
     def free(self, command):
         self.propose((command,))
@@ -66,9 +77,28 @@ def test_a_task_that_dies_again_at_another_place_of_the_log_is_told_once(losses)
     shop = Shop("hold")
     for _ in range(losses):
         shop.fail_and_lose_the_node()
-        settle_all(shop)
+        shop.wait_for_a_person()
         shop.free(Rule(shop.ids, Verdict.NOT_EXECUTED, "ann", "it has failed"))
     assert (shop.told(), shop.ledger.counts().dead) == (1, 1)
+
+
+def test_a_task_whose_failure_the_ledger_has_not_heard_is_not_told_while_it_is_in_doubt():
+    shop = Shop("hold")
+    shop.fail_and_lose_the_node()
+    shop.wait_for_a_person()
+    assert (+shop.effects, shop.ledger.counts().dead) == ({}, 0)
+
+
+@pytest.mark.parametrize("end", ["executed", "cancelled"])
+def test_nor_is_it_told_if_it_ends_in_another_way(end):
+    shop = Shop("hold")
+    shop.fail_and_lose_the_node()
+    shop.wait_for_a_person()
+    verdict = Verdict.EXECUTED if end == "executed" else Verdict.NOT_EXECUTED
+    shop.propose((Rule(shop.ids, verdict, "ann", "I have looked"), Cancel(shop.ids, "ann")))
+    assert (shop.told(), shop.ledger.describe(*shop.ids).state) == (0, end)
+    (notice,) = shop.notices
+    assert shop.ledger.describe(notice).state == "executed"  # it does not wait for ever
 
 
 @pytest.mark.parametrize("version", [NEWEST, 7])

@@ -149,8 +149,8 @@ def test_each_task_of_any_part_has_its_own_id_body_offset_and_header(
 def test_with_an_old_ledger_a_notice_names_the_place_of_its_own_task() -> None:
     (piece,) = joined(read([single(2, "app.send"), single(1, "app.send")]))
     occasions = occasions_of(Closing(piece, 9, 1, 1, NOW_MS), 0, Ledger(1))
-    (told,) = notices("dead", piece, occasions, "why", {"app.on_dead": handler("app.on_dead")}, NOW_MS)
-    assert told.keys == ("oncekeeper/dead/1/0/1", "oncekeeper/dead/2/0/0")
+    told = notices("dead", piece, occasions, "why", {"app.on_dead": handler("app.on_dead")}, NOW_MS)
+    assert [each.keys for each in told] == [("oncekeeper/dead/1/0/1",), ("oncekeeper/dead/2/0/0",)]
 
 
 def test_on_dead_hears_of_a_refused_submit_with_its_handler_and_arguments() -> None:
