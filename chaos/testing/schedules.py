@@ -113,7 +113,16 @@ def rule(
     """Resolves a task as a node does. Raises Refused if it is not in doubt."""
     fences = {task_id: world.ledger.describe(task_id).fence}
     node = WorldAsNode(world)
-    resolve = partial(operations.rule, node, fences, verdict, "human:test", reason, now_ms=world.wall_ms)
+    resolve = partial(
+        operations.rule,
+        node,
+        fences,
+        verdict,
+        "human:test",
+        reason,
+        now_ms=world.wall_ms,
+        handlers=world.infos,
+    )
     is_executed = verdict is Verdict.EXECUTED
     outcomes = refusing(rule_with_result(node, fences, result, resolve) if is_executed else resolve())
     if outcomes[task_id] != operations.RULED:
