@@ -3,7 +3,9 @@
 To *park* a task is to store its message outside of the partitions, where it holds up no other task. That is done
 with *dead letters*, which have failed for good, and with *suspects* (tasks in doubt) that are *held* for a person's
 decision. Log entries that cannot be decoded are parked here, too, and so are tasks that were refused because of
-their ids. A *notice* is a task that tells the application of a parked one.
+their ids. A *notice* is a task that tells the application of a parked one. A *piece* is some neighbouring tasks of
+one batch. A task that has failed is parked while the node still has its *claim*, the grant of the *ledger* (the
+cluster's replicated record of tasks) to run it; a ``Closing`` is such a claim. A *fence* is a claim's number.
 
 A dead letter's notice is stored before the ledger hears of the failure, so that no crash can lose it. But after
 such a crash the task may still end well. So the notice waits for the task's end (``after``), and its handler is not
@@ -53,7 +55,8 @@ def id_of_entry(partition: int, offset: int, raw: bytes) -> bytes:
 class UndecodableBatch(TaskBatch, frozen=True, kw_only=True):
     """Stands for log entries that cannot be decoded. It has no handler.
 
-    Each entry gets an id (``id_of_entry``). So it is claimed like a task, and becomes a dead letter only once.
+    Each entry gets an id (``id_of_entry``). So it is claimed like a task, and the ledger sees to it that it becomes
+    a dead letter only once. The same class stands for a task that must not run under its own id (``refused``).
     """
 
     raw: bytes
@@ -61,7 +64,7 @@ class UndecodableBatch(TaskBatch, frozen=True, kw_only=True):
     reason: str
     """Why they are no task, or why the task was refused."""
     refused: TaskBatch | None = None
-    """The task that was refused, if it stands for one."""
+    """That task, if the batch stands for one. None: it stands for entries that cannot be decoded."""
 
 
 def batch_of(item: Fetched | Undecodable) -> TaskBatch:
@@ -91,9 +94,10 @@ def _message(piece: TaskSlice, at: int) -> bytes:
 def refused(task: TaskSlice, why: str) -> TaskSlice:
     """Returns an entry that becomes a dead letter in place of one task, which must not run under its id.
 
-    The entry's id is made of the task's id, handler and arguments, so all copies of the task share one letter. A
-    person can retry a task with a number under this new id. One with a key stays refused, and so does a possible
-    repeat, because a retry of all dead letters would run them twice."""
+    The entry's id is made of the task's id, handler and arguments, so all copies of the task share one dead letter.
+    If the task's id was a number, a person can retry the letter, which then runs under this new id. That is not
+    possible for a task with an idempotency key, nor for one that may be a repeat (ID_USED): a retry of all dead
+    letters would run these twice."""
     batch = task.own_batch
     (task_id,) = batch.ids
     content = blake2b(batch.bodies[0], digest_size=8).hexdigest()
@@ -110,18 +114,22 @@ def refused(task: TaskSlice, why: str) -> TaskSlice:
 
 
 def occasions_of(put: Closing | TaskSlice, fence: int, ledger: m.LedgerReads) -> list[str]:
-    """Returns a text for each task that is parked. A task gets one notice for each text.
+    """Returns for each task a text that names this occasion of parking it. The text becomes a part of the notice's
+    idempotency key, so a task that is parked twice on one occasion causes only one notice.
 
-    A suspect gets one for each lost claim, whose number (``fence``) is given. Several copies of it may be parked.
+    For a suspect, the occasion is the claim that was lost, whose number is ``fence``.
 
-    A dead letter gets another only after a person has retried it, and not if its claim is lost before it is settled
-    (raft/ledger/lost_fences.py). Older ledgers cannot tell these apart, so there its place in the log counts.
+    For a dead letter, a new occasion begins only when a person retries it. A node may also park it and then lose
+    its claim before the ledger knows, so that the next node parks it again. So the occasion is the first claim that
+    was lost, or else the present one (raft/ledger/lost_fences.py). Older ledgers do not remember that, so there the
+    task's place in the log counts.
     """
     if not isinstance(put, Closing):
         return [str(fence)] * put.count
     if ledger.version < LOST_FENCES_SINCE:
         return [f"{put.piece.partition}/{offset}" for offset in put.piece.offsets]
-    # Our own claim may be long lost, and older than the one that the ledger names.
+    # Take the lower number, because our own claim may have been lost long ago, before the one that the ledger
+    # names.
     return [str(min(put.fence, ledger.lost_fence(each) or put.fence)) for each in put.piece.ids]
 
 
@@ -136,8 +144,8 @@ def notices(
 ) -> tuple[TaskBatch, ...]:
     """Returns tasks that tell the application of dead letters or held suspects, if it wants to be told.
 
-    ``occasions``: from ``occasions_of``. A notice that would have more than ``bytes_max`` comes without the task's
-    arguments.
+    ``kind``: "dead" or "suspect". ``occasions``: from ``occasions_of``. A notice that would have more than
+    ``bytes_max`` comes without the task's arguments.
     """
     refused_task = piece.batch.refused if isinstance(piece.batch, UndecodableBatch) else None
     handler = (piece.batch if refused_task is None else refused_task).handler
@@ -178,8 +186,11 @@ def is_false_alarm(batch: TaskBatch, ledger: m.LedgerReads) -> bool:
 
 
 def _left_to_runs(piece: TaskSlice, handlers: Mapping[str, HandlerInfo]) -> set[int]:
-    """Returns the positions of the steps whose letters their runs will close. A run that does not catch the failure
-    gets a letter of its own. A step that may stand for the tasks of others keeps its letter."""
+    """Returns the indexes of the dead tasks that get no notice, because they are steps of a workflow.
+
+    The workflow's run hears of the failure, and closes the step's dead letter. If it does not catch the failure,
+    the run becomes a dead letter itself. But with ``unique`` or ``debounce`` a step may run in place of other
+    tasks, so it keeps its letter and its notice."""
     info = handlers.get(piece.batch.handler)
     rules = map(parse_rule, (piece.batch.per, "" if info is None else info.per))
     if any(rule is not None and rule.merges for rule in rules):
@@ -209,7 +220,7 @@ class Parking:
     """The tasks that are being parked: the log has not confirmed the write yet."""
 
     def __init__(self, numbers: Iterator[int]) -> None:
-        self._numbers = numbers
+        self._numbers = numbers  # gives out the tickets, by which the log's answers name their writes
         self._storing: dict[int, Closing | TaskSlice] = {}
         """What is being written, by ticket."""
 

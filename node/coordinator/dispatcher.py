@@ -1,4 +1,5 @@
-"""Hands the tasks that the ledger has granted to the workers, and decides how each claim is settled (pure).
+"""Hands the tasks that the *ledger* (the cluster's replicated record of tasks) has granted to the workers, and
+decides how each claim is settled (pure).
 
 A *claim* is the ledger's grant to run a task, and its *fence* is the claim's number. To *settle* it is to tell the
 ledger how the attempt has ended; RELEASED means that it never started. Settlements wait as *closings* for the next
@@ -6,7 +7,8 @@ proposal (claimer.py). A task that has failed for good is *parked* before that: 
 
 A *piece* is some neighbouring tasks of one batch, and a *Work* the tasks that a worker gets in one message.
 ``piece.seat`` names the remote worker that gets them; it is None for this node's own workers. A *suspect* is a task
-in doubt.
+*in doubt*: it may or may not have taken effect. A *pulled* task is fetched and run by a program outside of the
+cluster.
 """
 
 from __future__ import annotations
@@ -46,18 +48,21 @@ class Dispatcher:
     def __init__(self, state: CoordinatorState, intake: Intake) -> None:
         self._state = state
         self._lanes = state.lanes
-        self._ledger = state.ledger
+        """The pools of workers. It knows the handlers, and counts the claimed tasks of each."""
+        self._ledger = state.ledger  # this node's replica, which may lag
         self._settings = state.settings
-        self._partitions = state.partitions
+        self._partitions = state.partitions  # the partitions that this node owns
         self._claimed_ids = state.claimed_ids
-        self._working = state.working
-        self._closings = state.closings
+        """The ids that this node has claimed, until their settlement is answered."""
+        self._working = state.working  # the tasks that workers have got, and not reported on yet
+        self._closings = state.closings  # the settlements for the next proposal
         self._other_apps = state.other_apps
-        self._suspects = state.suspects
-        self._parking = state.parking
-        self._stops = state.stops
-        self._gate = state.gate
-        self._intake = intake
+        """Knows whether another node has a handler that this one lacks, or has with other parameters."""
+        self._suspects = state.suspects  # this node's tasks in doubt
+        self._parking = state.parking  # the tasks that are being parked
+        self._stops = state.stops  # the tasks that somebody has cancelled since this node claimed them
+        self._gate = state.gate  # knows the weight of each queue, by which queues share the workers
+        self._intake = intake  # gets the tasks back after their claim, and decides where they wait next
         self.settled_tasks = 0
         """How many tasks this node has settled as executed or dead."""
 
@@ -98,6 +103,8 @@ class Dispatcher:
         elif reason := end_before_start(span.detail, past, info, self._settings.lost_attempts_max):
             self._dead(closing, reason)
         elif span.detail == 1 and self._intake.may_have_run(piece):
+            # The ledger calls this the first attempt, but the task is so old that an earlier run may be forgotten.
+            # Put it in doubt, so that its handler's ``on_doubt`` decides.
             closing.error = FORGOTTEN
             self._closings.append(closing.doubted(Lost.UNKNOWN))  # evidence decides, as for every suspect
         elif self._stops.holds(piece):  # the cancel has come before the answer to the claim
@@ -108,6 +115,8 @@ class Dispatcher:
             self._dispatch_or_doubt(closing, info, asked_ms)
 
     def _dispatch_or_doubt(self, claim: Closing, info: HandlerInfo, asked_ms: int) -> None:
+        """Hands the tasks to workers. But steps of a workflow that was restored from a backup are put in doubt,
+        because they may have run before the restore."""
         at = 0
         for count, is_restored in restored_steps(self._ledger, claim.piece, claim.fence, claim.attempt, info):
             part = claim.part(at, count)
@@ -119,8 +128,9 @@ class Dispatcher:
                 self._dispatch(part, info, asked_ms)
 
     def _may_start(self, session: int, fence: int) -> bool:
-        """A claim from before this node's present lease may have been put in doubt meanwhile. Fences are indexes of
-        the ledger's entries, so the fence shows that."""
+        """Whether tasks may start under this claim. The ledger may have put a claim from before this node's present
+        lease in doubt meanwhile. A fence is the index of the ledger's entry that granted it, so it shows whether
+        the claim is that old."""
         return session == self._state.session and fence > self._state.leased_at and not self._state.draining
 
     def _dispatch(self, claim: Closing, info: HandlerInfo, asked_ms: int = 0) -> None:
@@ -131,9 +141,12 @@ class Dispatcher:
         chunk = lane.chunk(info.name, s.work_ms, s.work_tasks_max, self._state.now_ms)
         runs_apart = info.kind != "pulled" and past_of(self._ledger, piece).runs_apart
         if runs_apart:
-            chunk = 1  # each in a process of its own, and not one after the other
+            # These tasks were in a process that crashed. Each now gets a process of its own, so each needs its own
+            # Work.
+            chunk = 1
         elif piece.seat is not None and piece.seat.parts == SLOT:
-            chunk = 1  # the worker takes or refuses a whole Work
+            # Each task needs a whole slot of a remote worker, which can only take or refuse a whole Work.
+            chunk = 1
         elif info.kind == "isolated":
             chunk = lane.isolated_chunk(info)
         elif info.kind == "pulled":
@@ -156,8 +169,8 @@ class Dispatcher:
     # --- tasks that remote workers have got from other nodes ----------------------------------------------------
 
     def adopt_orphans(self) -> None:
-        """Asks the workers about tasks of our partitions that they hold. The node that had followed them may be
-        gone, and then nobody else would settle them."""
+        """An *orphan* is a task of our partitions that a remote worker has claimed through another node. That node
+        may be gone, and then nobody would settle the claim. So this node asks the worker for the report, too."""
         state = self._state
         for orphan in state.orphans.take():
             for piece, claim in divided(orphan, self._ledger.claims(orphan.ids)):
@@ -179,6 +192,8 @@ class Dispatcher:
                     )
 
     def unfollowed(self, event: m.Unfollowed) -> None:
+        """This node will get no report on these tasks from their remote worker. So it looks them up in the ledger
+        again later."""
         for piece in self._working.unfollow(event):
             self._claimed_ids.leave(piece)
             self._lanes.left(piece)
@@ -202,6 +217,8 @@ class Dispatcher:
         # Free the slots now, before the settlement: the ledger may be slow, and the workers can take more tasks.
         self._lanes.left(closing.piece)
         if is_unfit(closing, ended, info) and (
+            # During a deploy, other code may accept the arguments. Then give the claim back, which uses up no
+            # retry.
             self._fits_others(closing.piece) or self._leaves(closing.piece)
         ):
             self._closings.append(closing.ended(Result.RELEASED))
@@ -216,8 +233,11 @@ class Dispatcher:
                 self._closings.append(each)
 
     def _leaves(self, piece: TaskSlice) -> bool:
-        """Whether tasks whose arguments were refused are left to other nodes for now."""
-        if piece.epoch == GUEST:  # it does not wait here, so nothing is noted. Its owner may lend it again
+        """The worker has refused the tasks' arguments. Returns whether the tasks wait for a node with other code;
+        if not, they become dead letters."""
+        # A task that was borrowed from another node does not wait here, so nothing is noted. That node may lend it
+        # again.
+        if piece.epoch == GUEST:
             return self._other_apps.wait_ms(piece.batch.handler, self._state.now_ms) > 0
         return self._other_apps.leaves(piece.ids)
 
@@ -237,12 +257,15 @@ class Dispatcher:
             self._state.fleet.rest(closing.piece.seat, self._state.now_ms, is_held_up)
         elif is_held_up:
             self._lanes.of(closing.piece).held_up(self._state.now_ms)
-        # This only lets the worker's journal forget the Work. The claim is still open.
+        # A worker's journal records the start and end of each task. It may forget this Work now. The claim stays
+        # open.
         self._state.effects.append(m.Release(closing.number, closing.number_at, closing.piece.count))
         is_too_late = 0 < closing.start_by_ms <= self._state.now_ms
-        # A claim of a remote worker is never ours: its tasks are sent only once under one fence.
+        # For a remote worker this is always False, because its lease holds the claim, and not our session. So its
+        # tasks are never sent twice under one fence.
         is_ours = self._may_start(closing.session, closing.fence) and self._partitions.is_ours(closing.piece)
-        # A pulled task comes back because no program asks for it.
+        # Is another worker likely to start the tasks? Not if they are pulled: then no program has asked for them.
+        # Nor if they came back because the pool is busy with slow tasks.
         has_worker = info is not None and info.kind != "pulled" and not is_held_up
         if info and has_worker and is_ours and not is_too_late and not self._stops.holds(closing.piece):
             # The claim is still valid, so another worker gets the tasks under the same fence.
@@ -262,9 +285,11 @@ class Dispatcher:
         self.park("dead", closing.ended(Result.DEAD), reason)
 
     def park(self, kind: str, put: Closing | TaskSlice, reason: str, fence: int = 0) -> None:
-        """``fence``: as in ``occasions_of``."""
+        """Stores the tasks for a person, and submits a *notice*: a task that tells the application. ``kind``:
+        "dead" or "suspect". ``fence``: for suspects, the claim that was lost."""
         piece = put.piece if isinstance(put, Closing) else put
-        # The notice must be stored in any case, and its queue may not take a large one.
+        # The notice must be stored in any case, and its queue may refuse a large one. So it gets only a size that
+        # every queue takes.
         bytes_max = self._partitions.costs.sure_body_bytes
         occasions = occasions_of(put, fence, self._ledger)
         told = notices(kind, piece, occasions, reason, self._lanes.handlers, self._state.wall_ms, bytes_max)
@@ -274,13 +299,16 @@ class Dispatcher:
         stored = self._parking.stored(ticket)
         if isinstance(stored, Closing):
             self._closings.append(stored)
-        # After a suspect was parked, the ruling "held" is proposed, and the position passes the suspect later.
+        # A suspect stays in memory until the ledger has recorded that it waits for a person. If it is no suspect of
+        # ours any more, nothing is left to do for it.
         elif not self._suspects.parked(stored):
             self._intake.settled(stored)
 
     def park_held(self) -> None:
-        """Parks the suspects that need a person. The position may pass those that the ledger shows as *held* for a
-        person, but only if our replica is up to date: the person may have decided since."""
+        """Parks the suspects that need a person.
+
+        Those that the ledger already shows as *held* for a person need not be read from the log again. But the
+        person may have decided since, so the node first makes sure that its replica is up to date."""
         for piece, reason, fence in self._suspects.to_park.take():
             self.park("suspect", piece, reason, fence)
         for piece in self._suspects.held.take():
@@ -317,4 +345,6 @@ class Dispatcher:
             else:
                 self._intake.wait(piece, closing.delay_ms, Outcome.EARLY)
         elif self._partitions.is_ours(piece):
-            self._intake.back(piece)  # a suspect, released, lapsed or fenced: ask the ledger again
+            # The task is in doubt, or never started, or the ledger has refused the settlement because the claim was
+            # lost. So look it up in the ledger again.
+            self._intake.back(piece)
