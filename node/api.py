@@ -264,6 +264,14 @@ class NodeApi(LedgerAndLog, Protocol):
     def handlers(self) -> Mapping[str, HandlerInfo]: ...
 
     @property
+    def handlers_to_tell(self) -> Mapping[str, HandlerInfo]:
+        """``handlers``, and those of applications whose remote workers are all away. These must hear of a cancel
+        or a resolution when they are back."""
+
+    async def until_handlers_are_known(self) -> None:
+        """Waits a few seconds if this node is still starting. Raises Unavailable."""
+
+    @property
     def pulled(self) -> PulledTasks:
         """The tasks that other programs fetch."""
         ...

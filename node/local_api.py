@@ -3,6 +3,7 @@ with the parts of the running node."""
 
 from __future__ import annotations
 
+import asyncio
 import os
 import socket
 from collections import Counter
@@ -30,6 +31,7 @@ from oncekeeper.node.coordinator.base.slices import SliceState
 from oncekeeper.node.history.store import HistoryStore
 from oncekeeper.node.node import Node
 from oncekeeper.node.operations.change_schedules import schedule_keys
+from oncekeeper.node.operations.proposals import PROPOSE_MS
 from oncekeeper.node.operations.shared_submits import SharedSubmits
 from oncekeeper.node.pools.events import HandlerStats, WorkerStartError
 from oncekeeper.node.pools.pulled import PulledTasks
@@ -142,6 +144,21 @@ class LocalNodeApi:
     @property
     def handlers(self) -> Mapping[str, HandlerInfo]:
         return self._node.runners.handlers
+
+    @property
+    def handlers_to_tell(self) -> Mapping[str, HandlerInfo]:
+        return self._node.runners.handlers_to_tell
+
+    async def until_handlers_are_known(self) -> None:
+        clock = self._node.clock
+        until_ms = clock.monotonic_ms() + PROPOSE_MS
+        while not self._node.runners.knows_handlers:
+            if clock.monotonic_ms() > until_ms:
+                why = self._node.notes.get("generation", "it is still starting")
+                raise Unavailable(
+                    f"nothing was changed, because this node has not joined its cluster yet: {why}"
+                )
+            await asyncio.sleep(0.02)
 
     @property
     def pulled(self) -> PulledTasks:

@@ -32,7 +32,7 @@ from oncekeeper.log.plugins import ring_of
 from oncekeeper.log.postgresql.address import parse_url
 from oncekeeper.log.postgresql.plugin import PLUGIN
 from oncekeeper.message.times import wall_ms
-from oncekeeper.node.api import NodeIdentity, PeerUnreachable
+from oncekeeper.node.api import NodeIdentity, PeerUnreachable, Unavailable
 from oncekeeper.node.cluster.config import NodeConfig
 from oncekeeper.node.cluster.incarnation import Incarnations
 from oncekeeper.node.cluster.restored import note_of
@@ -149,6 +149,14 @@ class _StandInApi(LocalNodeApi):
     def handlers(self) -> Mapping[str, HandlerInfo]:
         return self.stored_handlers
 
+    @property
+    def handlers_to_tell(self) -> Mapping[str, HandlerInfo]:
+        return self.stored_handlers
+
+    async def until_handlers_are_known(self) -> None:
+        if not self.stored_handlers:
+            raise Unavailable("its handlers are not known until a container of this release has run")
+
     async def lost_times(self) -> list[LostCommits]:
         replica = self._node.replica
         assert isinstance(replica, GuestReplica)
@@ -228,9 +236,6 @@ class _IdleNode:
 
     async def answer(self, request: ApiRequest) -> Reply:
         name = route_name(request)
-        if name == "rule" and not self._api.handlers:
-            # The application may want to be told of a resolution.
-            return _refusal("its handlers are not known until a container of this release has run")
         status, content = await self._server.answer(request)
         if self._replica.is_refused:
             raise ListUnusable(NOT_COUNTED)

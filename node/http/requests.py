@@ -107,6 +107,9 @@ class Route(NamedTuple):
     bytes_max: int = PLAIN_BYTES_MAX
     has_results: bool = False
     """Results are taken even if an object in them says two things, because their tasks have had their effects."""
+    needs_handlers: bool = False
+    """What it changes depends on the application's handlers. A node that is starting knows none, and would for
+    example cancel a task without telling ``on_cancelled``."""
 
 
 class HandlerSignature:

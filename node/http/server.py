@@ -174,7 +174,10 @@ class HttpServer:
         async def serve(request: web.Request) -> web.Response:
             if route.path != HEALTH:
                 _check_role(request[ROLE], route.may)
-            return reply(await route.handler(**await signature.read(self._node, request)))
+            arguments = await signature.read(self._node, request)
+            if route.needs_handlers:
+                await self._node.until_handlers_are_known()
+            return reply(await route.handler(**arguments))
 
         return serve
 

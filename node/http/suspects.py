@@ -86,7 +86,7 @@ async def post_rule(node: NodeApi, body: RulingBody) -> RulingsAnswer:
         check_value("result", body.result)
     elif verdict is Verdict.EXECUTED:
         warnings = await missing_results(node, fences)
-    resolve = partial(rule, node, fences, verdict, by, body.reason, handlers=node.handlers)
+    resolve = partial(rule, node, fences, verdict, by, body.reason, handlers=node.handlers_to_tell)
     if verdict is Verdict.EXECUTED:
         outcomes = await rule_with_result(node, fences, bytes(body.result) or None, resolve)
     else:

@@ -54,7 +54,7 @@ async def post_cancel(node: NodeApi, request: web.Request, id: TaskId, body: Can
     if body.running:
         state = await cancel_and_retry.stop(node, id, body.name())
         return ActAnswer(id_text(id), "cancelled" if state == ShownState.CANCELLED else "stopped", state)
-    await cancel_and_retry.cancel(node, id, body.name(), handlers=node.handlers)
+    await cancel_and_retry.cancel(node, id, body.name(), handlers=node.handlers_to_tell)
     return ActAnswer(id_text(id), "cancelled", "cancelled")
 
 
@@ -86,7 +86,7 @@ async def post_cancel_many(node: NodeApi, body: ManyBody) -> ManyAnswer:
 
     `refused` names those that had started or ended. Asking again is safe.
     """
-    return await do_many(node, body, partial(cancel_and_retry.cancel_all, handlers=node.handlers))
+    return await do_many(node, body, partial(cancel_and_retry.cancel_all, handlers=node.handlers_to_tell))
 
 
 async def post_retry_many(node: NodeApi, body: ManyBody) -> ManyAnswer:

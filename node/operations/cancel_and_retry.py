@@ -219,7 +219,7 @@ async def stop(node: NodeApi, task_id: TaskId, by: str) -> str:
     """
     await await_version(node, STOPPED_SINCE, "running=true", "running")
     try:
-        await cancel(node, task_id, by, running=True, handlers=node.handlers)
+        await cancel(node, task_id, by, running=True, handlers=node.handlers_to_tell)
     except ApiError as error:
         if (state := _state_by_stop(node, task_id, error)) != "running":
             return state

@@ -127,6 +127,20 @@ class Runners:
             self._merged = own, remote, remote | own
         return self._merged[2]
 
+    @property
+    def knows_handlers(self) -> bool:
+        return self._has_begun
+
+    @property
+    def handlers_to_tell(self) -> Mapping[str, HandlerInfo]:
+        """As ``NodeApi.handlers_to_tell``."""
+        ever = Catalog(self._ledger, keeps_unused=True)
+        ever.refresh()
+        present = {info.app for info in self.handlers.values()}
+        return {name: info for name, info in ever.handlers.items() if info.app not in present} | dict(
+            self.handlers
+        )
+
     def known(self, slots: Mapping[str, int]) -> m.HandlersKnown:
         remote = frozenset(self._catalog.handlers.keys() - self._pools.handlers.keys())
         return m.HandlersKnown(self.handlers, slots, remote)

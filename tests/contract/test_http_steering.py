@@ -9,6 +9,7 @@ import pytest
 
 from oncekeeper.context import TaskProgress
 from oncekeeper.dedup.ids import Ids, TaskId
+from oncekeeper.letters import ON_CANCELLED, ON_RULED
 from oncekeeper.log.port import ParkedTask, UnknownAppend, Unsent
 from oncekeeper.message.wire import encode_task
 from oncekeeper.node.api import PartitionStatus
@@ -392,3 +393,27 @@ async def test_a_queue_tells_since_when_its_oldest_task_waits_that_was_never_beg
     (row,) = (await call.get("/v1/queues")).body["queues"]  # while the earlier answer is still kept
     assert (row["waiting"], row["oldest_ms_ago"]) == (0, None)
     assert await oldest_ms(call) is None
+
+
+async def test_a_node_that_does_not_know_its_handlers_yet_ends_no_task_without_telling_them(
+    node: FakeNode, call: Caller
+) -> None:
+    await call.post("/v1/tasks", {"tasks": [TASK] * 3})
+    node.settle(node.join(), one(1), Result.DOUBT)
+    asked = {
+        "/v1/suspects/rule": {"ids": ["1"], "verdict": "executed"},
+        "/v1/tasks/2/cancel": {},
+        "/v1/tasks/cancel": {"ids": ["3"]},
+    }
+    node.is_starting = True
+    node.handlers = {}
+    assert [(await call.post(*each)).status for each in asked.items()] == [503] * 3
+    node.is_starting = False
+    node.handlers = {
+        name: handler(name) for name in ("shop.charge", f"shop.{ON_RULED}", f"shop.{ON_CANCELLED}")
+    }
+    assert [(await call.post(*each)).status for each in asked.items()] == [200] * 3
+    told = (await call.get("/v1/tasks?state=waiting")).body["tasks"]
+    assert sorted(row["handler"] for row in told) == [
+        f"shop.{each}" for each in (*[ON_CANCELLED] * 2, ON_RULED)
+    ]

@@ -127,6 +127,7 @@ class FakeNode:
         self.append_raises: Exception | None = None
         self.before_report: Callable[[], object] = lambda: None
         self.takes_work = True
+        self.is_starting = False
         self.deploys: Any = None
         self.counts = NodeCounts()
         self.caches: dict[type, Any] = {}
@@ -140,6 +141,14 @@ class FakeNode:
             self.name, "c" * 32, 1, "0.1.0", 4242, NOW_MS, "shop:app", "/srv", "/data", "embedded",
             PARTITIONS, "127.0.0.1:1", "127.0.0.1:2", 4000, 1000,
         )  # fmt: skip
+
+    @property
+    def handlers_to_tell(self) -> Mapping[str, HandlerInfo]:
+        return self.handlers
+
+    async def until_handlers_are_known(self) -> None:
+        if self.is_starting:
+            raise Unavailable("it is still starting")
 
     def flow(self) -> FlowStatus:
         return FlowStatus(
