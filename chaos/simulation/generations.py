@@ -27,6 +27,7 @@ from msgspec.structs import replace
 
 import oncekeeper.chaos.simulation.world
 import oncekeeper.node.recovery.recovery
+import oncekeeper.node.recovery.task_recovery
 import oncekeeper.node.session.generation
 import oncekeeper.node.wiring
 from oncekeeper.chaos.simulation.machines.agents import SimulatedAgents
@@ -452,6 +453,7 @@ def _tell(
         (SimulatedRestoreNote, "is_exact", False),
         (oncekeeper.node.session.generation, "LEASE_MS", LEASE_MS),
         (oncekeeper.node.recovery.recovery, "LEASE_MS", LEASE_MS),
+        (oncekeeper.node.recovery.task_recovery, "LEASE_MS", LEASE_MS),
     ]
     with patched(seed, OPTIONS), stand_ins(shared), plant():
         run = _Run(loss, seed)

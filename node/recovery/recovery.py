@@ -6,44 +6,17 @@ it, and effects of tasks with these ids stand in users' databases, each with a m
 may be a copy, too. Or it is in a database or on a broker, was not lost, and knows more than the ledger. So, before
 any node takes work or gives out an id:
 
-0. The log's record says that a recovery runs, and all other nodes stop claiming (node/session/generation.py). It
-   may also know until when the lost cluster ran. At the end it names the recovered ledger.
+0. The nodes keep a *record* about their ledger in the log (node/session/generation.py). It now says that a
+   recovery runs, and all other nodes stop claiming. It may also know until when the lost cluster ran. At the end
+   it names the recovered ledger.
 1. Ids begin anew, far above all that the lost time can have given out. So no new task has the id of a mark from the
    lost time.
 2. All sessions of the copy are closed, because the nodes that had them have lost their work. Remote workers outlive
    the nodes, so their leases are closed only when their time has passed.
-3. Every task that waits in the log and may have started is put in doubt, as if a node had been lost with it: it is
-   claimed in a session that ends at once. The record's horizon, reach and time tell which cannot have started.
-   For containers, the database tells which tasks it has got since it went back (oncekeeper/log/former_data.py).
-   Then each handler's ``on_doubt`` decides. The session's incarnation is in no work journal, so nobody reports
-   that the task never started.
-4. Tasks that were parked in the lost time are dead letters again, or wait for a person again. Ordered ones
-   hold back their values again. If the ledger may have lost the merge of a task, its dependents wait for a person,
-   and later ones for each task that may stand for it (lost_merges.py).
-5. The ledger learns which tasks have ended in the lost time: those that the log's positions have passed, and that
-   wait nowhere else. This is certain, because a node moves a position only after it has settled the tasks below it.
-   If such a task has a second copy that waits, it is in doubt: it may have run at the first place.
-   Tasks in doubt have ended, too, if the history in PostgreSQL has an attempt that finished after their submit.
-6. Schedules fire for the times that they have missed. These tasks are in doubt, because they may have been fired
-   in the lost time, too. If the log may be a copy, so are the steps that older runs of workflows start from now
-   on (raft/ledger/run_doubts.py).
-7. Tasks in doubt that the log does not have wait for a person. So do those that it has only as the notes of a
-   task in doubt (noted_children.py).
-8. Other tasks that the log does not have are cancelled if they have a permit for their value. They would hold back
-   that value for ever, or later submits would be merged into them.
+3. The tasks that may have started in the lost time are put in doubt, and the ledger learns which have ended.
+   task_recovery.py has these steps, and says which tasks are in doubt afterwards.
 
 All steps can be repeated after a crash. One node does them, and the others wait.
-
-With the log in PostgreSQL, these tasks are in doubt afterwards, besides those that were running:
-
-- For a handler with ten or more claims a second: the tasks that would have started in the next second.
-- Tasks that wait for a retry or for other tasks, if a later task of the same handler and partition has overtaken
-  them. If a node has survived, this does not affect a task that failed more than 10 s before the loss, and whose
-  retry was due more than 10 s after it.
-- Tasks that ended while an earlier task of their partition was unfinished, if the ledger lacks their end. With a
-  backup's ledger these may be many, unless the history is in PostgreSQL.
-- All waiting tasks, if PostgreSQL was restarted or the cluster was upgraded from 0.1.0. This does not apply if that
-  happened more than 20 s before the ledger's last entry.
 """
 
 from __future__ import annotations
@@ -51,36 +24,24 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 import logging
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
-from functools import partial
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
 from math import inf
 from typing import Final
 
 from msgspec.structs import replace
 
-from oncekeeper.dedup.claims import cut
-from oncekeeper.dedup.executed import ExecutedSet
-from oncekeeper.dedup.ids import NO_IDS, Ids, TaskId, ids_of
-from oncekeeper.dedup.runmap import RunMap
-from oncekeeper.dedup.value_rules import parse_rule
-from oncekeeper.log.delay_port import WHEN_RESUMED_MS, WaitRow
+from oncekeeper.dedup.ids import Ids
 from oncekeeper.log.former_data import FormerData
 from oncekeeper.log.generation import Generation
-from oncekeeper.log.pages import Entry, PageCursor, ParkedCursor, PartitionCursor, StoreCursor, pages
-from oncekeeper.log.port import Fetched, ParkedTask, TaskLog
-from oncekeeper.log.reach import Reach, stream_of
-from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.cluster.config import NodeConfig
 from oncekeeper.node.cluster.locks import Locked
 from oncekeeper.node.effects.proposer import Proposer
 from oncekeeper.node.effects.retrying_log import RetryingLog
-from oncekeeper.node.history.model import Finished, HistoryAway, SearchTooLong
+from oncekeeper.node.history.model import Finished
 from oncekeeper.node.leader.schedule_firer import Append
 from oncekeeper.node.ports import RestoreNotePart
-from oncekeeper.node.recovery.lost_merges import ENDED, LostMerges
-from oncekeeper.node.recovery.noted_children import noted_children
-from oncekeeper.node.recovery.parked_permits import admissions_of
+from oncekeeper.node.recovery.task_recovery import TaskRecovery, UnrecordedTime
 from oncekeeper.node.session.generation import (
     HORIZONS_SINCE,
     LEAP_MIN,
@@ -91,32 +52,8 @@ from oncekeeper.node.session.generation import (
     reach_from_now,
     read_state,
 )
-from oncekeeper.raft.ledger.commands import (
-    AllocateIds,
-    Answered,
-    Cancel,
-    Claim,
-    Close,
-    Command,
-    DoubtRuns,
-    Hold,
-    Join,
-    Joined,
-    Leave,
-    Outcome,
-    RaiseVersion,
-    Result,
-    Revive,
-    Rule,
-    Settle,
-    Settlement,
-    StartIds,
-    Verdict,
-)
+from oncekeeper.raft.ledger.commands import AllocateIds, Command, Leave, RaiseVersion, StartIds
 from oncekeeper.raft.ledger.ledger import Ledger
-from oncekeeper.raft.ledger.limits import ANY_REVISION
-from oncekeeper.raft.ledger.run_doubts import RUN_DOUBTS_SINCE
-from oncekeeper.raft.ledger.value_table import SUBMITS_SINCE, VALUES_SINCE
 from oncekeeper.raft.messages import VERSION
 
 _log = logging.getLogger("oncekeeper.node")
@@ -124,52 +61,14 @@ _log = logging.getLogger("oncekeeper.node")
 IDS_A_SECOND: Final = 1 << 20
 """More ids than any cluster gives out in a second on average. So (seconds since the epoch) times this number is
 above all ids that were given out before that time."""
-LEAPS = 2048
-SESSION_MS = 60_000
-PAGE_TASKS = 100_000
-CLAIM_IDS = 16_000
-"""The most ids of one command. So many keyed ids fit into one Raft entry three times.
-A larger entry would be refused every time."""
-PAGE_BYTES = 64 << 20
-PAGE = 1000
+LEAPS = 2048  # for a ledger of version 1: after so many minutes, a restore skips the same number of ids again
 WAIT_S = 0.1
-BY: Final = "restore"
-NOT_IN_LOG: Final = "the task log does not have this task any more"
-WAS_PARKED: Final = "it was a dead letter, or waited for a person, when the cluster was recovered"
-
-
-@dataclass(frozen=True, slots=True)
-class UnrecordedTime:
-    """The time that the copy does not know. Tasks may have started in it if they were submitted before
-    ``until_ms``, were due before ``due_ms``, and are within the reach, if that is known."""
-
-    until_ms: int
-    due_ms: int
-    reach: Reach | None
-    retries_ms: float = inf
-    """Retries that were due at this time of the ledger, or later, have not started."""
-    former: FormerData | None = None
-    """If it is known, it decides in place of ``until_ms`` and ``reach``."""
-
-    def reached(self, item: Fetched) -> Ids:
-        """Returns those of the tasks that are within the reach."""
-        batch = item.batch
-        if self.former is not None:
-            return self.former.among(item)
-        if self.reach is None:
-            return batch.ids
-        end = self.reach.end(stream_of(batch.queue, batch.handler), item.partition, batch.submitted_ms)
-        return batch.ids.part(0, int(max(0, min(len(batch), end - item.base))))
-
-    def begun(self, item: Fetched) -> Ids:
-        """Returns those of the tasks that may have started at this place, by the times in their message."""
-        is_early = self.former is not None or item.batch.submitted_ms < self.until_ms
-        return self.reached(item) if is_early and item.batch.due_ms < self.due_ms else NO_IDS
 
 
 @dataclass(frozen=True, slots=True)
 class Recovery:
     note: RestoreNotePart
+    """Says that this node's data are a copy, and since when. It is removed when the recovery is done."""
     config: NodeConfig
     ledger: Ledger
     log: RetryingLog
@@ -184,27 +83,34 @@ class Recovery:
     """Asks the history in PostgreSQL, if there is one, which of these tasks have finished."""
     has_outbox: bool = False
     """Whether workers have just emptied an outbox into the log (outbox_rows.py)."""
-    _parked: ExecutedSet = field(default_factory=lambda: ExecutedSet(0))
-    """The tasks that the log has parked."""
-    _found: ExecutedSet = field(default_factory=lambda: ExecutedSet(0))
-    """The tasks that still wait somewhere in the log."""
-    _submitted_ms: RunMap[int] = field(default_factory=RunMap)
-    """The submit times of the waiting tasks that may have started."""
 
     async def run(self, now_ms: int) -> None:
         """Returns when the cluster has recovered, by this node's work or another's."""
+        tasks = self._task_recovery()
         while self.note.at_ms():
             try:
                 with self.note.lock():
                     # Look again. Another node may have finished this just before we got the lock, and a second
                     # recovery would put tasks in doubt that have run since.
                     if at_ms := self.note.at_ms():
-                        await self._begin_generation(at_ms, now_ms)
+                        await self._begin_generation(tasks, at_ms, now_ms)
                         self.note.remove()
             except Locked:
                 await asyncio.sleep(WAIT_S)
 
-    async def _begin_generation(self, noted_ms: int, now_ms: int) -> None:
+    def _task_recovery(self) -> TaskRecovery:
+        return TaskRecovery(
+            self.config,
+            self.ledger,
+            self.log,
+            self.proposer,
+            self.incarnation,
+            self.fire,
+            self.is_log_shared,
+            self.finished,
+        )
+
+    async def _begin_generation(self, tasks: TaskRecovery, noted_ms: int, now_ms: int) -> None:
         seen = await self.log.run(read_state)
         former = seen.record or Generation()
         if self._is_done_elsewhere(former, noted_ms):
@@ -213,6 +119,8 @@ class Recovery:
             former, number=former.number + 1, is_recovering=True, recovered_by=self.config.node_id
         )
         begun = await self.log.run(lambda log: put(log, begun))
+        # The record's *horizon* is a submit time: the lost nodes have claimed no later task. Its *reach* says the
+        # same in offsets. Both hold only if the database server has the same *life*: it was not restarted since.
         has_horizon = bool(seen.life) and seen.life == former.life
         at_ms = noted_ms
         if self.is_log_shared:
@@ -237,14 +145,14 @@ class Recovery:
         if has_reach and not self.note.is_exact:
             retries_ms = former.progress.now_ms + LEASE_MS if is_recent else inf
             lost = UnrecordedTime(at_ms, due_ms, begun.reach, retries_ms)
-        await self._recover(lost, now_ms)
+        await tasks.recover(lost, now_ms)
         # If the server was restarted meanwhile, its tasks have moved up, and old ones may have seemed new.
         while lost.former is not None:
             data = await self._former_data()
             if data is not None and data.life == lost.former.life:
                 break
             lost = UnrecordedTime(at_ms, lost.due_ms, None, former=data)
-            await self._recover(lost, now_ms)
+            await tasks.recover(lost, now_ms)
         done = replace(
             begun,
             is_recovering=False,
@@ -276,79 +184,6 @@ class Recovery:
         is_later = not record.is_recovering and record.recovered_ms >= noted_ms
         leapt = record.recovered_ms // 1000 * IDS_A_SECOND - 1
         return is_other and is_later and self.ledger.counts().allocated >= leapt
-
-    async def _recover(self, lost: UnrecordedTime, now_ms: int) -> None:
-        if lost.reach is None:  # else the log is no copy, and has deleted the notes of all that it has stored
-            async for ids, reason in noted_children(self.ledger, self.log):
-                await self._doubt([ids])
-                for part in _merged([ids]):
-                    await self._hold(part, reason)
-        committed = await self.log.run(lambda log: log.committed())
-        merges = LostMerges(self.ledger, self.log, self._found)
-        passed = [
-            each
-            for number, end in committed.items()
-            for each in await self._passed(number, end, lost, merges)
-        ]
-        # Read the ends of the partitions last, because tasks move there from the stores.
-        await self._doubt_delayed(tuple(committed), lost)
-        await self._restore_parked(min(committed, default=0))
-        for partition, offset in committed.items():
-            await self._doubt_partition(partition, offset, lost)
-        await self._hold_dependents(merges, committed, now_ms)
-        # Not the parked ones: a person may have freed one by now, and no node would read it once it is in doubt.
-        copies = self._among((begun for _, begun in passed), is_found=True)
-        await self._doubt(
-            part
-            for ids in copies
-            for part, _, is_parked in cut(ids, self._parked.spans(ids))
-            if not is_parked
-        )
-        ended = await self._end(self._among((ids for ids, _ in passed), is_found=False))
-        await self._doubt_runs(lost, (submitted_ms for _, submitted_ms in self._submitted_ms.items()))
-        await self.fire(lost.due_ms, partial(self._store_firings, lost))
-        ended += await self._end_finished()
-        missing = await self._hold_missing()
-        await self._cancel_missing_with_permits(tuple(committed), lost)
-        _log.critical(
-            "this cluster was recovered. New ids begin far above those of before. %d tasks are in doubt, because "
-            "they may have run without its ledger's knowledge. The ledger has learnt that %d tasks have ended. "
-            "%d tasks that had begun are not in the task log, and wait for a person",
-            self.ledger.counts().suspect,
-            ended,
-            missing,
-        )
-        if names := ", ".join(sorted(self.ledger.access)):
-            _log.critical(
-                "the keys of %s are valid, as the recovered ledger has them. Take away again what was taken away "
-                "later: oncekeeper access remove NAME",
-                names,
-            )
-
-    async def _doubt_runs(self, lost: UnrecordedTime, submits_ms: Iterable[int]) -> None:
-        """``submits_ms``: the submit times of tasks in doubt. Each may begin a run again. The time of a firing or
-        of an outbox's row may be after the lost time."""
-        is_copy = lost.reach is None  # else no history lacks a page
-        if is_copy and self.ledger.version >= RUN_DOUBTS_SINCE:
-            until_ms = lost.until_ms if lost.former is None else lost.former.ids_ms
-            await self.proposer.propose((DoubtRuns(max(until_ms, max(submits_ms, default=0) + 1)),))
-
-    async def _store_firings(self, lost: UnrecordedTime, batches: Sequence[TaskBatch]) -> None:
-        """The tasks that wait in the log already have been judged by their places there."""
-        ids = [batch.ids for batch in batches]
-        await self._doubt(self._among(ids, is_found=False))
-        await self._doubt_runs(lost, (batch.submitted_ms for batch in batches))
-        await self.log.run(lambda log: log.append(batches))
-        self._find(ids)
-
-    async def _hold_dependents(self, merges: LostMerges, committed: Mapping[int, int], now_ms: int) -> None:
-        await merges.find(committed)
-        async for tasks in merges.dependents(committed, now_ms):
-            await self.log.run(partial(_park, tasks))
-            await self._restore_page(tasks, tasks[0].reason)
-        if self.ledger.version >= SUBMITS_SINCE:
-            async for note in merges.notes():
-                await self.proposer.propose((note,))
 
     async def _start_ids(self, at_ms: int, known: int) -> None:
         """``known``: how many ids the log knows to be given out. It counts if this machine's clock is behind."""
@@ -383,228 +218,3 @@ class Recovery:
         # Leases, too. Their workers have forgotten tasks that this ledger still has as claimed.
         for number in [*self.ledger.sessions, *self.ledger.leases, *self.ledger.absent]:
             await self.proposer.propose((Leave(number),))
-
-    # --- tasks that wait ----------------------------------------------------------------------------------------
-
-    async def _doubt_partition(self, partition: int, offset: int, lost: UnrecordedTime) -> None:
-        async for items in self._read(PartitionCursor(partition, offset, PAGE_TASKS, PAGE_BYTES)):
-            await self._doubt_begun(((item, lost.begun(item)) for item in items), lost)
-
-    async def _doubt_delayed(self, partitions: Sequence[int], lost: UnrecordedTime) -> None:
-        """Puts stored tasks in doubt if they were due in the lost time, or if their queue was paused: it may have
-        been resumed in the lost time. For the other stored tasks, see ``_timed_by_rule``."""
-        # If a row was due, ignore the ledger's due time for the retry: somebody may have rescheduled the retry.
-        by_rows = UnrecordedTime(lost.until_ms, lost.due_ms, lost.reach, former=lost.former)
-        due = StoreCursor(PAGE, partitions, until_ms=lost.due_ms)
-        untimed = StoreCursor(PAGE, partitions, after=WaitRow(WHEN_RESUMED_MS, 0, 0))
-        for cursor, period in (due, by_rows), (untimed, lost):
-            async for items in self._read(cursor):
-                await self._doubt_begun(((item, period.reached(item)) for item in items), period)
-
-    async def _read(self, cursor: PageCursor[list[Entry]]) -> AsyncIterator[list[Fetched]]:
-        """Yields waiting tasks page by page, and notes them as found."""
-        async for entries in pages(self.log.run, cursor):
-            self._find(item.batch.ids for item, _ in entries)
-            yield [item for item, _ in entries]
-
-    async def _doubt_begun(self, found: Iterable[tuple[Fetched, Ids]], lost: UnrecordedTime) -> None:
-        """``found``: entries of the log, each with those of its tasks that may have started."""
-        doubtful: list[Ids] = []
-        for item, ids in found:
-            outcomes = [(span.count, span.outcome) for span in self.ledger.classify(ids)]
-            for part, _, outcome in cut(ids, outcomes):
-                if outcome in ENDED:
-                    continue
-                self._submitted_ms.set(part, item.batch.submitted_ms)
-                if outcome is Outcome.EARLY and lost.retries_ms < inf:
-                    doubtful.append(ids_of(task for task in part if not self._is_late_retry(task, lost)))
-                else:
-                    doubtful.append(part)
-        await self._doubt(doubtful)
-
-    def _is_late_retry(self, task: TaskId, lost: UnrecordedTime) -> bool:
-        """Whether the task waits for a retry that was not due before the lost cluster stopped."""
-        known = self.ledger.describe(task)
-        # The last entries of a deposed leader may never have been committed, and the other nodes may have decided
-        # otherwise.
-        has_counted = known.since_ms + LEASE_MS <= self.ledger.now_ms
-        return known.why == "retry" and has_counted and known.due_ms >= lost.retries_ms
-
-    async def _restore_parked(self, partition: int) -> None:
-        """Makes the ledger know the parked tasks. It may have forgotten why they were parked, or that they were."""
-        async for tasks in pages(self.log.run, ParkedCursor(PAGE)):
-            self._find([ids := ids_of(task.id for task in tasks)])
-            self._parked.add(ids, 0)
-            await self._restore_page(tasks, WAS_PARKED)
-            for admit in admissions_of(tasks, partition) if self.ledger.version >= VALUES_SINCE else ():
-                await self.proposer.propose((admit,))
-
-    async def _restore_page(self, tasks: Sequence[ParkedTask], reason: str) -> None:
-        dead = []
-        held = []
-        for task in tasks:
-            known = self.ledger.describe(task.id)
-            if known.held_by or known.state in ("executed", "cancelled", "merged", "unallocated"):
-                continue
-            if task.kind != "dead" or known.state not in ("new", "dead"):
-                held.append(task.id)
-            elif known.state == "new":
-                dead.append(task.id)
-        if dead:
-            await self._close(ids_of(dead), Result.DEAD)
-        if held:
-            ids = ids_of(held)
-            await self.proposer.propose((Revive(ids, BY),))
-            await self._doubt([ids])
-            await self._hold(ids, reason)
-
-    # --- tasks that have ended ----------------------------------------------------------------------------------
-
-    async def _passed(
-        self, partition: int, end: int, lost: UnrecordedTime, merges: LostMerges
-    ) -> list[tuple[Ids, Ids]]:
-        """Returns the tasks below the committed position that wait for no time, and that have not ended in the
-        ledger. They have ended, or were stored elsewhere. Each pair has some of these ids, and those among them
-        that may have started. Also puts the tasks in doubt that wait only for the time of a rule."""
-        found: list[tuple[Ids, Ids]] = []
-        cursor = PartitionCursor(partition, 0, PAGE_TASKS, PAGE_BYTES, end, with_rows=True)
-        async for entries in pages(self.log.run, cursor):
-            for item, row in entries:
-                ids = item.batch.ids
-                if row is not None:
-                    self._find([ids])
-                    continue
-                outcomes = [(span.count, span.outcome) for span in self.ledger.classify(ids)]
-                begun = len(lost.begun(item))
-                at = 0
-                for part, count, outcome in cut(ids, outcomes):
-                    if outcome not in ENDED:
-                        found.append((part, part.part(0, max(0, min(count, begun - at)))))
-                        merges.note_passed(item.batch.part(at, count))
-                    at += count
-            if lost.reach is None:  # else the log is no copy, and a task's row is moved before it starts
-                later = (item for item, row in entries if row and lost.due_ms < row.due_ms < WHEN_RESUMED_MS)
-                await self._doubt_begun(((item, self._timed_by_rule(item, lost)) for item in later), lost)
-        return found
-
-    def _timed_by_rule(self, item: Fetched, lost: UnrecordedTime) -> Ids:
-        """Returns the tasks that may have started although their row is not due. A deploy in the lost time may have
-        relaxed their rule (node/coordinator/waiting/value_holders.py)."""
-        ids = lost.begun(item)
-        rule = parse_rule(item.batch.per)
-        if rule is None or not rule.merges:  # the nodes' code may have one
-            ids = ids_of(permit.id for permit in self.ledger.values.of(ids) if permit.rule.merges)
-        return ids_of(task for task in ids if self.ledger.describe(task).why != "retry")
-
-    async def _end(self, found: Iterable[Ids]) -> int:
-        count = 0
-        for ids in _merged(found):
-            await self._close(ids, Result.DONE, Revive(ids, BY))
-            await self.proposer.propose(
-                (Rule(ids, Verdict.EXECUTED, BY, "its place in the task log was passed"),)
-            )
-            count += len(ids)
-        return count
-
-    async def _end_finished(self) -> int:
-        """Resolves the tasks in doubt that the history shows as finished. Returns how many. A key may be used
-        again after some weeks, so an attempt from before the submit says nothing.
-
-        Does nothing with the embedded log, because the log's copy lacks the tasks that these attempts have
-        submitted."""
-        if self.finished is None or not self.is_log_shared:
-            return 0
-        before = self.ledger.counts().suspect
-        for asked in _merged(run.ids for run in self.ledger.suspects(None, before)):
-            try:
-                attempts = await self.finished(asked)
-            except (HistoryAway, SearchTooLong) as error:
-                _log.warning("the history cannot tell which of the tasks in doubt have finished: %s", error)
-                break
-            done = {
-                task
-                for ids, ended_ms in attempts
-                for part, _, submitted_ms in cut(ids, self._submitted_ms.spans(ids))
-                if submitted_ms and submitted_ms <= ended_ms
-                for task in part
-            }
-            if ids := ids_of(task for task in asked if task in done):
-                reason = "the history has an attempt that finished"
-                await self.proposer.propose((Rule(ids, Verdict.EXECUTED, BY, reason),))
-        return before - self.ledger.counts().suspect
-
-    async def _hold_missing(self) -> int:
-        count = 0
-        after = None
-        while runs := self.ledger.suspects(after, PAGE):
-            after = list(runs[-1].ids)[-1]
-            lost = [run.ids for run in runs if not run.suspect.held_by]
-            for ids in _merged(self._among(lost, is_found=False)):
-                await self._hold(ids, NOT_IN_LOG)
-                count += len(ids)
-        return count
-
-    async def _cancel_missing_with_permits(self, partitions: Sequence[int], lost: UnrecordedTime) -> None:
-        def missing() -> list[Ids]:
-            return list(_merged(self._among([ids_of(self.ledger.values.permits)], is_found=False)))
-
-        if missing():  # they may be among the stored tasks that were not due
-            async for _ in self._read(
-                StoreCursor(PAGE, partitions, WaitRow(lost.due_ms, 0, 0), WHEN_RESUMED_MS)
-            ):
-                pass
-        for ids in missing():
-            await self.proposer.propose((Cancel(ids, BY), Close(ids, BY, NOT_IN_LOG)))
-
-    # --- the ledger ---------------------------------------------------------------------------------------------
-
-    def _find(self, found: Iterable[Ids]) -> None:
-        for ids in found:
-            self._found.add(ids, 0)
-
-    def _among(self, some: Iterable[Ids], *, is_found: bool) -> Iterator[Ids]:
-        """Yields those of the tasks that still wait somewhere in the log, or the others."""
-        for ids in some:
-            yield from (part for part, _, waits in cut(ids, self._found.spans(ids)) if waits == is_found)
-
-    async def _doubt(self, found: Iterable[Ids]) -> None:
-        """Claims the tasks in a session that ends at once, so that they are in doubt. Tasks that have ended in
-        the ledger stay as they are."""
-        for ids in _merged(found):
-            session, _ = await self._claim(ids)
-            await self.proposer.propose((Leave(session),))
-
-    async def _close(self, ids: Ids, result: Result, *before: Command) -> None:
-        session, fence = await self._claim(ids, *before)
-        await self.proposer.propose((Settle(session, (Settlement(fence, ids, result),)), Leave(session)))
-
-    async def _claim(self, ids: Ids, *before: Command) -> tuple[int, int]:
-        """Returns the session and the fence. Also claims tasks that wait for a retry: it may have been due."""
-        config = self.config
-        join = Join(config.node_id, self.incarnation, SESSION_MS, False, str(config.http), self.ledger.speaks)
-        (joined,) = (await self.proposer.propose((join,))).answers
-        if not isinstance(joined, Joined):
-            raise TypeError(f"a Join was answered by {joined!r}")
-        claim = Claim(joined.session, ids, revision=ANY_REVISION)
-        answer = (await self.proposer.propose((*before, Hold(ids, 0), claim))).answers[-1]
-        if not isinstance(answer, Answered):
-            raise TypeError(f"a Claim was answered by {answer!r}")
-        if any(span.outcome is Outcome.LAPSED for span in answer.spans):
-            return await self._claim(ids, *before)  # a node on another machine has begun to recover, too
-        granted = (span.fence for span in answer.spans if span.outcome is Outcome.GRANTED)
-        return joined.session, next(granted, 0)
-
-    async def _hold(self, ids: Ids, reason: str) -> None:
-        await self.proposer.propose((Rule(ids, Verdict.HELD, BY, reason),))
-
-
-def _merged(found: Iterable[Ids]) -> Iterator[Ids]:
-    """Yields all ids, in batches that fit into one claim."""
-    some = list(found)
-    ids = Ids(tuple(run for ids in some for run in ids.runs), tuple(key for ids in some for key in ids.keys))
-    for at in range(0, len(ids), CLAIM_IDS):
-        yield ids.part(at, CLAIM_IDS)
-
-
-def _park(tasks: Sequence[ParkedTask], log: TaskLog) -> None:
-    log.park(tasks)

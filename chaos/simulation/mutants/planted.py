@@ -52,7 +52,8 @@ from oncekeeper.node.leader import schedule_firer, task_requeuer
 from oncekeeper.node.leader.silent_nodes import SilentNodes
 from oncekeeper.node.operations import reschedule
 from oncekeeper.node.pools.work_dispatcher import WorkDispatcher
-from oncekeeper.node.recovery.recovery import Recovery, UnrecordedTime
+from oncekeeper.node.recovery.recovery import Recovery
+from oncekeeper.node.recovery.task_recovery import UnrecordedTime
 from oncekeeper.node.remote.gateway import Gateway
 from oncekeeper.node.session import testimony
 from oncekeeper.node.session.session import SessionKeeper

@@ -17,7 +17,6 @@ import pytest
 from msgspec.structs import replace as changed
 
 from oncekeeper.cli.clusters import restored as say_restored
-from oncekeeper.dedup.executed import ExecutedSet
 from oncekeeper.dedup.firing_ids import firing_id
 from oncekeeper.dedup.ids import Ids, TaskId, keyed_id
 from oncekeeper.log.delay_port import RUN, Deferral, when_resumed
@@ -32,6 +31,7 @@ from oncekeeper.node.cluster.restored import RestoreNote
 from oncekeeper.node.history.model import Finished, HistoryAway
 from oncekeeper.node.leader.schedule_firer import ScheduleFirer
 from oncekeeper.node.recovery import recovery as recovering
+from oncekeeper.node.recovery import task_recovery
 from oncekeeper.node.recovery.recovery import IDS_A_SECOND, LEAPS, Recovery
 from oncekeeper.node.session.generation import progress_of
 from oncekeeper.node.system import real_parts
@@ -66,6 +66,11 @@ KEY = keyed_id("q", "order-7")
 def batch(ids: Ids, submitted_ms: int, due_ms: int = 0) -> TaskBatch:
     bodies = (b"{}",) * len(ids)
     return TaskBatch(queue="q", handler="h", ids=ids, bodies=bodies, submitted_ms=submitted_ms, due_ms=due_ms)
+
+
+def set_lease(monkeypatch: pytest.MonkeyPatch, lease_ms: int) -> None:
+    for module in (recovering, task_recovery):
+        monkeypatch.setattr(module, "LEASE_MS", lease_ms)
 
 
 class Restored:
@@ -266,7 +271,7 @@ def states_after_recovery(folder: Path, record: Generation, *, is_exact: bool = 
     RestoreNote(folder).write(COPIED_MS + 1000, is_exact=is_exact)
     restored.recovery = replace(restored.recovery, is_log_shared=True)
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(recovering, "LEASE_MS", 0)
+        set_lease(patch, 0)
         restored.recover()
     return "".join(restored.driver.ledger.describe(task).state[0] for task in (KEY, *range(101, 109)))
 
@@ -299,7 +304,7 @@ def test_tasks_beyond_their_front_are_not_in_doubt_if_the_reach_is_whole(
 def test_runs_of_workflows_are_in_doubt_only_if_the_log_may_be_a_copy(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, life: str, before_ms: int
 ) -> None:
-    monkeypatch.setattr(recovering, "LEASE_MS", 0)
+    set_lease(monkeypatch, 0)
     restored = Restored(tmp_path, 2)
     for version in range(3, NEWEST + 1):
         restored.driver.do(RaiseVersion(version, tuple(restored.driver.ledger.sessions)))
@@ -328,7 +333,7 @@ def test_a_retry_that_was_not_due_before_the_loss_is_not_in_doubt_for_a_survivor
 ) -> None:
     """The front has passed four tasks. 101 was due just in time, and 102 was not. 103 has failed just now.
     The ledger knows no attempt of 104."""
-    monkeypatch.setattr(recovering, "LEASE_MS", 10)
+    set_lease(monkeypatch, 10)
     restored = Restored(tmp_path, 2)
     driver = restored.driver
     log = LogWithLives(1)
@@ -391,7 +396,7 @@ def test_a_crash_at_any_step_of_the_recovery_frees_no_task(tmp_path: Path) -> No
         try:
             restored.recover()
         except Crash:
-            restored.recovery = replace(restored.recovery, incarnation=101, _found=ExecutedSet(0))
+            restored.recovery = replace(restored.recovery, incarnation=101)
             restored.recover()
         # After a crash, more tasks may wait for a person.
         found = restored.found()
@@ -443,7 +448,7 @@ def test_so_many_tasks_that_no_single_claim_can_name_them_are_in_doubt(tmp_path:
         else Ids(((100 + row * 2048, 2048),))
         for row in range(rows)
     ]
-    asyncio.run(restored.recovery._doubt(found))
+    asyncio.run(restored.recovery._task_recovery()._doubt(found))
     restored.driver.ledger.check_invariants()
     assert max(sizes) < PAYLOAD_BYTES_MAX
     assert restored.driver.ledger.counts().suspect == rows * 2048

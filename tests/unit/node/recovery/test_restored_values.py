@@ -19,7 +19,7 @@ from oncekeeper.message.wire import decode_task, encode_task
 from oncekeeper.node.coordinator.base.flow_walk import FlowWalk, before_as_walked
 from oncekeeper.node.coordinator.waiting.dependents import look_before
 from oncekeeper.node.coordinator.waiting.flows import flow_of
-from oncekeeper.node.recovery.recovery import Recovery
+from oncekeeper.node.recovery.task_recovery import TaskRecovery
 from oncekeeper.node.views.task.state import BROUGHT_BACK
 from oncekeeper.raft.ledger.commands import (
     Admit,
@@ -104,13 +104,13 @@ def test_a_parked_task_that_a_person_frees_during_the_recovery_stays_free(
     (place,) = restored.log.append([task])
     restored.log.commit({place.partition: place.base + 1})
     restored.log.park([ParkedTask("suspect", FIRST, encode_task(task), "in doubt", COPIED_MS)])
-    restore_parked = Recovery._restore_parked
+    restore_parked = TaskRecovery._restore_parked
 
     async def then_rule(recovery, partition):
         await restore_parked(recovery, partition)
         driver.do(Rule(run_of(FIRST), Verdict.NOT_EXECUTED, "ann"))
 
-    monkeypatch.setattr(Recovery, "_restore_parked", then_rule)
+    monkeypatch.setattr(TaskRecovery, "_restore_parked", then_rule)
     restored.recover()
     assert driver.ledger.describe(FIRST).state == "waiting"
 
