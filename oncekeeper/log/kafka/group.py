@@ -94,6 +94,7 @@ class Group:
         self._may_fall_back = self.protocol == "auto"
         self.protocol = NEW if self._may_fall_back else self.protocol
         self._also: tuple[frozenset[str], frozenset[str]] = frozenset(), frozenset()
+        """The last arguments of ``serve_also``."""
         self._is_claimed = False
         self._loop: asyncio.AbstractEventLoop | None = None
         self._buffers = Buffers()
@@ -106,13 +107,15 @@ class Group:
         self._consumer: Consumer | None = None
         self._assigned: dict[int, int] = {}  # like ``positions``, but for the thread
         self._marks: dict[int, QueueMarks] = {}
+        """For each partition, checksums of records that were read. If one of these records is gone or different,
+        Kafka has lost tasks."""
         self._subscribed: frozenset[str] = frozenset()
         self._readable: Mapping[int, str] = {}  # all partitions of those topics, each with its queue
-        self._topics_at = 0.0
+        self._topics_at = 0.0  # when the thread looks for new queues next
         self._joined_at = 0.0  # when the node was last seen to be a member, or had no reason to be one
         self._served = 0  # the value of _membership for which the thread works
-        self._uncommitted = 0
-        self._broken: Exception | None = None
+        self._uncommitted = 0  # how many commits have no answer yet
+        self._broken: Exception | None = None  # what a callback of the client has raised
         self._said = ""  # the present problem; cleared when something is read
         self._away = ""  # set while no broker can be reached
         self._is_hurried = threading.Event()  # cleared while the node gathers tasks
