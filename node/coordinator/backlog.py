@@ -33,8 +33,8 @@ Tasks with large arguments (*bodies*) are *heavy*, and are bounded by their byte
 
 A partition's *position* is the offset at which its next owner would begin to read. It cannot pass a task that waits
 only in the log. The next owner would read all later tasks again, and only the ledger keeps those from running
-twice. But it forgets executed tasks after some weeks. So tasks that have waited for a day are *old*: they go to the
-store, and the position moves on.
+twice. But the ledger forgets after some weeks that a task with an idempotency key was executed. So tasks that have
+waited for a day are *old*: they go to the store, and the position moves on.
 """
 
 from __future__ import annotations
@@ -240,7 +240,8 @@ class Backlog:
     # --- tasks for the store ----------------------------------------------------------------------------------
 
     def admit_due(self, piece: TaskSlice) -> bool:
-        """Whether there is room for the bodies of tasks that were fetched from the store. Else they stay there."""
+        """Takes tasks that were fetched from the store, and counts their bodies as in memory. Returns False if
+        there is no room for these: then the caller leaves the tasks in the store."""
         stream = stream_name(piece.batch)
         if not piece.weight:
             self._stored_bytes.pop(stream, None)

@@ -94,7 +94,7 @@ class Claimer:
         self.may_delay_settlements = False
         """Each proposal costs all nodes a write to the disk. So a settlement may wait a moment, and go with the
         next claim. That is allowed only while proposals come steadily, and nobody waits for a task's end. The Raft
-        replica decides this, and the event ``EconomyChanged`` tells it."""
+        replica decides this, and the event ``EconomyChanged`` sets this field."""
         self._next_claim_ms = 0
         """Until when settlements wait for the next claim at most (monotonic clock)."""
 
@@ -193,8 +193,8 @@ class Claimer:
                 else []
             )
             claims += self._claims_at_once(admits)
-            # ``_claims_of_next`` needs the settlements in this proposal. Without other claims, they wait for the
-            # proposal before (see below).
+            # ``_claims_of_next`` needs the settlements in this proposal. If there is no other claim, and an earlier
+            # proposal is unanswered, the settlements wait for that answer (see below), and so must these claims.
             if claims or not self.tickets:
                 claims += self._claims_of_next()
             ticket.admits = admits
@@ -431,8 +431,8 @@ class Claimer:
         """The claim was refused for a reason that is not about the tasks, such as the end of this node's
         session."""
         if claiming.is_at_once:
-            # The admit in the same proposal may have failed, too. Then the task's line is waiting for it to come
-            # back.
+            # The admit in the same proposal may have failed, too. Then the task has no permit, and its line cannot
+            # go on without it. So it must not wait elsewhere.
             self._intake.line_up(piece)
         else:
             self._intake.wait(piece, self._settings.held_look_ms, Outcome.HELD)

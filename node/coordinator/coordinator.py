@@ -25,15 +25,16 @@ events. This class only passes each event on to one of five duties, which share 
 
 Rules that hold:
 
-- a task is dispatched only under a fence that the ledger granted during the node's present lease;
+- a task is dispatched only under a fence that the ledger granted during the node's present *lease*, the time for
+  which the node is sure without a break that its session is live;
 - this node claims an id at most once at a time (``ClaimedIds`` in node/coordinator/in_flight.py);
 - a position moves over a task only when the ledger has the task executed, dead or cancelled, or when the task was
   durably parked, or durably stored until it is due. Settle first, then commit: the reverse order loses the task in
   a crash;
 - "executed" is final, but "dead", "cancelled" and "held for a person" are not: somebody may have revived the task
-  or ruled on it. Then the task was appended again, and we may read this new copy while our replica of the ledger
-  still has the old state. So the coordinator believes these three only after a ``Confirm``, which waits until our
-  replica is up to date.
+  or ruled on it. Then the task was appended again, and this node may read the new copy while its replica of the
+  ledger still has the old state. So the coordinator believes these three only after a ``Confirm``, which waits
+  until that replica is up to date.
 """
 
 from __future__ import annotations
@@ -386,7 +387,8 @@ class Coordinator:
         yield from self.outside_of_lines()
 
     def by_queue(self) -> dict[str, tuple[int, int]]:
-        """Returns for each queue at least how many of its tasks wait here, and how many run."""
+        """Returns for each queue at least how many of its tasks wait here, and how many run. Of the waiting ones,
+        it counts only those that are ready for a worker, or wait as whole batches behind a line of ``per``."""
         found = self.lanes.by_queue()
         for piece in self._state.lines.in_overflows():
             waiting, running = found.get(piece.batch.queue, (0, 0))

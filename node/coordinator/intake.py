@@ -188,7 +188,7 @@ class Intake:
     # --- sorting ------------------------------------------------------------------------------------------------
 
     def sort_now(self, pieces: Iterable[TaskSlice]) -> None:
-        """Unlike ``back``, this fetches nothing from the store again."""
+        """Sorts the pieces again, as they are. Unlike ``back``, this does not fetch them from the store first."""
         for piece in pieces:
             piece.enter(SliceState.SORTING)
             self.sort(piece)
@@ -278,8 +278,8 @@ class Intake:
                 # is queued, and the answer to its claim decides.
                 wait_ms = due_by_message(piece) - self._state.wall_ms
                 if wait_ms > 0:
-                    # Look again after DUE_LOOK_MS at the latest:
-                    # the wall clock may be wrong now, and set right soon.
+                    # Look again after DUE_LOOK_MS at the latest: the wall clock may be wrong now, and be set right
+                    # soon.
                     self.wait(piece, min(wait_ms, DUE_LOOK_MS), Outcome.NEW)
                 elif piece.row is None and piece.is_delayed:
                     # Its message says that it is due. But if somebody has rescheduled it, only the store knows.
@@ -338,8 +338,8 @@ class Intake:
                 yield part
 
     def _is_near_retry(self, piece: TaskSlice, span: Span) -> bool:
-        """Whether the tasks are retries that are due soon. The ledger keeps their time by its own clock. It is not
-        written to the store, where a wrong wall clock could make them late."""
+        """Whether the tasks are retries that are due soon. The ledger keeps their due time by its own clock. That
+        time is not written to the store, where a wrong wall clock could make them late."""
         return not is_far_retry(span.detail) and all(
             self._ledger.describe(each).why == "retry" for each in piece.ids
         )
@@ -542,7 +542,8 @@ class Intake:
             self.wait(piece, LOOK_MS, None)
 
     def _waits_for_tasks(self, piece: TaskSlice) -> bool:
-        """Whether tasks before the piece are not executed yet. Then it waits, or is cancelled."""
+        """Returns False if ``after`` lets the piece go on. True: this method has taken it over. It now waits for
+        other tasks or for a Confirm, or is cancelled because one of those tasks has failed."""
         if self._dependents.holds(piece, self._state.now_ms):
             return True
         before = self._dependents.before(piece)
@@ -573,7 +574,7 @@ class Intake:
             self._delays.until_executed(piece, before, self.may_have_run(piece))
 
     def _is_for_others(self, piece: TaskSlice) -> bool:
-        """Whether this node was told not to serve the queue of the piece."""
+        """Whether the piece is left to another node, because this one was told not to serve its queue."""
         # If partitions have queues of their own, that of the partition counts.
         if self._forwarding.serves(self._partitions.queue_of(piece.partition, piece.batch.queue)):
             return False

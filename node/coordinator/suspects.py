@@ -1,25 +1,28 @@
-"""Decides what becomes of the tasks in doubt (``Suspect``) in this node's partitions (pure).
+"""Decides what becomes of the tasks in doubt (``Suspect``) in this node's partitions (pure: no I/O, no clock).
 
 A node or worker runs a task under a *claim*, a grant of the *ledger* (the cluster's replicated record of tasks). If
 it is lost before it has reported the result, the task is in doubt (a *suspect*): it may have run. A *ruling* tells
 the ledger whether it counts as executed. A *fence* is the number of a claim, and a *piece* is some neighbouring
-tasks of one batch. Evidence is gathered in this order:
+tasks of one batch. A partition's *position* is the offset at which its next owner would begin to read. Evidence is
+gathered in this order:
 
-1. *The crash report* (*testimony*): the lost node starts again, reads its workers' journals and tells the ledger
-   "never started" or "finished", which closes the suspect, or "started". We wait ``testimony_wait_ms`` for that,
-   or less if the node has testified. The task is not running any more: a node that is cut off kills its tasks
-   before they are put in doubt, and a restarted one holds the locks of the old workers' journals. (A frozen
-   machine is the exception: raft/ledger/late_reports.py.) But an outside program that has *pulled* the task runs
-   on without its node. So such a task waits until the program's time to run it is over.
+1. *The crash report* (*testimony*): workers note the start and end of each task in a file, their *journal*. The
+   lost node starts again, reads these, and tells the ledger "never started" or "finished", which closes the
+   suspect, or "started". This node waits ``testimony_wait_ms`` for that, or less if the report has come. The task
+   is not running any more: a node that is cut off kills its tasks before they are put in doubt, and a restarted one
+   reads a journal only when the old worker's lock on it is gone. (A frozen machine is the exception:
+   raft/ledger/late_reports.py.) But an outside program that has *pulled* the task runs on without its node. So such
+   a task waits until the program's time to run it is over.
 2. *The handler's policy*: ``rerun`` and ``skip`` rule at once; ``check`` runs the user's check in a worker.
    A task that somebody cancelled while it ran does not count as executed by ``skip``: it is cancelled.
-   Nor does a step of a restored run: ``skip`` would leave out all further steps of that run. A person decides.
+   After a restore from a backup, every further task of an older workflow is in doubt (``_has_restored_step``).
+   ``skip`` would leave out all of them, so a person decides.
    A log entry that cannot be decoded has no handler and never ran, so it is ruled "not executed" at once.
    A check that cannot tell is asked again, until the task has been in doubt for ``check_wait_ms``: the service
    that it asks may be down, or restarting.
 3. *A person*: if the policy is ``hold``, or if no check could tell in that time. The task's message is *parked*
    (stored outside of its partition), and the task is ruled *held*. Then nobody need read it from the log again, so
-   the partition's *position* may pass it.
+   the partition's position may pass it.
 
 Each ruling names the fence of the claim that was lost, so it can never decide about a later claim.
 
@@ -102,7 +105,9 @@ class _Ruling:
     delay_ms: int = 0
     """How long the next attempt waits."""
     may_repeat: bool = False
-    """Whether it does no harm if the lost attempt finishes after all."""
+    """A frozen machine may wake, and finish the lost attempt after the ruling "not executed". The ledger then warns
+    people of a second effect, unless this is True: the handler may run twice ("rerun"), or its check strategy rolls
+    a second effect back (``stops_repeats``)."""
 
 
 LOOK_MS = 50  # how soon to look again while testimony is awaited, or after a check could not start
@@ -140,17 +145,19 @@ class Suspects:
     _rulings: deque[_Ruling] = field(factory=deque, init=False)
     """The decisions that were not proposed yet."""
     _submitted_ms: dict[int, int] = field(factory=dict, init=False)
-    """A check may search for a task's effect from some time on, so it needs a time before which the lost attempt
-    cannot have begun. For each fence in doubt, this is the earliest submit of its tasks (wall clock). A task's own
-    time will not do: we may have read a second copy of it, which was submitted after the claim."""
+    """A check may need to know how far back the lost attempt can lie (``Work.claimed_ms``). The time of the claim
+    is unknown, but it came after the first submit of each of its tasks. A log like Kafka also stores repeated
+    submits of an idempotency key, which may be later than the claim. So for each fence, this is the earliest submit
+    time among its tasks that this node has read (wall clock). That is early enough if any of them is a first
+    submit."""
     returned: Mailbox[TaskSlice] = field(factory=Mailbox, init=False)
     """The pieces that are not suspects of that claim any more. The caller empties this list and the next three, and
     acts on them."""
     to_park: Mailbox[tuple[TaskSlice, str, int]] = field(factory=Mailbox, init=False)
     """The pieces that a person must decide about, each with the reason and the fence of the lost claim."""
     held: Mailbox[TaskSlice] = field(factory=Mailbox, init=False)
-    """The pieces that the ledger shows as held for a person. They were parked before, so the position may pass
-    them."""
+    """The pieces that the ledger shows as held for a person. Their messages were parked before, so nobody need read
+    them from the log again."""
     unsure: Mailbox[m.CheckUnsure] = field(factory=Mailbox, init=False)
     """A message for people about each piece whose check has just failed to tell for the first time."""
 
@@ -185,7 +192,8 @@ class Suspects:
     def poll(self, now_ms: int, session: int) -> list[m.Effect]:
         """Decides about the suspects whose time to look has come. Returns the checks to dispatch.
 
-        Without a session it decides nothing.
+        ``session`` is this node's registration in the ledger; 0: it has none now. Then it may be cut off, and have
+        lost its partitions, so it decides nothing.
         """
         effects: list[m.Effect] = []
         for _ in range(LOOKS_MAX if session else 0):
@@ -229,8 +237,9 @@ class Suspects:
             return
         handler = doubt.piece.batch.handler
         if not handler:
-            # This is a log entry that cannot be decoded. Holding it for a person would be a dead end, because it
-            # could not be appended again.
+            # This is a log entry that cannot be decoded. If it were held, a person's "not executed" would have to
+            # append it to the log again, which is impossible. After this ruling it is claimed again, and becomes a
+            # dead letter.
             self._rule(doubt, Verdict.NOT_EXECUTED, "policy:undecodable", "what cannot be decoded never ran")
             return
         info = self.handlers.get(handler)
@@ -254,8 +263,9 @@ class Suspects:
             case "hold":
                 self._park(doubt, "the handler asks for a person where a task may have run")
             case _:
-                # This node lacks the handler, so wait while another node may have it. A node without a disk (it
-                # keeps no journals) always assumes that one with newer code has it. So its wait needs an end.
+                # This node lacks the handler, so wait while another node may have it. Nodes without disks (they
+                # keep no journals) are deployed together with the programs that submit, and a program may be first.
+                # So there ``_other_apps`` always expects the handler to come, and the wait needs an end.
                 may_wait = (
                     self._settings.keeps_journals or now_ms < doubt.since_ms + self._settings.check_wait_ms
                 )
@@ -265,8 +275,9 @@ class Suspects:
                     self._park(doubt, f"handler={handler!r} is not registered any more")
 
     def _has_restored_step(self, doubt: _Doubt, info: HandlerInfo) -> bool:
-        """Whether a task is a step of a workflow whose run was restored from a backup, so that it may have run
-        before the restore."""
+        """A *run* is one call of a workflow, and its *steps* are the tasks that it starts. After a restore from a
+        backup, a run goes on from an older state, and may start steps again that have run. Returns whether one of
+        these tasks is in doubt for that reason."""
         parts = restored_steps(self._ledger, doubt.piece, doubt.fence, doubt.attempt, info)
         return any(is_restored for _, is_restored in parts)
 

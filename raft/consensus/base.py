@@ -5,8 +5,9 @@ LibraryCore (pysyncobj.py: PySyncObj and our access to it), EngineBase (this mod
 Memberships (membership.py), SnapshotTransfer (snapshot_transfer.py), Replication (replication.py), Elections
 (election.py), and Engine (engine.py: proposals, applying entries, and ``step``).
 
-The *journal* is the Raft log on disk. The *host* is the engine's owner, which has the event loop. An *observer* is
-a member without a vote. In a *pre-vote*, a node asks whether it would be elected before it raises the term.
+The *journal* is the Raft log on disk. The *host* is the object that owns the engine and its event loop
+(raft/replica.py), and "we" are this replica. An *observer* is a member without a vote. In a *pre-vote*, a node asks
+whether it would be elected before it raises the term.
 """
 
 from __future__ import annotations
@@ -142,11 +143,11 @@ class Timings:
     round_ms: int = 40
     """In economy, the leader holds messages back for this long at most."""
     late_ms: int = 4
-    """In economy, an entry goes at first only to as many followers as a majority needs. All get it if these have
-    not acknowledged it after at least so long."""
+    """In economy, an entry goes at first only to as many followers as a majority needs. If these have not
+    acknowledged it after so long (longer on a slow disk), all followers get it."""
     impatient_ms: int = 1000
-    """When a caller on a replica waits for the entries of other nodes (``Engine.want_news``), that replica makes
-    the leader end its economy, for this long."""
+    """When some code on a node waits for the entries of other nodes (``Engine.want_news``), that node makes the
+    leader end its economy, for this long."""
 
     def __post_init__(self) -> None:
         if not 0 < self.heartbeat_ms * 3 < self.election_ms_min:
@@ -268,8 +269,8 @@ class EngineBase(LibraryCore):
         """Whether the leader has refused our commands. We forward none until its next heartbeat, or a new
         leader."""
         self._impatient_until = float("-inf")
-        """Until this time a caller here waits for the entries of other nodes. So our answers ask the leader not to
-        hold back messages (no economy, see ``Timings``)."""
+        """Until this time, some code on this node waits for the entries of other nodes. So our answers ask the
+        leader not to hold back messages (no economy, see ``Timings``)."""
         others = {name: PeerNode(name) for name in sorted(voters) if name != ports.node_id}
         self._nodes: dict[str, Node] = dict(others)
         """The library's object for each peer, by name."""

@@ -2,7 +2,7 @@
 
 This class is one layer of the Raft engine, which builds on the library PySyncObj; ``_SyncObj__…`` are that
 library's private names. The *journal* is the Raft log on disk, with term and vote. To *stand* is to become a
-candidate. A *step* is one round of the engine's work, and times are monotonic seconds.
+candidate. A *step* is one round of the engine's work, times are monotonic seconds, and "we" are this replica.
 
 **Pre-vote** (Raft dissertation, 9.6). A node asks for pre-votes before it raises the term. It becomes a candidate
 only if a majority agrees that it has lost its leader too. PySyncObj has no pre-vote, so there a node without a

@@ -11,9 +11,10 @@ proposed it. In *economy* the leader holds back the messages that nobody waits f
 that they are *patient* (raft/consensus/economy.py). Fields that are not declared here are those of the engine's
 other layers (raft/consensus/base.py).
 
-The host owns the event loop. It calls ``receive``, ``connected`` and ``disconnected`` when these things happen,
-``step`` soon after the engine has called ``Host.wake``, and ``step`` again at the time ``deadline``. No call waits,
-except for a quick disk (raft/consensus/durability.py).
+The *host* is the object that owns the engine and its event loop (raft/replica.py). It calls ``receive``,
+``connected`` and ``disconnected`` when these things happen, ``step`` soon after the engine has called
+``Host.wake``, and ``step`` again at the time ``deadline``. No call waits, except for a quick disk
+(raft/consensus/durability.py).
 
 All that came in between two steps is appended, synced and sent together. A step does this, in order:
 
@@ -220,8 +221,8 @@ class Engine(Elections):
         )
 
     def has_caught_up(self, name: str) -> bool:
-        """Whether this node has nearly all our entries, and answers, so that it may get a vote or lead. Only a
-        leader knows that."""
+        """Whether the peer ``name`` has nearly all our entries, and answers, so that it may get a vote or lead.
+        Only a leader knows that; on other replicas it is False."""
         node = self._nodes.get(name)
         if node is None or not self.is_leader or node not in self._SyncObj__connectedNodes:
             return False
@@ -335,19 +336,20 @@ class Engine(Elections):
             if command[0] in KINDS:
                 self._forwarded.append(command)
             else:
-                # Do not refuse it, because the peer would send it again at once. Its proposer will get ``Unknown``.
+                # Do not refuse it, because the peer would send it again at once. Without an answer, its proposer
+                # times out, and reports the outcome as unknown.
                 log.error("%s forwarded a command of kind %d, which is unknown: dropped", node.id, command[0])
         self._awaited[node] = self.last_index + len(self._forwarded)  # they will be appended next
-        # The proposer and we are no majority if it has no vote, or if there are more than three voters. So other
-        # followers must get these entries at once, also in economy.
+        # If the proposer has no vote, or there are more than three voters, it is no majority together with us. So
+        # other followers must get these entries at once, also in economy.
         voters = self._SyncObj__otherNodes
         if node not in voters or len(voters) > 2:  # the proposer's own answer will not commit them
             self._economy.needed = self._awaited[node]
 
     def _forget_leadership(self) -> None:
         super()._forget_leadership()
-        # These commands were never appended. When their proposers apply an entry of a later term, they will know
-        # that, and propose them again.
+        # These commands were never appended. When a proposer applies an entry of a later term without having seen
+        # its command, it knows that the command is lost, and proposes it again.
         self._forwarded = []
 
     def _applyCommand(self, command: bytes, callback: object, commandType: object = None) -> NoReturn:

@@ -3,7 +3,15 @@
 This class is one layer of the Raft engine, which builds on the library PySyncObj; ``_SyncObj__…`` are that
 library's private names. The *journal* is our Raft log on disk. An *append* is the message AppendEntries, and a
 *step* is one round of the engine's work. *Observers* are members without a vote. A *proposer* is the node that has
-asked for an entry, and waits for its commit.
+asked for an entry, and waits for its commit. "We" are this replica, and the *host* is the object that owns the
+engine and its event loop (raft/replica.py).
+
+Four of the library's fields matter here. A leader keeps the first three for each peer:
+
+    raftNextIndex       the next entry to send
+    raftMatchIndex      the last entry that the peer has acknowledged; the library commits what a majority has
+    lastResponseTime    when it last answered; a leader resigns if no majority has lately (election.py)
+    leaderCommitIndex   the leader's commit index; a follower is ``ready`` once it has applied that far
 
 Follower: It compares the received entries with its log one by one. It deletes entries only where they really
 conflict with the leader's, and never committed ones. It syncs entries before it acknowledges them. All entries that
@@ -98,12 +106,13 @@ class Replication(SnapshotTransfer):
 
     @property
     def saves(self) -> bool:
-        """Whether the cluster is in economy, as far as we know. Then no caller on another voter waits for the
-        entries that we propose."""
+        """Whether the cluster is in economy, as far as we know. If so, no other voter needs our entries quickly. So
+        this node may put off reporting a task's end, to share an entry with its next claim."""
         return self._economy.is_on or self._leader_saves
 
     def want_news(self) -> None:
-        """Ends the economy for a while, because a caller on this node waits for the entries of other nodes.
+        """Ends the economy for a while, because some code on this node waits for the entries of other nodes, such
+        as a request that waits for a task's end.
 
         The host may call this at any time, also in the middle of a step."""
         self._impatient_until = self.clock() + self.timings.impatient_ms / 1000
@@ -116,7 +125,8 @@ class Replication(SnapshotTransfer):
 
     def _on_append(self, node: Node, m: AppendEntries) -> None:
         if m.term < self.term:
-            # PySyncObj does not answer here. Then the old leader would stay in office until its fallback timeout.
+            # The sender is a replaced leader. PySyncObj does not tell it, so it would go on leading until it had
+            # missed the answers of a majority for ``Timings.fallback_ms``.
             self.send(node, StaleTerm(self.term))
             return
         self._follow(node, m.term)
@@ -254,17 +264,20 @@ class Replication(SnapshotTransfer):
             return  # it was removed, or is not added yet
         now = self.clock()
         if m.patient:
+            # During an upgrade, a peer may run an older release of Oncekeeper, which cannot commit by itself. Such
+            # a peer never says "patient". So this one is ``able`` to use ``stored``.
             self._economy.patient.add(node)
-            self._economy.able.add(node)  # only a release that can commit by itself ever says "patient"
+            self._economy.able.add(node)
         else:
             self._economy.patient.discard(node)
         matched = self._SyncObj__raftMatchIndex
         following = self._SyncObj__raftNextIndex
         self._is_learning[node] = m.learning
         if m.learning and not self.is_pair():
-            # This peer lost its journal (it is *learning*), and may have forgotten what it acknowledged to a later
-            # leader. So its answers do not count for a commit, nor for the majority that a leader needs to stay in
-            # office. With only two voters they do count: every commit needed both, so the leader has all committed
+            # This peer lost its journal (it is *learning*). It may have helped a leader that has replaced us, and
+            # have forgotten that. Its answers must not give us a majority again. So they count neither for a commit
+            # nor for staying in office, until the other voters have committed an entry that it has made up
+            # (election.py). With only two voters they do count: every commit needed both, so we have all committed
             # entries.
             held = self._learners[node] = max(self._learners.get(node, 0), m.match)
         else:
@@ -354,7 +367,8 @@ class Replication(SnapshotTransfer):
         is_owing = commit < last  # whether a round is needed for what we hold back now
         for node in followers:
             lacks = following[node] <= last
-            # ``needed`` is the last entry whose commit we must learn of at once.
+            # An entry needs helpers if we have proposed it, or a node that is no majority together with us.
+            # ``needed`` is the last such entry.
             helps = node in helpers and following[node] <= economy.needed
             if is_round or helps or self._awaited.get(node, 0) > told.get(node, 0):
                 asks = asks_all or (stored and lacks and (is_round or bool(helpers)))
@@ -372,8 +386,9 @@ class Replication(SnapshotTransfer):
         votes = node in self._SyncObj__otherNodes
         last = self.last_index
         if not votes:
-            # An observer gets only committed entries. It may have just lost its vote, and a log longer than the
-            # voters' could keep them from electing a leader.
+            # An observer gets only committed entries. It may have just lost its vote, and a candidate with the
+            # older list of members may still need that vote. With a longer log than the candidate's, the observer
+            # would refuse it, and there might be no leader.
             last = min(self.commit_index, max(self._committed_at_beat, self._awaited.get(node, 0)))
         sent = 0
         while following[node] <= last and self.links.has_room(node.id):
@@ -411,7 +426,8 @@ class Replication(SnapshotTransfer):
                 break
             size += len(command)
             entries.append((term, command))
-        # ``stored`` promises an entry of our own term, and only the last entry surely is one.
+        # ``stored`` promises that the message ends with an entry of our own term. ``_may_store`` has made sure of
+        # that for the end of our log. A message that ends earlier may end in an older term.
         stored = flags.stored and index + len(entries) > last
         previous = index - 1, journal[start - 1][2]
         return AppendEntries(

@@ -1,7 +1,8 @@
 """Snapshots: they let us shorten our own journal, and are sent to peers that need entries it no longer has.
 
 This class is one layer of the Raft engine, which builds on the library PySyncObj and corrects it; ``_SyncObj__…``
-are that library's private names. The *journal* is our Raft log on disk.
+are that library's private names. The *journal* is our Raft log on disk. "We" are this replica, and the *host* is
+the object that owns the engine and its event loop (raft/replica.py).
 
 A snapshot holds the list of the cluster's members (here: the *list*) and the state machine's state, after one
 applied entry. A thread writes and syncs the file under a temporary name. Then the event loop renames it, which
@@ -340,7 +341,7 @@ class SnapshotTransfer(Memberships):
     ) -> None:
         self._arrived = None
         if index <= self.applied_index:
-            return  # we have applied later entries while it was written
+            return  # while the snapshot was written, we have applied all the entries that it covers
         take_on()
         journal = self.log
         if self.first_index <= index <= self.last_index and self.entry_term(index) == term:
@@ -380,7 +381,7 @@ class SnapshotTransfer(Memberships):
                 transfer.snapshot = other.snapshot
                 return
             if other.reading:
-                return  # many peers may have started at once, and each reading checks the whole file
+                return  # share that one when it is open, because each opening checks the whole file
 
         transfer.reading = True
 

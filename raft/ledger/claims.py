@@ -126,8 +126,8 @@ def claim(state: LedgerState, command: Claim) -> Answered:
 
 def _claim_limited(state: LedgerState, command: Claim, spans: list[Span]) -> None:
     """Claims under limits. Sessions that were refused wait in one queue, the oldest task first. A ``Waiter`` is one
-    pool of workers (``lane``) of a session, and its ``LimitTicket`` is its place, which ends unless it asks
-    again."""
+    pool of workers (``lane``) of a session, and its ``LimitTicket`` is its place. The ticket expires unless the
+    session claims again in time."""
     limits = state.limits
     if any(scope not in limits.by_scope for scope in command.scopes):
         reject("scopes must have a limit each")
@@ -425,7 +425,7 @@ def _settle_late(
     taken = take_report(state, ids, count, suspect, suspect.incarnation, _report_of(state, settlement))
     if not taken:
         return Outcome.FENCED
-    # The report counts in both cases. LAPSED also tells the node that its session has ended.
+    # The report counts with either answer. LAPSED also tells the node that its session has ended.
     return Outcome.SETTLED if state.holder(session) else Outcome.LAPSED
 
 

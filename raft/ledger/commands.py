@@ -55,7 +55,8 @@ class Outcome(IntEnum):
     STALE = 7
     """The claim names an attempt other than the next; detail = the next attempt. Or the id belongs to another
     submit (``Claim.fingerprints``); detail = 0."""
-    EARLY = 8  # a retry that is not due, or an id that this entry freed; detail = ms of ledger time to wait
+    EARLY = 8
+    """The task is not due, or this same entry has granted it before; detail = ms of ledger time to wait."""
     UNALLOCATED = 9  # a range id that no client was given (AllocateIds)
     LAPSED = 10  # the session is not live; if the command was a settle, it was taken as testimony
     FENCED = 11  # a settle, testimony or resolution names another fence than the ledger has
@@ -317,13 +318,13 @@ class NoteStrays(msgspec.Struct, frozen=True, array_like=True, tag="NS"):
     made, and has found none. Version 8."""
 
     order: str
-    """The name of the order (``ValueRule.ordered``)."""
+    """The name of the order (``ValueRule.ordered``); for a debounce without one, the handler's name."""
     ms: int
 
 
 class NoteLostMerges(msgspec.Struct, frozen=True, array_like=True, tag="LM"):
-    """A recovery may not know into which task another was merged. With this it names all possible ones, so that
-    tasks which wait for the merged one wait for them, too (raft/ledger/lost_leads.py). Version 8."""
+    """A recovery may not know into which task another was merged. This command names all possible ones, so that
+    tasks which wait for the merged one wait for those, too (raft/ledger/lost_leads.py). Version 8."""
 
     merges: tuple[LostMerge, ...]
 
@@ -490,8 +491,8 @@ class Hold(msgspec.Struct, frozen=True, array_like=True, tag="O"):
     hold_ms: int
     due_ms: int = 0
     """The task's new time (wall clock); 0: none. With ``hold_ms`` 0 the task log has this time, and no copy of the
-    task may start before it. Otherwise the log may get it soon, so the ledger keeps the earlier of this and a time
-    that it has (raft/ledger/steering.py). Version 8."""
+    task may start before it. Otherwise the reschedule may still fail, so either time may hold in the end. Then this
+    time only replaces a later one from an earlier reschedule (raft/ledger/steering.py). Version 8."""
 
 
 class Renew(msgspec.Struct, frozen=True, array_like=True, tag="RN"):
@@ -505,7 +506,7 @@ class KeepKeys(msgspec.Struct, frozen=True, array_like=True, tag="KK"):
 
     node: str
     keep_ms: int
-    nodes: tuple[str, ...]  # all nodes of the cluster; what others have told no longer counts
+    nodes: tuple[str, ...]  # all nodes of the cluster; the time that any other node has asked for is dropped
 
 
 class ForgetLeads(msgspec.Struct, frozen=True, array_like=True, tag="FL"):
@@ -587,8 +588,8 @@ class PutSchedule(msgspec.Struct, frozen=True, array_like=True, tag="P"):
     """The last entry that the proposing leader has applied. The answer is Stale if the application's schedules were
     changed after it; 0: no such condition. Version 8."""
     sets_aside: bool = False
-    """Whether the ledger keeps the former schedule for a day, because its code may come back, as in a rollback. It
-    then goes on where it was. Version 8."""
+    """Whether the ledger keeps the former schedule for a day, because the code that declared it may come back, as
+    in a rollback. The schedule then goes on where it was. Version 8."""
 
 
 class DeleteSchedule(msgspec.Struct, frozen=True, array_like=True, tag="D"):
@@ -896,5 +897,5 @@ class Effects(msgspec.Struct, frozen=True):
     answers: tuple[Answer, ...]
     """One for each command of ``proposal``, in their order."""
     events: tuple[Event, ...]
-    """What the commands have changed, for the nodes that did not propose them, too."""
+    """What the commands have changed. Only the proposer waits for the answers, but all nodes act on these."""
     repeated: bool = False  # the token was applied before: these are the first answers, and nothing changed

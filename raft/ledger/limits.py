@@ -210,7 +210,8 @@ class LimitTable:
         return max((self.free(scope, now_ms)[1] for scope in scopes), default=0)
 
     def room(self, waiter: Waiter, sort_key: SortKey, now_ms: int, version: int) -> tuple[int, int]:
-        """Returns (count, wait_ms): how many tasks the waiter may start now, and if it is none, for how long.
+        """Returns (count, wait_ms): how many tasks the waiter may start now. If that is none, ``wait_ms`` is the
+        time until the rates allow a start; otherwise it is 0.
 
         If both numbers are 0, no rate is used up: running tasks or earlier tickets are in the way.
         """

@@ -122,7 +122,8 @@ class _Body(msgspec.Struct, frozen=True, array_like=True):
     absent_leases: tuple[WorkerLease, ...] = ()
     key_keeping: KeyKeeping = KeyKeeping()  # for how long the nodes want executed keys to be remembered
     queues_of_permits: tuple[tuple[TaskId, str], ...] = ()
-    """What version 7 has added to ``LedgerState.values``: the queues of some permits."""
+    """What version 7 has added to ``LedgerState.values``: the queue of each task into which ``unique="waiting"``
+    still merges new ones (``ValueTable.queues``)."""
     overruled: tuple[tuple[Ids, Overruled], ...] = ()
     """Attempts that were resolved as "not executed" while their node or worker was silent."""
     late_effects: tuple[tuple[Ids, LateEffect], ...] = ()  # such attempts that went on after all

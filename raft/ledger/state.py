@@ -297,7 +297,7 @@ class LedgerState:
         """Changes the value of ``ids`` from ``old`` (None: they are new) to ``new``.
 
         ``count`` is the number of ids. No id may be in the batch twice."""
-        # A task may have been cancelled while it ran or was in doubt: ``stopped``, or with only its further
+        # Somebody may have cancelled a task while it ran or was in doubt: wholly (``stopped``), or only its further
         # attempts (``last_attempts``). If it would now wait for another attempt, it is cancelled instead.
         last_attempts = self.steering.last_attempts
         if last_attempts and isinstance(old, OpenClaim | Suspect) and isinstance(new, Waiting):
@@ -434,7 +434,7 @@ class LedgerState:
     def home(self, value: TaskValue) -> tuple[IdIndex, int] | None:
         """Returns the index that lists the ids with this value, and the number under which it does.
 
-        No index lists failed tasks."""
+        None for dead and cancelled tasks, which no index lists."""
         kind = type(value)
         if kind is OpenClaim:
             return self.open[value.session], value.fence  # type: ignore[union-attr]

@@ -12,6 +12,9 @@ ledger after its last changes were lost. *The log* is the task log, not Raft's.
     only limits        its attempt has ended; a retry needs a new permit
     ordered            it is executed or cancelled; a dead letter keeps it if ``if_dead`` is "wait"
     unique, debounce   it has ended, because the tasks that were merged into it end with it
+
+A task has *ended* when it is executed, cancelled, or a *dead letter*: it has failed for good, and only a person can
+retry it. The rule's ``if_dead`` says whether the later tasks of its value wait for that person.
 """
 
 from __future__ import annotations
@@ -40,8 +43,8 @@ IN_TURNS_SINCE = 7
 cancelled, or when a handler has submitted the next task of its own value. From this version of the ledger on, only
 the task with the first permit can be claimed."""
 SUBMITS_SINCE = 8
-"""From this version on, the ledger knows when a unique or debounced task was submitted, and when it expires. It
-also has the other tables of ``AddedRow``."""
+"""From this version on, the ledger has the tables of ``AddedRow``. One of them says when each unique or debounced
+task with a permit was submitted, and from when its time until expiry counts."""
 UNCLAIMED_MAX = 32
 """How many tasks of one value may have a permit and wait for a worker. Otherwise one value could fill a node's
 whole list of tasks that wait for workers."""
@@ -134,7 +137,7 @@ class ValuesRow(msgspec.Struct, frozen=True, array_like=True):
 
 
 class AddedRow(msgspec.Struct, frozen=True, array_like=True):
-    """The fields of ``ValueTable`` that version 8 has added, as they stand in a snapshot."""
+    """The fields of ``ValueTable`` that version 8 has added, as they stand in a snapshot. See there for each."""
 
     submits: tuple[tuple[TaskId, SubmitTimes], ...] = ()
     last_runs: LastRunsRow = LastRunsRow()
@@ -153,20 +156,24 @@ class ValueTable:
         self.leads: dict[int, Permit] = {}
         """The permits into whose tasks others were merged, by ``Permit.merge``."""
         self.queues: dict[TaskId, str] = {}
-        """The queue of each open task with ``unique="waiting"``. A new task is not merged into one whose queue is
-        paused, if its own queue is not. From version 7 on."""
+        """With ``unique="waiting"``, new tasks are merged into one that has not started (``is_open``). But if its
+        queue is paused and theirs is not, they must run themselves. So raft/ledger/values.py notes here the queue
+        of each such open task. Without an entry, the queues count as equal. From version 7 on."""
         self.submits = dict(added.submits)
         """When each task with a permit was submitted and from when its expiry counts, if its rule merges. From
         version 8 on."""
         self.last_runs = LastRuns(added.last_runs)
         """The last executed task of debounced values, so that an older one does not run after it."""
         self.lost_leads = LostLeads(added.lost_leads)
-        """The possible leads of merged tasks, where a recovery has lost the real one."""
+        """A recovery may lose the record of a merge. The merged task then counts as executed, although its lead may
+        not be. For each such task, this has the possible leads: the tasks of its value that had not ended, or whose
+        descendants had not. A task that waits for the merged one (``after``) waits for these, too."""
         self.strays_until_ms = dict(added.strays_until_ms)
-        """All tasks of an ordered value belong into one partition. But a client that does not know that a handler
-        is ordered may put its task (a *stray*) into any. Nodes must then search all partitions for earlier tasks,
-        which is slow. For each order, by the name that ``ordered`` gives: until when they must (ledger time). An
-        order is missing until its first search."""
+        """All tasks of an ordered or debounced value belong into one partition. But a client that does not know the
+        rule may put its task (a *stray*) into any. Nodes must then search all partitions for earlier tasks, which
+        is slow. This says until when (ledger time), by ``ValueRule.ordered``, or else by the handler's name. A node
+        that knows of a stray keeps moving that time on. No entry: no search was reported yet, so nodes must search
+        (node/coordinator/waiting/strays.py)."""
         self.merges_given = row.merges_given
         """The highest ``Permit.merge`` so far."""
         self.spared = Counter(dict(row.spared))
@@ -175,8 +182,9 @@ class ValueTable:
         (*generations*), and this count must shrink with it. So such tasks are counted under the start time of their
         generation, and range ids under FOR_EVER."""
         self.ended: RunMap[TaskId] = RunMap()
-        """For merged tasks that have ended: their lead, which the tasks that wait for them must know. An entry
-        stays until the cluster's leader has copied it to the log."""
+        """A task may wait for another and for all that its handler submits. If that other task was merged, the
+        handler ran only for its lead. So this has the lead of each merged task that has ended, until the cluster's
+        leader has copied the entry to the log."""
         for ids, lead in row.ended:
             self.ended.set(ids, lead)
         self.starts = RecentStarts(row.starts)
@@ -249,7 +257,8 @@ class ValueTable:
         return free if free > 0 else 0
 
     def are_free(self, keys: Sequence[bytes], rule: ValueRule) -> bool:
-        """A quick check for the usual case: different values, of which none has a permit or a rate."""
+        """Whether tasks with these keys may surely all get a permit: the rule has no rate, the table has room, and
+        the values differ and have no permit yet. It is a quick check; after False, ask ``free`` for each task."""
         has_room = len(self.permits) + len(keys) <= PERMITS_MAX and not rule.starts
         return has_room and self._values.keys().isdisjoint(keys) and len(set(keys)) == len(keys)
 
@@ -292,11 +301,12 @@ class ValueTable:
         return in_spans(allowed)
 
     def have_lined_up(self, ids: Ids, carries_rule: bool) -> list[tuple[int, bool]]:
-        """Returns (count, whether they surely got their permit after waiting for their turn) for these ids.
+        """Returns (count, whether they surely got a permit in the usual way) for these ids. A node asks for a
+        permit only when the task's wait for others (``after``) is over, so with True it need not check that again.
 
-        A recovery gives permits without that wait, and gives them the offset 0. It does so only for tasks whose
-        message contains their rule (``carries_rule``). So if such a task has a permit with the offset 0, it may not
-        have waited."""
+        But a recovery gives permits to tasks that wait for a person, without that check, and with the offset 0. It
+        takes the rule from the task's message, which has one only if the submitter knew it (``carries_rule``). So
+        for such a task, a permit with the offset 0 proves nothing."""
         if not self.permits:
             return [(len(ids), False)]
         first = 1 if carries_rule else 0
@@ -358,7 +368,8 @@ class ValueTable:
             self.queues.pop(permit.id, None)
 
     def put_before_newer(self, permit: Permit) -> None:
-        """Moves those permits of the value behind this one whose tasks stand later in the same partition."""
+        """A newer task of the value may have got its permit first. Restores the order of the submits: each permit
+        with a higher offset in the same partition moves to the end, behind ``permit``."""
         holders = self._values[permit.key].permits
         for other in list(holders.values()):
             if other.partition == permit.partition and other.offset > permit.offset:
@@ -391,7 +402,8 @@ class ValueTable:
 
     def started(self, ids: Ids, fence: int, within_ms: int) -> None:
         """Counts these tasks for the rates of their values. The Raft entry with the index ``fence`` has granted
-        their claim, and they start up to ``within_ms`` after their node asked for it."""
+        their claim. Their node may start them up to ``within_ms`` after it asked, so they count for that much
+        longer than the rate's window."""
         for permit in self.of(ids):
             if permit.rule.starts:
                 self.starts.add(permit.key, permit.rule.window_ms, within_ms, fence)
@@ -430,7 +442,9 @@ class ValueTable:
             if is_executed:
                 self.last_runs.executed(permit.key, order_of(permit, submit))
             else:
-                self.last_runs.expect(permit.key)  # a person may retry this task, after a newer one has run
+                # A person may retry this task after a newer one has run. Keep the value's last run for long, so
+                # that the retry is then merged into it, and does not run with older arguments.
+                self.last_runs.expect(permit.key)
 
     def _claim(self, permits: list[Permit]) -> None:
         self._count_unclaimed(filterfalse(attrgetter("was_claimed"), permits), -1)

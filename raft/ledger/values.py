@@ -14,8 +14,8 @@ that the task is in. The other commands here keep the table up to date: ``Change
 version: IN_TURNS_SINCE brought ``Admit.queue`` and ``Admit.parents``, and SUBMITS_SINCE ``Admit.submits``.
 
 **Exclusion and limits.** A value has only as many permits as its rule allows. The exceptions are a dead letter and
-a suspect that waits for a person: no node would ask for them a second time, so they get a permit even if none is
-free.
+a suspect that waits for a person. They are stored outside of the partitions, so no node would ask for them a second
+time. Therefore they get a permit even if none is free.
 
 **Order.** The ledger does not check whose turn it is. All tasks of a value stand in one partition, and each owner
 of that partition asks for them in the order of the log. An ordered task keeps its permit until it has ended, so the
@@ -173,8 +173,7 @@ def note_lost_merges(state: LedgerState, command: NoteLostMerges) -> Done:
 
 def note_strays(state: LedgerState, command: NoteStrays) -> Done:
     """Notes until when nodes must search all partitions for *strays*: ordered tasks that stand in any partition,
-    and not in that of their value, because their submitter did not know the rule. ``command.order`` is the name
-    that ``ordered`` gives."""
+    and not in that of their value, because their submitter did not know the rule."""
     check_text("order", command.order)
     check_number("ms", command.ms, 0, state.settings.retry_delay_ms_max)
     until_ms = state.values.strays_until_ms
@@ -304,6 +303,8 @@ def _admit_one(state: LedgerState, command: Admit, task_id: TaskId, at: int) -> 
 
 
 def _submit_of(state: LedgerState, command: Admit, at: int, task_id: TaskId) -> SubmitTimes | None:
+    """Returns the submit times to keep for the task. None: its rule does not merge, the command has no times, or
+    the ledger's version keeps none."""
     if state.version < SUBMITS_SINCE or not (command.submits and command.rule.merges):
         return None
     task_state = state.states.get(task_id)

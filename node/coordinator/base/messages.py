@@ -9,7 +9,7 @@ remote worker. To *settle* a claim is to tell the ledger how the attempt has end
 These fields and words mean the same wherever they occur:
 
     ticket   a number that the coordinator gives to an effect. The event that answers the effect repeats it
-    epoch    the number of this node's ownership of ``partition``. An answer for an earlier epoch is ignored
+    epoch    changes whenever this node gets ``partition`` anew. An answer for an earlier epoch is ignored
     number   names a Work: some tasks that were handed to a worker together
     lane     a pool of workers, such as "io" or "cpu"
     lease    the number of a remote worker's lease in the ledger
@@ -55,14 +55,15 @@ LedgerReads = reads.LedgerReads
 
 
 class SessionBegan(msgspec.Struct, frozen=True):
-    """The node has a lease, for the first time or after a gap. Claims may be made in the name of this session."""
+    """This node knows that its session is live, for the first time or after a gap. Claims may be made in the name
+    of this session."""
 
     session: int
 
 
 class SessionLost(msgspec.Struct, frozen=True):
-    """The node's lease has ended, or the ledger closed its session.
-    Nothing is claimed until the next SessionBegan."""
+    """The ledger has closed this node's session, or has not confirmed its heartbeats in time. Nothing is claimed
+    until the next SessionBegan."""
 
 
 class Assigned(msgspec.Struct, frozen=True):
@@ -174,8 +175,8 @@ class Forwarded(msgspec.Struct, frozen=True):
 
 
 class WasRead(msgspec.Struct, frozen=True):
-    """The answer to Read. The next read starts at ``next_offset``. ``exhausted``:
-    the partition's end was reached."""
+    """The answer to Read. The next read starts at ``next_offset``. ``exhausted``: the partition's end was
+    reached."""
 
     partition: int
     epoch: int
@@ -192,7 +193,7 @@ class MoreToRead(msgspec.Struct, frozen=True):
 
 
 class TaskStopped(msgspec.Struct, frozen=True):
-    """Somebody has cancelled a task while it ran here. If it has not started yet, it must not start."""
+    """Somebody has cancelled a claimed task, or its further attempts. If it has not started yet, it must not."""
 
     id: TaskId
 
@@ -377,7 +378,7 @@ class Dispatch(msgspec.Struct, frozen=True):
 
 
 class StartWorker(msgspec.Struct, frozen=True):
-    """Start another process for the lane, unless one is starting, or it has enough."""
+    """Start another process for the lane, unless one is starting, or the lane has enough."""
 
     lane: str
 

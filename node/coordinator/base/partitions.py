@@ -198,8 +198,8 @@ class Partitions:
     def may_have_run(self, piece: TaskSlice) -> bool:
         """Whether a task that the ledger calls new may have run so long ago that the ledger has forgotten it.
 
-        If the task has a row in the store of waiting tasks, the row tells:
-        rows are deleted when their task has run.
+        For a task from the store, its age does not count. Its row says whether that was possible when the row was
+        written, and a run since then would have deleted the row.
         """
         if piece.row is not None:
             return piece.row.may_have_run
@@ -335,7 +335,8 @@ class Partitions:
         return reads
 
     def was_read(self, event: m.WasRead) -> bool:
-        """Returns False if the partition was given up meanwhile: its next owner reads these tasks."""
+        """Notes that a read has ended. Returns False if the partition was given up meanwhile: then the caller
+        ignores the tasks, and the next owner reads them."""
         partition = self._owned.get(event.partition)
         if partition is None or partition.epoch != event.epoch:
             return False

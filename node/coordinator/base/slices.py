@@ -120,8 +120,8 @@ class Seat(NamedTuple):
 class TaskSlice(msgspec.Struct, eq=False):
     """``count`` tasks of ``batch`` from its index ``at`` on, which stand at ``offset`` of a partition.
 
-    ``epoch`` is the number of this node's ownership of the partition. Tasks of an earlier epoch may still run to
-    their end, but move no position. ``row`` is set if the tasks came from the store of waiting tasks
+    ``epoch`` changes whenever this node gets the partition anew. Tasks of an earlier epoch may still run to their
+    end, but move no position. ``row`` is set if the tasks came from the store of waiting tasks
     (oncekeeper/log/delay_port.py). Then the position has passed them already.
     """
 
@@ -194,7 +194,7 @@ class TaskSlice(msgspec.Struct, eq=False):
 
     @property
     def traceparents(self) -> tuple[str, ...]:
-        """The ``traceparent`` of each task, if they do not share that of ``batch``."""
+        """The ``traceparent`` of each task. Empty if they all have that of ``batch``."""
         return ()
 
     @property

@@ -1,8 +1,9 @@
-"""The tasks that wait for one pool of workers, and which of them is next (pure).
+"""The tasks that wait for one pool of workers, and which of them is next (pure: no I/O, no clock).
 
 A *slot* is the room for one running task in the pool, and *slot time* is how long tasks take it up. A *piece* is
 some neighbouring tasks of one batch. To *claim* tasks is to ask the cluster for the right to run them. A *limit* of
-rate or concurrency may refuse that, and then the piece comes back here.
+rate or concurrency may refuse that, and then the piece comes back here. A node *offers* the tasks for which it has
+no slot to the other nodes, and one with a free slot *borrows* and runs them (node/coordinator/sharing/).
 
 Between queues: start-time fair queueing (Goyal, Vin and Cheng, SIGCOMM 1996). Each queue has a virtual start time,
 which grows by the slot time that its tasks take, divided by the queue's weight. The queue with the lowest start is
@@ -11,16 +12,23 @@ has. A queue that was empty begins at the start of the queue that was served las
 owes any.
 
 Within a queue: the task with the lowest sort key is next. That key combines two things (urgency.py): the task's
-*level*, which comes mainly from its priority, and the time since which it is ready. If Celery's workers ask for it,
-levels also count between queues, and only queues whose first tasks have the same level share the workers.
+*level*, and the time since which it is ready. A higher level is more urgent. It comes from the priority; at equal
+priority, delayed tasks that are due *go ahead* of the others (``_goes_ahead``).
+
+Celery's workers can take their tasks from Oncekeeper. If they are set up as for Redis, they expect what Redis does:
+priorities count between queues, and perhaps the queues have a fixed order, which then is a part of the level. In
+that *strict* mode the highest level of all queues is next, and only queues whose first tasks have the same level
+share the workers.
 
 Usually that time is when this node has read the task. Under a limit, it is when the task could first have run,
 because then the nodes compare their tasks with each other (raft/ledger/limit_queue.py).
 
 The tasks of each handler and level wait in a list of their own (``Stream``). If no task of a handler may be claimed
-now, the others go on. A task that higher levels pass for too long is *lifted* to their level. (A ``StreamName``
-groups tasks a little differently: by queue, handler, the priority given at the submit, and whether they are
-delayed.)
+now, the others go on. A task that higher levels pass for too long is *lifted* to their level.
+
+A ``StreamName`` does not name a ``Stream``. It names the tasks that share one bound on memory
+(node/coordinator/backlog.py): those with the same queue, handler and priority given at the submit, and either
+delayed or not.
 """
 
 from __future__ import annotations
@@ -58,8 +66,9 @@ class Stream(msgspec.Struct, eq=False):
     level: int  # the level that its tasks have, unless they are lifted
     pieces: deque[TaskSlice] = msgspec.field(default_factory=deque)
     overtaking: Overtaking | None = None
-    """Counts the tasks of higher levels that have passed the first task, so that it is lifted in the end. None: no
-    task has passed it."""
+    """The first task's credit towards a lift, in slot time. It begins at -PASSES times the slot time of the first
+    tasks that pass it. Once such passing has gone on for a while (PATIENCE_MS in urgency.py), each further task
+    that passes adds its slot time. At 0 the first task is lifted. None: no task has passed it."""
 
     @property
     def sort_key(self) -> SortKey:
@@ -85,7 +94,7 @@ class _Taken(msgspec.Struct):
     level: int
     """The level of its stream, without the lift."""
     overtaking: Overtaking
-    """How much it had been passed."""
+    """Its credit towards a lift when it was taken (``Stream.overtaking``)."""
 
 
 class _Queue(msgspec.Struct, eq=False):
@@ -133,8 +142,8 @@ class FairQueues:
         self._counts = StreamCounts() if counts is None else counts
         """How many tasks wait, in this pool and the node's others."""
         self._order = QueueOrder() if order is None else order
-        """Says whether levels count between queues, and in which order Celery's workers want to empty the
-        queues."""
+        """Says whether the mode is strict, and each queue's *rank* in the order that Celery's workers want. Among
+        tasks of one priority, a higher rank gives a lower level, so rank 0 goes first."""
         self._taken: dict[StreamName, _Taken] = {}
         """For each StreamName: the last piece that was taken for a claim after others had passed it, in case it
         comes back."""
@@ -186,7 +195,9 @@ class FairQueues:
             stream.overtaking = taken.overtaking
         if not stream.pieces or piece.sort_key > _sort_key_of(stream.pieces[-1]):
             stream.pieces.append(piece)
-        else:  # a piece with an equal key is the rest of this piece, and stays behind it
+        else:
+            # A claim may take only the first part of a piece. If that part comes back, the rest waits here with an
+            # equal key. So insert before equal keys.
             bisect.insort_left(stream.pieces, piece, key=_sort_key_of)
         self._counts.add(piece, piece.count)
         queue.tasks += piece.count
@@ -237,8 +248,9 @@ class FairQueues:
         queue.start += cost
 
     def place_of(self, name: str, sort_key: SortKey) -> tuple[int, float]:
-        """Returns a key that orders the queues, for a queue whose first task has this sort key. The lowest is
-        served next. The task may be one that another node offers."""
+        """Returns the place of a queue whose first task has this sort key, to compare it with other queues: (the
+        negated level in strict mode, else 0; the virtual start time). The lowest is served next. The task need not
+        wait here: another node may offer it."""
         queue = self._queues.get(name)
         start = self._served
         if queue is not None:
@@ -348,8 +360,9 @@ def _among_queues(stream: Stream) -> tuple[int, float]:
 
 
 def _goes_ahead(piece: TaskSlice, taken: _Taken | None, since_ms: int | None) -> bool:
-    """Whether the piece gets the slightly higher level of tasks that go ahead of the others in their queue. A piece
-    that has waited here before keeps what it had."""
+    """Whether the piece goes ahead of the tasks with the same priority in its queue, by one level. Delayed tasks do
+    when they are due. So do those of ``_has_waited_for_queue``, except under a limit, where ``since_ms`` gives
+    their real age. A piece that has waited here before keeps what it had."""
     if piece.sort_key is not None:
         return goes_ahead(level_of(piece.sort_key) if taken is None else taken.level)
     return _is_due(piece) or (since_ms is None and _has_waited_for_queue(piece))
@@ -365,6 +378,6 @@ def _is_due(piece: TaskSlice) -> bool:
 
 def _has_waited_for_queue(piece: TaskSlice) -> bool:
     """Whether the tasks come from the log's *store* of waiting tasks, where they waited for a pause to end or for
-    room in memory. They are older than those in the log, but would stand behind them if only the time of reading
-    counted."""
+    room in memory. They are older than those in the log, but were read later, so they must go ahead. Not if their
+    submitter has asked that they go to the end of their queue (ENQUEUE)."""
     return piece.row is not None and piece.row.reason is WaitsFor.QUEUE and piece.batch.then != ENQUEUE

@@ -35,7 +35,7 @@ from oncekeeper.node.coordinator.scheduling.lane import HELD_UP_MS
 SLOT: Final = 40
 """The parts of one slot. So at most this many short tasks are claimed for each slot."""
 SHORT_PARTS_MAX: Final = 32
-"""The most parts that a short task takes. It is below SLOT, by which long tasks are recognised."""
+"""The most parts that a short task takes. It must be below SLOT, because a task that takes SLOT counts as long."""
 AHEAD_US: Final = 20_000
 """A slot gets as many short tasks as run for about this long together."""
 REST_MS: Final = 200
@@ -111,8 +111,8 @@ class Fleet:
     # --- workers and other nodes --------------------------------------------------------------------------------
 
     def know(self, lease: int, worker: RemoteWorker | None) -> bool:
-        """Notes a worker, or that it cannot be reached (None). Returns whether other queues or handlers are served
-        now."""
+        """Notes a worker, or that it cannot be reached (None). Returns whether a group of workers has appeared or
+        gone, so that the served queues and handlers may have changed."""
         before = set(self._groups)
         if (former := self.workers.pop(lease, None)) is not None:
             group = self._groups[former.queues, former.code]
@@ -307,7 +307,7 @@ class Fleet:
 
     def unfit(self, piece: TaskSlice) -> tuple[int, frozenset[str]]:
         """Returns (count, types): the first ``count`` tasks of the piece were refused by workers with these
-        parameter types."""
+        parameter types. No types: no worker has refused these tasks."""
         count, unfit = self._refused.spans(piece.ids)[0] if self._refused else (piece.count, None)
         return count, unfit or frozenset()
 

@@ -87,7 +87,7 @@ class Lanes:
         self.handlers: Mapping[str, HandlerInfo] = {}
         """What the application registers, by name."""
         self.remote: frozenset[str] = frozenset()
-        """The handlers that this node's own workers lack."""
+        """The handlers that only remote workers have."""
         self._ever: dict[str, HandlerInfo] = {}
         """The present handlers, and those that the application had before it was changed. Some of their tasks may
         still run."""
@@ -103,7 +103,8 @@ class Lanes:
         """The handlers that were moved to the lane COMPUTING."""
         self.ready: dict[str, int] = {}
         """For each lane: how many of its slots are in processes that have started. The coordinator fills it only on
-        a node without a disk, which claims for no other slots (``_own_room``)."""
+        a node without a disk, which claims for no other slots (``_own_room``). A lane without an entry claims for
+        all its slots."""
         self.lack_workers: dict[str, None] = {}
         """An ordered set of the lanes that would claim more if they had more ``ready`` slots. The coordinator takes
         each out, and has a process started for it."""
@@ -370,7 +371,8 @@ class Lanes:
         return min(room, idle)
 
     def takes_now(self, pieces: list[TaskSlice], gate: LimitGate, now_ms: int) -> bool:
-        """Whether this node's own pool has room for all these tasks of one handler, and no task waits for it."""
+        """Whether this node's own pool has room for all these tasks of one handler, and no other task waits for
+        that pool. Always False if there are remote workers or reserved slots: then the usual choice decides."""
         first = pieces[0]
         handler = pieces[0].batch.handler
         lane = self._lane_of(handler)

@@ -87,7 +87,7 @@ DEFERRING_SLICES_MAX = 4_096  # the same for pieces
 DEFER_ROWS_MAX = 512
 """Rows of one write to the store. They are made on the event loop, and holding it for long would delay Raft."""
 RELOAD_MS = 15_000
-"""How often the rows are loaded anew, in case we were not told that somebody rescheduled tasks."""
+"""How often the rows are loaded anew, in case this node has missed the news of a reschedule."""
 RELOAD_ROWS = 4_000
 """A reload forgets the loaded rows of a partition, which takes time, and a node may have hundreds of partitions. So
 one ``poll`` begins no further reload once it has forgotten this many rows."""
@@ -137,7 +137,7 @@ class DueEntry:
 
     row: WaitRow
     epoch: int
-    """The number of this node's ownership of the row's partition."""
+    """Changes whenever this node gets the row's partition anew, so that tasks from before can be told apart."""
     item: Fetched | Undecodable
 
 
@@ -281,8 +281,9 @@ class Delays:
         return piece.row in self._arrived
 
     def fetch_left(self, wanted: Callable[[StreamName, int], int]) -> None:
-        """Fetches rows that were left in the store, if their streams have room again. Waits until the rows of the
-        last call have arrived, because ``wanted`` does not count them."""
+        """Fetches rows that were left in the store, if their streams have room again. ``wanted`` says how many
+        tasks a stream wants from a partition. It does not count tasks that are on their way, so nothing is fetched
+        until the rows of the last call have arrived."""
         if self.left.tasks and not self._wanted:
             for row in self.left.take(wanted):
                 self._wanted.add(row)
@@ -402,8 +403,8 @@ class Delays:
         return self.tasks < DEFERRING_MAX and len(self._to_defer) < DEFERRING_SLICES_MAX
 
     def _writes(self) -> Iterator[m.Effect]:
-        """Writes all that has gathered. Only one write of each kind runs at a time,
-        because few large writes are fast."""
+        """Writes all that has gathered. Only one write of each kind runs at a time, because few large writes are
+        faster than many small ones."""
         if self._to_defer and not self._deferring:
             ticket = next(self._numbers)
             self._deferring[ticket] = self._to_defer[:DEFER_ROWS_MAX]
@@ -520,8 +521,8 @@ class Delays:
         ]
 
     def again(self, piece: TaskSlice) -> None:
-        """Asks the store again about a piece that has waited in memory:
-        somebody may have rescheduled it meanwhile."""
+        """Asks the store again about a piece that has waited in memory: somebody may have rescheduled it
+        meanwhile."""
         if piece.row is None:
             self.look_up(piece)
         elif self._partitions.is_ours(piece):

@@ -1,4 +1,4 @@
-"""Lets tasks wait until the tasks before them (``after`` in the message) were executed (pure).
+"""Lets tasks wait until the tasks before them (``after`` in the message) were executed (pure: no I/O, no clock).
 
     claimable --wait--> in memory ----------2 s--> the log's store of waiting tasks
                            |                          |
@@ -6,12 +6,13 @@
 
 Such a task is a *dependent*. The *store* is a table beside the log, in which waiting tasks have *rows*. A *piece*
 is some neighbouring tasks of one batch. A partition's *position* is the offset at which its next owner would begin
-to read. A task's id is a number, or the hash of its idempotency key (*keyed*).
+to read. A task's id is a number, or the hash of its idempotency key (*keyed*). A *proposal* is a batch of commands
+that the node sends to the ledger, which applies them in one step.
 
 Only the *ledger* (the cluster's replicated record of tasks) says what was executed, and "executed" is final. So a
 dependent never starts early, whatever was lost or forgotten here: the worst that can happen is that nobody looks at
-it again. The node may miss the end of a task, so it looks at its dependents again when it gets a partition, after a
-snapshot, and at intervals.
+it again. The node may miss the end of a task. So it looks at its dependents again when it gets a partition, when a
+snapshot from the leader has replaced its replica of the ledger, and at intervals.
 
 The option ``if_fails`` says what a dependent does if one of those tasks is dead or cancelled: "wait" for a retry by
 a person (also ""), "cancel" or "run". A dependent waits for one task at a time, the *awaited* one: for a failed one
@@ -65,12 +66,14 @@ HERE_MAX = 20_000
 """More tasks than this do not wait in memory, because the positions of their partitions cannot pass them."""
 ROWS_MAX = 200_000
 """How many rows of the store this node indexes by their awaited task, so that they are fetched as soon as it ends.
-The other rows are found only by a periodic scan. Tasks that must keep an order (``per``) are always indexed: later
-tasks may overtake such a task only while the index shows that it still waits."""
+The other rows are found only by a periodic scan. Tasks that run in order for each customer or the like (``per``)
+are indexed beyond this bound. Such a task does not hold up later ones while it waits for other tasks, and only the
+index can show that it still does (``is_waiting``)."""
 _STARTED = frozenset({"retry", "released", "testimony"})
-"""The ledger's reasons for a task's waiting that prove an earlier claim of it. At that claim, the tasks before it
-had been executed. "A doubt was resolved" is not among them, because a recovery from a backup also puts dependents
-in doubt that never could start."""
+"""The values of ``TaskState.why`` that prove that a node has claimed the task to run it, so that the tasks before
+it had been executed: an attempt failed, the claim was given back, or the node reported on it after a crash. "ruled"
+(a check, a policy or a person has said "not executed") is no proof, because a recovery from a backup also asks that
+about dependents that never could start."""
 _NOT_WALKED = Before(0, None)
 """Stands for the awaited task while a flow was not walked yet. No task has this id."""
 
@@ -80,8 +83,9 @@ def look_before(ledger: LedgerReads, batch: TaskBatch) -> Before:
     None."""
     after = batch.after
     # A recovery from a backup may have lost the record that a task in ``after`` was merged into another one, which
-    # runs in its place. So each such possible *lead* is awaited, too. Not if the dependents have a fence, the
-    # number of a claim: then the recovery has put them in doubt, and a person may have let them start.
+    # runs in its place. So each such possible *lead* is awaited, too. Not if all these dependents were claimed
+    # before (they have a ``fence``). Either a node has found them free to start, or the recovery has claimed them,
+    # so that a person may decide whether they start.
     if ledger.values.lost_leads and not all(ledger.describe(each).fence for each in batch.ids):
         after = with_lost_leads(ledger, after)
     still = failed = -1
@@ -116,8 +120,9 @@ def failed_before(ledger: LedgerReads, batch: TaskBatch) -> Ids:
 
 
 def _could_start(piece: TaskSlice) -> bool:
-    """Whether the tasks before the piece were found executed already. That is so if it has since waited in the
-    store for something that comes later: a paused queue, room in memory, or a permit."""
+    """Whether the tasks before the piece were found executed already. The node checks ``after`` first. Only then
+    may it store the piece to wait for a limit of ``per`` (VALUE), or for a paused queue or room in memory (both
+    QUEUE). So such a row proves it."""
     return piece.row is not None and piece.row.reason in (WaitsFor.QUEUE, WaitsFor.VALUE)
 
 
@@ -126,8 +131,8 @@ def _at(ids: Ids, at: int) -> TaskId | None:
 
 
 def ended_by(effects: Effects) -> Ids:
-    """Returns the tasks that an applied proposal may have made executed or dead. The node hears of cancelled ones
-    in another way."""
+    """Returns the tasks that an applied proposal may have made executed or dead. Cancelled ones come in the event
+    ``TasksCancelled`` instead (node/ledger_events.py)."""
     runs: list[tuple[int, int]] = []
     keys: list[bytes] = []
     settled = [
@@ -184,7 +189,9 @@ class Dependents:
         """The dependents that the next proposal cancels, because a task before them has failed. By (reason, whether
         their ids are keyed), because each such group is one command."""
         self._epochs: dict[int, int] = {}
-        """The partitions that this node owns and reads, each with the number of that ownership."""
+        """The partitions that this node owned at the last ``assign``, without the paused ones. Each has its
+        *epoch*, a number that changes whenever the node gets the partition anew. By it, the next ``assign`` sees
+        which indexed rows are outdated."""
         self._chained = 0
         """How many pieces of ``_here`` wait only for the tasks just before them in their partition. This node runs
         those tasks itself. If all pieces are such, it need not hear quickly of what ends on other nodes."""
@@ -374,9 +381,9 @@ class Dependents:
         self._epochs = dict(epochs)
 
     def is_waiting(self, reservation: Reservation) -> bool:
-        """Whether a dependent in the store surely still waits, so that later tasks of its order may overtake it.
-        That needs its row in the index, and no change of the awaited task since. ``reservation``: its place in that
-        order."""
+        """Tasks that run in order (``per``) may overtake an earlier one while that waits for other tasks. Returns
+        whether it surely still waits: its row is in the index, and the awaited task has not changed since. False
+        may also mean "unknown". ``reservation``: the earlier task's offset and row."""
         row = reservation.row
         offset = reservation.offset
         rows = self._rows_like(row)
@@ -387,7 +394,7 @@ class Dependents:
         return awaited is not None and self._end_of(awaited.id) is awaited.end
 
     def _rows_like(self, row: WaitRow) -> Mapping[WaitRow, _Awaited]:
-        # The inverse of ``when_executed``, which gives the key of the awaited task.
+        # The row's ``due_ms`` is WHEN_EXECUTED_MS + 2 * (key of the awaited task), plus 1 if ``may_have_run``.
         return self._rows.get((row.due_ms - WHEN_EXECUTED_MS) >> 1, {})
 
     def unknown(self, rows: Iterable[WaitRow]) -> list[WaitRow]:

@@ -12,7 +12,7 @@ was loaded. A row that is stored later and is due before the cursor goes directl
 page will contain it.
 
 A message is fetched when its row is due. The store returns it only if the row still has that due time. So other
-nodes need not tell us when they delete a row, or *move* it to another time.
+nodes need not tell this one when they delete a row, or *move* it to another time.
 
 A row waits in the wheel until it is due. From then on its tasks are *busy*, or *in hand*, until they have ended
 (are *settled*), were moved, or were *enqueued*: appended to the log again, as the submitter may ask. If they are
@@ -64,7 +64,7 @@ class _Loaded(msgspec.Struct):
     """Which rows of one partition this node has loaded from the store."""
 
     epoch: int
-    """The number of this node's ownership of the partition."""
+    """The partition's epoch when loading began. A page that was asked for in another epoch is ignored."""
     after: WaitRow | None = None
     """The cursor: all rows up to this one are loaded. None: no page has come yet."""
     may_have_more: bool = True

@@ -14,10 +14,10 @@ it finds in an *index* (stray_index.py). The first task of a line may then ask f
 began after this task was read has ended, and no line of its value has a first task that was submitted earlier. Only
 first tasks are compared, so one of them can always go on, whatever the submitters' clocks show.
 
-A line may overtake an earlier task that still waits, but the node first makes sure that it does. If the task waits
-for other tasks, the node lets its replica of the ledger catch up (``Confirm``). If it waits for their descendants,
-too, the node looks these up. If it waits for a time, and somebody has rescheduled tasks, the node makes a new
-index.
+A line may overtake an earlier task that waits for a time or for other tasks, but the node first makes sure that
+this wait is not over. If the task waits for other tasks, the node lets its replica of the ledger catch up
+(``Confirm``). If it waits for their descendants, too, the node looks these up. If it waits for a time, and somebody
+has rescheduled tasks, the node makes a new index.
 
 Reading everything costs time, so the ledger says until when an order may have strays (``NoteStrays``). A node that
 knows of a stray keeps moving that time on, and until then all nodes keep an index. So a stray may wait for as long
@@ -120,8 +120,8 @@ class Strays:
     _awaiting_search: dict[tuple[int, bytes], None] = field(factory=dict, init=False)
     """The lines whose first task no search has covered yet, so that an earlier stray may be unknown."""
     _awaiting_walk: dict[tuple[int, bytes], None] = field(factory=dict, init=False)
-    """The lines whose value has a task that waits for a flow. They wait until
-    the node has found out whether that flow is over."""
+    """The lines whose value has a task that waits for a flow. They wait until the node has found out whether that
+    flow is over."""
     _awaiting_index: dict[tuple[int, bytes], _Passing] = field(factory=dict, init=False)
     """The lines that would overtake delayed tasks, whose times in the index may be outdated by a reschedule. They
     wait for a new index."""
@@ -142,9 +142,9 @@ class Strays:
     goes on there."""
     _has_store = False  # whether the index also has the tasks that wait in the store
     _covered: dict[int, int] = field(factory=dict, init=False)
-    """For each of our partitions: the tasks below this offset were in the log before the last finished search
-    began. Only such a task can be compared with the index, because an earlier one may be missing there
-    otherwise."""
+    """For each partition of this node: the tasks below this offset were in the log before the last finished search
+    began. So the index has every stray that was submitted before them. Later tasks need another search, and so do
+    all tasks of a partition without an entry."""
     _covering: dict[int, int] | None = None
     """What ``_covered`` becomes when the running search ends. None: no search is under way."""
     _next_step: StraySearch | None = None
@@ -223,6 +223,7 @@ class Strays:
         return [*dict.fromkeys((*self._met_ms, *(self._index.strays if self._index else ())))]
 
     def _may_have_strays(self, order: _Order) -> bool:
+        """Also True if the ledger has no note of the order, because then no search has been reported yet."""
         until_ms = self._ledger.values.strays_until_ms.get(order.name)
         if until_ms is None or until_ms > self._ledger.now_ms or order.name in self._met_ms:
             return True

@@ -386,7 +386,7 @@ class ValueLines:
             for hash_range in owned.hash_ranges.values():
                 hash_range.is_due = True
             for line in owned.lines.values():
-                line.forget_passed()  # such a task may have been rescheduled
+                line.forget_passed()  # a waiting task that the line may overtake may have been rescheduled
                 self.wake(line)
 
     def head(self, line: ValueLine) -> InLine | None:
@@ -413,7 +413,7 @@ class ValueLines:
         if free and self.strays.hold_back(line.key, head.piece, offset, self.wall_ms):
             return 0
         # Even if no permit is free, the head may have one: a former owner of the partition may have asked for it
-        # since we put the head into the line.
+        # since this node put the head into the line.
         return free or head.piece.id_at(offset) in values.permits
 
     def may_replace(self, permit: Permit) -> bool:
