@@ -9,7 +9,7 @@ cluster's replicated record of tasks) to run it; a ``Closing`` is such a claim. 
 
 A dead letter's notice is stored before the ledger hears of the failure, so that no crash can lose it. But after
 such a crash the task may still end well. So the notice waits for the task's end (``after``), and its handler is not
-called if the task was executed or cancelled.
+called if the task was executed or cancelled. Where that could hide a real dead letter, it is called anyway.
 """
 
 from __future__ import annotations
@@ -133,6 +133,12 @@ def occasions_of(put: Closing | TaskSlice, fence: int, ledger: m.LedgerReads) ->
     return [str(min(put.fence, ledger.lost_fence(each) or put.fence)) for each in put.piece.ids]
 
 
+def may_wait(kind: str, ledger: m.LedgerReads) -> bool:
+    """Whether notices wait for the end of their tasks. With older ledgers, a retry may be no new occasion. A notice
+    that was left out would then have used up the key of a later, real one."""
+    return kind == "dead" and ledger.version >= LOST_FENCES_SINCE
+
+
 def notices(
     kind: str,
     piece: TaskSlice,
@@ -141,11 +147,12 @@ def notices(
     handlers: Mapping[str, HandlerInfo],
     wall_ms: int,
     bytes_max: int = BODY_BYTES_MAX,
+    waits: bool = False,
 ) -> tuple[TaskBatch, ...]:
     """Returns tasks that tell the application of dead letters or held suspects, if it wants to be told.
 
     ``kind``: "dead" or "suspect". ``occasions``: from ``occasions_of``. A notice that would have more than
-    ``bytes_max`` comes without the task's arguments.
+    ``bytes_max`` comes without the task's arguments. ``waits``: from ``may_wait``.
     """
     refused_task = piece.batch.refused if isinstance(piece.batch, UndecodableBatch) else None
     handler = (piece.batch if refused_task is None else refused_task).handler
@@ -154,7 +161,6 @@ def notices(
     if info is None:
         return ()
     ids = list(piece.ids)
-    waits = kind == "dead"
     left_out = _left_to_runs(piece, handlers) if kind == "dead" else ()
 
     def notice(at: int) -> TaskBatch:
@@ -181,6 +187,8 @@ def is_false_alarm(batch: TaskBatch, ledger: m.LedgerReads) -> bool:
         return False
     if not any(key.startswith(_DEAD_KEY) for key in batch.keys):
         return False
+    if (rule := parse_rule(batch.per)) is not None and rule.merges:
+        return False  # it may run in place of the notice of a real dead letter
     tasks = map(ledger.describe, batch.after)
     return all(task.state in ("executed", "cancelled") and task.why != "closed" for task in tasks)
 

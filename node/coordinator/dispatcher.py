@@ -28,7 +28,13 @@ from oncekeeper.node.coordinator.base.settlements import (
     make_work,
 )
 from oncekeeper.node.coordinator.base.slices import GUEST, SpanReader, TaskSlice
-from oncekeeper.node.coordinator.dead_letters import UndecodableBatch, is_false_alarm, notices, occasions_of
+from oncekeeper.node.coordinator.dead_letters import (
+    UndecodableBatch,
+    is_false_alarm,
+    may_wait,
+    notices,
+    occasions_of,
+)
 from oncekeeper.node.coordinator.in_flight import Claiming
 from oncekeeper.node.coordinator.intake import Intake
 from oncekeeper.node.coordinator.scheduling.fleet import SLOT
@@ -97,9 +103,8 @@ class Dispatcher:
                 reason = f"handler={piece.batch.handler!r} is not registered by the application"
             self._dead(closing, reason)
         elif span.detail == 1 and is_false_alarm(piece.batch, self._ledger):
-            self._closings.append(
-                closing.ended(Result.DONE)
-            )  # but a handler that has begun may finish its work
+            # Only at the first attempt, because a handler that has begun may finish its work.
+            self._closings.append(closing.ended(Result.DONE))
         elif reason := end_before_start(span.detail, past, info, self._settings.lost_attempts_max):
             self._dead(closing, reason)
         elif span.detail == 1 and self._intake.may_have_run(piece):
@@ -292,7 +297,10 @@ class Dispatcher:
         # every queue takes.
         bytes_max = self._partitions.costs.sure_body_bytes
         occasions = occasions_of(put, fence, self._ledger)
-        told = notices(kind, piece, occasions, reason, self._lanes.handlers, self._state.wall_ms, bytes_max)
+        waits = may_wait(kind, self._ledger)
+        told = notices(
+            kind, piece, occasions, reason, self._lanes.handlers, self._state.wall_ms, bytes_max, waits
+        )
         self._state.effects.append(self._parking.put(kind, put, reason, self._state.wall_ms, told))
 
     def parked(self, ticket: int) -> None:

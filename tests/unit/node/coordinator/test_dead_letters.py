@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import msgspec
 import pytest
 
 from oncekeeper.dedup.ids import ids_of, keyed_id
+from oncekeeper.dedup.value_rules import ValueRule
 from oncekeeper.message.wire import decode_task
 from oncekeeper.node.leader.task_requeuer import append_again
 from oncekeeper.raft.ledger.commands import Cancel, Leave, Revive, Rule, Verdict
@@ -99,6 +101,39 @@ def test_nor_is_it_told_if_it_ends_in_another_way(end):
     assert (shop.told(), shop.ledger.describe(*shop.ids).state) == (0, end)
     (notice,) = shop.notices
     assert shop.ledger.describe(notice).state == "executed"  # it does not wait for ever
+
+
+@pytest.mark.parametrize("version", [NEWEST, 7])
+def test_a_task_that_was_cancelled_instead_is_told_if_it_dies_after_a_retry(version):
+    shop = Shop("rerun", version)
+    shop.fail_and_lose_the_node()
+    shop.propose((Rule(shop.ids, Verdict.NOT_EXECUTED, "ann", "I have looked"), Cancel(shop.ids, "ann")))
+    node = shop.nodes["n1"]
+    for _ in range(10):
+        shop.pass_time(100)
+        shop.read()
+        node.answer_all()
+        while node.works:
+            node.work_one()
+    assert shop.ledger.counts().executed == 1  # the notice
+    node.kill()  # before it has committed its position, so the task runs again at the same place of the log
+    shop.propose((Leave(node.session), Revive(shop.ids, "ann")))
+    assert (shop.told(), shop.ledger.counts().dead) == (1, 1)
+
+
+def test_a_notice_that_may_run_in_place_of_others_is_never_left_out():
+    shop = Shop("hold")
+    rule = ValueRule("letter.handler", debounce_ms=10_000, debounce_max_ms=60_000)
+    shop.handlers["app.on_dead"] = msgspec.structs.replace(handler("app.on_dead"), per=rule.text)
+    shop.nodes["n1"].kill()
+    shop.propose((Leave(shop.nodes["n1"].session),))
+    shop.start("n1")
+    for _ in range(10):
+        shop.work_for_a_moment()
+    shop.ids = shop.submit("app.pay", 1)
+    shop.fail_and_lose_the_node()
+    shop.propose((Rule(shop.ids, Verdict.EXECUTED, "ann", "I have looked"),))
+    assert (shop.told(), shop.ledger.counts().dead) == (1, 1)
 
 
 @pytest.mark.parametrize("version", [NEWEST, 7])
