@@ -7,12 +7,16 @@ The function may call an undo by hand: before its run does, after it, or in a ch
 undos that are *done*, until such a call or a debt of its parent has been set off against them. A child
 *inherits* those that its parent has done, and tells its parent which of them it has spent. After a commit of the
 whole run, a call is new work.
+
+That memory has limits. Of the undos beyond them, a run keeps only the handler: they are *forgotten*. It stops
+before a call that may repeat one.
 """
 
 from __future__ import annotations
 
 import copy
 from collections.abc import Iterable, Iterator, Mapping
+from itertools import chain
 from typing import Final
 
 import msgspec
@@ -42,8 +46,10 @@ class RunDebts:
         self.is_declared = bool(self.owed)
         """Whether the run has shown that its code says what undoes."""
         self.done: dict[str, e.DoneUndo] = {}
+        self._without_body: dict[str, e.DoneUndo] = {}
+        """Those that are forgotten or spent. They are few and short, so no limit drops them."""
         self.repeated: list[e.DoneUndo] = []
-        """A child has called these by hand after the run had."""
+        """A child has called these by hand, and the run has called them, too, or may have."""
         self._heard: set[str] = set()  # a child that is retried tells the same undos again
         self._steps = steps
         self._is_sorted = True
@@ -53,6 +59,7 @@ class RunDebts:
         other.owed = dict(self.owed)
         other.payers = dict(self.payers)
         other.done = dict(self.done)
+        other._without_body = dict(self._without_body)
         other.repeated = [*self.repeated]
         other._heard = {*self._heard}
         other._steps = steps
@@ -88,7 +95,7 @@ class RunDebts:
             undos = (step.undo,)
         self.is_declared |= bool(undos)
         for undo in undos if self.done else ():
-            self._forget(_with_result(undo, step.finished))
+            self._spend_equal(_with_result(undo, step.finished))
         if not self.is_final(step):
             self.owed.update(((step.called.serial, at), undo) for at, undo in enumerate(undos))
 
@@ -111,24 +118,28 @@ class RunDebts:
             self._steps[key[0]].is_undone = True
 
     def remember(self, done: e.DoneUndo) -> None:
-        self.done[done.name] = done
+        if done.is_forgotten:
+            done = _forgotten(done)  # those of all children get one name
+        (self._without_body if done.is_forgotten or done.is_spent else self.done)[done.name] = done
         if len(self.done) > DONE_MAX:
-            del self.done[next(iter(self.done))]
+            self.remember(_forgotten(self.done.pop(next(iter(self.done)))))
 
     def spend(self, name: str) -> None:
         """From now on, a call of this undo is no repetition."""
-        if not name.startswith(OF_PARENT):
-            self.done.pop(name, None)
-        elif name in self.done:
-            self.done[name] = msgspec.structs.replace(self.done[name], is_spent=True)
+        self.done.pop(name, None)
+        if name.startswith(OF_PARENT):
+            self.remember(e.DoneUndo(name, "", e.NULL, is_spent=True))
 
-    def _forget(self, undo: e.Undo | None) -> None:
+    def _spend_equal(self, undo: e.Undo | None) -> None:
         """The same step has taken effect once more, so a call of its undo is no repetition."""
         for done in [*self.paid()]:
             if undo and (done.handler, done.body) == (undo.handler, undo.body):
                 self.spend(done.name)
 
     def _hear(self, done: e.DoneUndo, child: int) -> None:
+        if done.is_forgotten:
+            self._hear_forgotten(done, child)
+            return
         if done.name in self._heard:
             return
         self._heard.add(done.name)
@@ -149,7 +160,21 @@ class RunDebts:
             self.repeated.append(paid)
             self.spend(paid.name)
         else:
+            if self.has_forgotten(done.handler):
+                self.repeated.append(done)
             self.remember(done)
+
+    def _hear_forgotten(self, done: e.DoneUndo, child: int) -> None:
+        if done.by_hand:
+            keys = [
+                key for key, undo in self.owed.items() if key[0] != child and undo.handler == done.handler
+            ]
+            for key in keys:
+                self.owed[key] = msgspec.structs.replace(self.owed[key], may_be_done=True)
+            is_paid = any(each.handler == done.handler for each in self.paid())
+            if is_paid or any(key in self.payers for key in keys):
+                self.repeated.append(done)
+        self.remember(done)
 
     def retried(self, step: RunStep) -> None:
         self.owed.pop((step.called.serial, 0), None)
@@ -164,7 +189,7 @@ class RunDebts:
     def _make_final(self, made: e.MadeFinal, last_serial: int) -> None:
         if made.steps is None:
             for done in [*self.paid()]:
-                del self.done[done.name]
+                del (self._without_body if done.is_forgotten else self.done)[done.name]
             self.final_serial = last_serial
             self.left_out = frozenset(made.left_out)
             self.final_earlier += tuple(undo for key, undo in self.owed.items() if not key[0])
@@ -183,8 +208,13 @@ class RunDebts:
         return step.is_settled or (serial <= self.final_serial and serial not in self.left_out)
 
     def paid(self) -> Iterator[e.DoneUndo]:
-        """Yields the undos that a call by hand would repeat, the newest first."""
-        return (each for each in reversed(self.done.values()) if not (each.by_hand or each.is_spent))
+        """Yields the undos that a call by hand would repeat: the newest first, and then the forgotten ones."""
+        known = chain(reversed(self.done.values()), self._without_body.values())
+        return (each for each in known if not (each.by_hand or each.is_spent))
+
+    def has_forgotten(self, handler: str) -> bool:
+        """Whether a call of this handler by hand may repeat an undo, whatever its arguments are."""
+        return any(each.is_forgotten and each.handler == handler for each in self.paid())
 
     def inheritance(self, cleans_up: bool) -> tuple[e.DoneUndo, ...]:
         """Returns what a child that starts now must know of the undos that are done."""
@@ -199,12 +229,16 @@ class RunDebts:
     def to_pass_on(self) -> tuple[e.DoneUndo, ...]:
         """Returns what a parent, or the next round, must know of the undos that are done."""
         newest: list[e.DoneUndo] = []
+        without_body = dict(self._without_body)
         size = 0
         for done in reversed(self.done.values()):
             size += len(done.body)
             if size <= DONE_BYTES_MAX:
                 newest.append(done)
-        return tuple(reversed(newest))
+            else:
+                forgotten = _forgotten(done)
+                without_body[forgotten.name] = forgotten
+        return (*reversed(newest), *without_body.values())
 
     def newest_first(self) -> Iterator[DebtKey]:
         if not self._is_sorted:
@@ -221,6 +255,13 @@ class RunDebts:
         return _with_result(undo, self._steps[key[0]].finished if key[0] else None)
 
 
+def _forgotten(done: e.DoneUndo) -> e.DoneUndo:
+    """Returns what stands for this undo, and for all others of its handler and kind."""
+    owner = OF_PARENT if done.name.startswith(OF_PARENT) else ""
+    name = f"{owner}{done.handler}{' by hand' * done.by_hand}"
+    return e.DoneUndo(name, done.handler, e.NULL, done.by_hand, is_forgotten=True)
+
+
 def _with_result(undo: e.Undo, finished: e.Finished | None) -> e.Undo | None:
     if undo.result == "none":
         return undo
@@ -234,7 +275,7 @@ def _with_result(undo: e.Undo, finished: e.Finished | None) -> e.Undo | None:
 
 def _is_call_of(done: e.DoneUndo, undo: e.Undo | e.DoneUndo | None) -> bool:
     """``done`` also has the defaults of the parameters that the step does not fill."""
-    if undo is None or undo.handler != done.handler:
+    if undo is None or undo.handler != done.handler or undo.body == e.NULL:
         return False
     given = msgspec.json.decode(done.body)
     needed = msgspec.json.decode(undo.body)

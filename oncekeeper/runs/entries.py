@@ -58,6 +58,8 @@ class Undo(msgspec.Struct, frozen=True, omit_defaults=True):
     per: str = ""
     result: Literal["none", "needed", "optional"] = "none"
     """Whether the step's result must still be added to ``body``."""
+    may_be_done: bool = False
+    """A child may have called it by hand, and has not told the arguments. So the run must not call it."""
 
 
 class DoneUndo(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -74,6 +76,8 @@ class DoneUndo(msgspec.Struct, frozen=True, omit_defaults=True):
     really runs."""
     is_for_clean_up: bool = False
     """It is the parent's, which has started this child in a clean-up."""
+    is_forgotten: bool = False
+    """It has no body, and stands for any number of undos of its handler, whose arguments are not known any more."""
 
 
 class Conclusion(msgspec.Struct, frozen=True, omit_defaults=True):

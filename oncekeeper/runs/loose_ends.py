@@ -33,7 +33,7 @@ def loose_ends(history: RunHistory, has_succeeded: bool) -> Iterator[LooseEnd]:
     if twice := [(each.handler, each.body) for each in debts.repeated]:
         yield (
             Concern.UNDONE_TWICE,
-            f"a child has called these undos, which the run had called: {_listed(twice)}",
+            f"a child has called these undos, which the run had called, or may have: {_listed(twice)}",
         )
     yield from unsure_steps(history, has_succeeded)
     if lost := [step for step in steps if _is_lost_clean_up(history, step)]:

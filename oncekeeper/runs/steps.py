@@ -38,12 +38,16 @@ from oncekeeper.runs.run_step import RunStep
 from oncekeeper.runs.step_block import StepBlock
 from oncekeeper.runs.step_errors import is_relayed, relayed
 from oncekeeper.runs.supplied import supply_command
-from oncekeeper.runs.undo_notes import debt_of, done_before, note_undo
+from oncekeeper.runs.undo_notes import debt_of, done_before, may_repeat_forgotten, note_undo
 from oncekeeper.submits.options import Options
 
 _LEFT_OUT = (
     "it had called that undo with the same arguments. If this call is new work, do it by hand, and put "
     "workflows.commit() before it. If it is not, delete it"
+)
+_FORGOTTEN = (
+    "and cannot tell whether that would repeat one, because it has more finished undos than it can remember. "
+    "If this call is new work, put workflows.commit() before it. If it is not, delete it"
 )
 
 
@@ -130,6 +134,8 @@ class RunSteps:
             return (theirs := bytes(recorded.body)) == body or handler.signature.are_equal(theirs, body)
 
         def make(serial: int) -> e.Called:
+            if replay.is_live and may_repeat_forgotten(replay.history, handler, body):
+                replay.halt(f"it calls the undo {handler.name} by hand, {_FORGOTTEN}")
             due_ms = options.due_ms if options.delay_ms is None else replay.draft.now_ms + options.delay_ms
             return e.Called(
                 serial, kind, handler.name, options.queue or handler.queue, msgspec.Raw(body),

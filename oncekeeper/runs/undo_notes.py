@@ -78,6 +78,14 @@ def done_before(history: RunHistory, handler: Handler, body: bytes) -> str:
     if not handler.is_an_undo or debt_of(history, handler, body, history.serial):
         return ""
     for done in history.debts.paid():
-        if done.handler == handler.name and handler.signature.are_equal(bytes(done.body), body):
+        is_known = done.handler == handler.name and not done.is_forgotten
+        if is_known and handler.signature.are_equal(bytes(done.body), body):
             return done.name
     return ""
+
+
+def may_repeat_forgotten(history: RunHistory, handler: Handler, body: bytes) -> bool:
+    """Whether the history cannot tell if this call would repeat an undo."""
+    if not (handler.is_an_undo and history.debts.has_forgotten(handler.name)):
+        return False
+    return not (debt_of(history, handler, body, history.serial) or done_before(history, handler, body))

@@ -6,6 +6,7 @@ from contextlib import suppress
 import pytest
 
 from oncekeeper import StepFailed, workflows
+from oncekeeper.runs import debts
 from oncekeeper.worker.handlers import calls_of_app
 from tests.support.workflow_shop import BookingShop, letters
 
@@ -160,6 +161,123 @@ def test_a_later_call_that_equals_an_undo_runs_after_a_commit_and_is_named_witho
     shop.workflow(code).submit().result()
     assert shop.done == ["a", "undo A"] + ["undo A"] * commits
     assert ["it has left out shop.unbook" in each for each in letters(cluster)] == [True] * (not commits)
+
+
+@pytest.fixture(params=["DONE_MAX", "DONE_BYTES_MAX"])
+def short_memory(request, monkeypatch):
+    """A run remembers one undo, or passes on one."""
+    monkeypatch.setattr(debts, request.param, {"DONE_MAX": 1, "DONE_BYTES_MAX": 40}[request.param])
+
+
+def book_and_undo_two(shop):
+    with suppress(LookupError), workflows.saga():
+        shop.book("b")
+        shop.book("a")
+        raise LookupError
+
+
+BOTH_UNDONE = ["b", "a", "undo A", "undo B"]
+
+
+def stops(cluster):
+    """Returns the dead letters, also those of stopped runs."""
+    cluster._determinism = None  # it would raise for each stop
+    cluster.advance("2m")
+    return [*cluster.dead_letters().values()]
+
+
+@pytest.mark.parametrize("way", ["parent", "child", "grandchild", "restart"])
+@pytest.mark.usefixtures("short_memory")
+def test_a_call_that_may_repeat_a_forgotten_undo_stops_the_run(cluster, shop, ways, way):
+    @shop.app.workflow
+    def buy_two(is_done: bool = False) -> None:
+        if is_done:
+            return ways["call"]("a")
+        book_and_undo_two(shop)
+        return buy_two.restart(is_done=True) if way == "restart" else None
+
+    def code():
+        buy_two() if way in ("parent", "restart") else book_and_undo_two(shop)
+        ways.get(way, ways["call"])("a")
+
+    shop.workflow(code).submit()
+    told = stops(cluster)
+    assert shop.done == BOTH_UNDONE
+    assert ["it calls the undo shop.unbook by hand" in each for each in told] == [True]
+
+
+@pytest.mark.parametrize("commits", [True, False])
+def test_such_a_run_goes_on_with_a_commit_or_without_the_call(cluster, shop, ways, monkeypatch, commits):
+    monkeypatch.setattr(debts, "DONE_MAX", 1)
+
+    def code(is_mended=False):
+        book_and_undo_two(shop)
+        ways["call"]("b")  # the run remembers this one
+        shop.unbook("c", shop.book("c"))  # and owes this one
+        if is_mended and commits:
+            workflows.commit()
+        if commits or not is_mended:
+            with shop.app.together():
+                shop.do.submit("d")
+                ways["key"]("a")
+
+    run = shop.workflow(code).submit()
+    stops(cluster)
+    assert (run.status(), shop.done) == ("stopped", [*BOTH_UNDONE, "c", "undo C"])
+    shop.code = lambda: code(is_mended=True)
+    run.retry()
+    run.result()
+    cluster.run_until_idle()
+    assert sorted(shop.done[6:]) == ["d", "undo A"] * commits
+
+
+@pytest.mark.parametrize("is_deep", [False, True])
+@pytest.mark.usefixtures("short_memory")
+def test_a_run_does_not_call_an_undo_that_its_child_may_have_called_and_forgotten(
+    cluster, shop, ways, is_deep
+):
+    @shop.app.workflow
+    def give_back_two() -> None:
+        ways["call"]("a")
+        ways["call"]("b")
+
+    def both_ways():
+        shop.book("b")
+        shop.book("a")
+        give_back_two()
+
+    @shop.app.workflow
+    def buy_and_give_back() -> None:
+        both_ways()
+
+    def code():
+        buy_and_give_back() if is_deep else both_ways()
+        shop.book("c")
+        raise LookupError
+
+    run = shop.workflow(code).submit()
+    told = stops(cluster)
+    assert (run.status(), shop.done) == ("stopped", [*BOTH_UNDONE, "c", "undo C"])
+    assert sum("a child may have called the undo shop.unbook" in each for each in told) == 1
+    run.cancel(force=True)
+    assert sum('without these undos: shop.unbook {"text":"a"' in each for each in letters(cluster)) == 1
+
+
+def test_an_earlier_child_that_repeats_a_forgotten_undo_is_named(cluster, shop, ways, monkeypatch):
+    monkeypatch.setattr(debts, "DONE_MAX", 1)
+
+    @shop.app.workflow
+    def later() -> None:
+        workflows.sleep("1h")
+        ways["call"]("a")
+
+    def code():
+        child = later.submit()
+        book_and_undo_two(shop)
+        child.result()
+
+    shop.workflow(code).submit().result()
+    assert ["a child has called these undos" in each for each in letters(cluster)] == [True]
 
 
 MOVES = [("out", "A"), ("in", "A"), ("in", "B"), ("out", "B")]
