@@ -22,7 +22,7 @@ ON_POSTGRESQL = {
 """Tests and roles. `make nightly` runs the others on the embedded log."""
 
 
-def is_for_search(test: object, stage: str, role: str = "") -> bool:
+def is_for_search(test: object, stage: str, role: str = "", **_: object) -> bool:
     return (stage == "postgresql") != ((test, role) in ON_POSTGRESQL)
 
 

@@ -16,7 +16,7 @@ from tests.support.real_kafka import KafkaCluster
 pytestmark = pytest.mark.nightly
 
 
-def is_for_search(test, role="leader"):
+def is_for_search(test, role="leader", **_):
     """The log plays no part in these cases, and tests/cluster/test_delays_faults.py runs them each night."""
     return role == "follower" or test.__name__.startswith(
         ("test_clocks_that_are_set_back", "test_strobing", "test_a_reschedule_that_races")

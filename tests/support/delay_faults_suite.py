@@ -15,6 +15,7 @@ import pytest
 
 from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.dedup.ids import parse_id
+from oncekeeper.raft.ledger.leaps import STEP_MS_MAX
 from tests.support.delay_stage import DUE_TASKS, FAR_MS, HOUR_MS, Stage, wall_ms
 from tests.support.watched_schedule import Watched
 
@@ -66,15 +67,21 @@ def test_clocks_that_are_set_back_an_hour_make_late_and_never_early_and_go_by_th
 
 
 @pytest.mark.nightly
-def test_strobing_clocks_start_nothing_early_and_nothing_twice(stage: Stage) -> None:
+@pytest.mark.parametrize("off_ms", [120_000, HOUR_MS])
+def test_strobing_clocks_start_nothing_early_and_nothing_twice(stage: Stage, off_ms: int) -> None:
+    """A schedule waits for a clock that goes back by minutes. It follows one that goes back by an hour, and the
+    times that come again are new firings (docs/reference/timing.md#clocks)."""
     nodes = stage.cluster.nodes
-    watched = Watched(stage.cluster, "strobed", "latest", 4_000, handler="real.stamp", ahead_ms=HOUR_MS)
+    follows = 2 * off_ms > STEP_MS_MAX
+    watched = Watched(
+        stage.cluster, f"strobed-{off_ms}", "latest", 4_000, handler="real.stamp", ahead_ms=HOUR_MS, leaps=30
+    )
     chosen = random.Random(6)
     begin = wall_ms()
     some = [each for number in range(12) for each in stage.submit(20, begin + 2_500 + 300 * number)]
     far = stage.submit(60, begin + FAR_MS)
     while wall_ms() < begin + 7_000:
-        stage.bend({node: chosen.choice((-1, 0, 1)) * HOUR_MS for node in nodes})
+        stage.bend({node: chosen.choice((-1, 0, 1)) * off_ms for node in nodes})
         time.sleep(chosen.choice((0.05, 0.1, 1.2)))  # the strobe's own pace; now and then a node looks at it
     stage.bend_all(0)
     stage.wait_started(some)
@@ -84,10 +91,11 @@ def test_strobing_clocks_start_nothing_early_and_nothing_twice(stage: Stage) -> 
     shown = watched.end()
     effects = watched.effects()
     stage.bend_all(0)
-    assert set(effects.values()) == {1}
-    owed = range(watched.first_ms, max(effects) + 1, watched.every_ms)
-    assert shown["fired"] == len(effects)
-    assert len(effects) + shown["missed"] == len(owed), "a time was neither fired nor counted as missed"
+    assert shown["fired"] == len(watched.firings()) == len(dict(watched.firings()))
+    if not follows:
+        assert set(effects.values()) == {1}
+        owed = range(watched.first_ms, max(effects) + 1, watched.every_ms)
+        assert len(effects) + shown["missed"] == len(owed), "a time was neither fired nor counted as missed"
     early = stage.early_firings(watched)
     assert not early, early[:10]
     # Its last time is an hour ahead. Deleted and put again, it goes by the clock as it is.
@@ -96,7 +104,7 @@ def test_strobing_clocks_start_nothing_early_and_nothing_twice(stage: Stage) -> 
     since_ms = wall_ms()
     eventually("it fires by the true clock", lambda: watched.fired_between(since_ms, wall_ms()))
     watched.end()
-    assert set(watched.effects().values()) == {1}
+    assert len(watched.firings()) == len(dict(watched.firings()))
     watched.delete()
     watched.tell_history()
     stage.check()

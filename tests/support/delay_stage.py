@@ -1,7 +1,7 @@
 """A real cluster with delayed tasks, whose nodes' wall clocks can be bent and whose Raft links can be cut.
 
 When each task began is known by a clock that nobody bends, and what each node's wall clock showed at any moment
-is known too, because it was told here. So "never early by the clock of the node that ran it" is arithmetic.
+is known too, because it was told here. So "never early by the nodes' clocks" is arithmetic.
 """
 
 from __future__ import annotations
@@ -25,7 +25,6 @@ from oncekeeper.chaos.strike_and_heal import Fault
 from oncekeeper.connection.api_client import ApiClient, NoReply, Reply
 from oncekeeper.connection.discovery import tls_context
 from oncekeeper.dedup.ids import Ids, TaskId, id_text, parse_id
-from oncekeeper.log.delay_port import ENQUEUE
 from oncekeeper.message.envelope import time_text
 from tests.support.programs import tool
 from tests.support.real_cluster import RealCluster
@@ -50,7 +49,6 @@ class Wait:
     """What a task waits for: what a clock showed before it was told does not count."""
 
     due_ms: int
-    then: str
     told_ns: int
 
 
@@ -114,7 +112,7 @@ class Stage:
         at_ns = boot_ns()
         bodies = [json.dumps({"name": self.cluster.name()}).encode() for _ in range(count)]
         ids = self.cluster.client.send("real.stamp", bodies, due_ms=due_ms, then=then)
-        self._told(ids, Wait(due_ms, then, at_ns))
+        self._told(ids, Wait(due_ms, at_ns))
         return ids
 
     def submit_one(self, due_ms: int) -> TaskId:
@@ -129,7 +127,7 @@ class Stage:
             {"handler": "real.stamp", "body": {"name": self.cluster.name()}, "due": due} for _ in range(count)
         ]
         ids = [parse_id(each) for each in self.cluster.api(node).post("/v1/tasks", {"tasks": tasks})["ids"]]
-        self._told(ids, Wait(due_ms, "", at_ns))
+        self._told(ids, Wait(due_ms, at_ns))
         return ids
 
     def _told(self, ids: Iterable[TaskId], wait: Wait) -> None:
@@ -182,9 +180,9 @@ class Stage:
         except NoReply:
             status = None
         if status == 200:
-            self.dues[task_id] = Wait(due_ms, known.then, at_ns)
+            self.dues[task_id] = Wait(due_ms, at_ns)
         elif status not in (404, 409):
-            self.dues[task_id] = Wait(min(known.due_ms, due_ms), known.then, known.told_ns)
+            self.dues[task_id] = Wait(min(known.due_ms, due_ms), known.told_ns)
         return status
 
     # --- what became of them ----------------------------------------------------------------------------------
@@ -211,21 +209,18 @@ class Stage:
         return self._node_of[stamp.node_pid]
 
     def early(self) -> list[str]:
-        """Whatever began before the clock of the node that decided it showed that it was due."""
+        """Whatever began before any node's clock showed that it was due. The owner of a partition decides that, and
+        may then lend the task to a node whose clock is behind."""
         found = []
         for task_id, stamps in self.started(self.dues).items():
-            for each in stamps:
-                node = self.node_of(each)
-                from_ns = self._may_start(task_id, node)
-                if each.boot_ns < from_ns:
-                    found.append(f"{task_id} on {node}: {(from_ns - each.boot_ns) / 1e6:.1f} ms early")
+            wait = self.dues[task_id]
+            from_ns = self.showed_anywhere(wait.due_ms, wait.told_ns)
+            found += [
+                f"{task_id} on {self.node_of(each)}: {(from_ns - each.boot_ns) / 1e6:.1f} ms early"
+                for each in stamps
+                if each.boot_ns < from_ns
+            ]
         return found
-
-    def _may_start(self, task_id: TaskId, node: str) -> int:
-        wait = self.dues[task_id]
-        if wait.then == ENQUEUE:  # who decides that it is due need not be who runs it
-            return self.showed_anywhere(wait.due_ms, wait.told_ns)
-        return self.showed(node, wait.due_ms, wait.told_ns)
 
     def early_firings(self, watched: Watched) -> list[str]:
         """Whatever a schedule fired before any node's clock showed its time."""

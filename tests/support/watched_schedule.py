@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Mapping
 from datetime import datetime
+from functools import cache
 from typing import Any
 
 from oncekeeper.chaos.harness.waiting import eventually
@@ -28,6 +29,11 @@ def first_time_ms(put: Mapping[str, Any], every_ms: int) -> int:
     return next_ms - (put["fired"] + put["skipped"] + put["missed"]) * every_ms
 
 
+@cache
+def _firing(name: str, at_ms: int, era: int) -> str:
+    return id_text(firing_id(name, at_ms, era))
+
+
 class Watched:
     def __init__(
         self,
@@ -38,12 +44,15 @@ class Watched:
         *,
         handler: str = "real.once",
         ahead_ms: int = 0,
+        leaps: int = 0,
     ) -> None:
-        """``ahead_ms``: how far any node's clock is ever ahead of ours, or behind."""
+        """``ahead_ms``: how far any node's clock is ever ahead of ours, or behind. ``leaps``: how often at most the
+        clocks are set back so far that the schedule follows them, and its firings get new ids."""
         self.cluster = cluster
         self.name = name
         self.every_ms = every_ms
         self.ahead_ms = ahead_ms
+        self._eras = range(leaps + 1)
         self.earliest_ms = (wall_ms() - ahead_ms) // every_ms * every_ms
         wanted = {"schedule": f"every {every_ms}ms", "handler": handler, "body": {"name": name}}
         self._wanted = {**wanted, "catch_up": catch_up}
@@ -62,14 +71,19 @@ class Watched:
         """By the id of its task as text, every time at which it may have fired by now."""
         until_ms = wall_ms() + self.ahead_ms + self.every_ms
         return {
-            id_text(firing_id(self.name, at_ms)): at_ms
+            _firing(self.name, at_ms, era): at_ms
             for at_ms in range(self.earliest_ms, until_ms, self.every_ms)
+            for era in self._eras
         }
 
-    def effects(self) -> Counter[int]:
-        """How often each of its times took effect, by what is in the sink."""
+    def firings(self) -> list[tuple[str, int]]:
+        """The task's id and the time of each effect that is in the sink."""
         known = self.times()
-        return Counter(known[name] for name, _, _ in self.cluster.sink.read() if name in known)
+        return [(name, known[name]) for name, _, _ in self.cluster.sink.read() if name in known]
+
+    def effects(self) -> Counter[int]:
+        """How often each of its times took effect."""
+        return Counter(at_ms for _, at_ms in self.firings())
 
     def fired_between(self, from_ms: int, until_ms: int) -> int:
         """How many of the times between these took effect."""
@@ -91,5 +105,4 @@ class Watched:
 
     def tell_history(self) -> None:
         """For checkers of the whole history, where there are others: what fired was submitted."""
-        known = {at_ms: parse_id(name) for name, at_ms in self.times().items()}
-        self.cluster.history.submit((known[at_ms] for at_ms in self.effects()), "check")
+        self.cluster.history.submit((parse_id(name) for name in dict(self.firings())), "check")
