@@ -438,6 +438,27 @@ async def test_delayed_tasks_are_listed_in_due_order_a_page_at_a_time(node: Fake
     assert [row["id"] for row in first["tasks"] + rest["tasks"]] == ["2", "3", "1"]
 
 
+@pytest.mark.parametrize("reads_before", [1, 2, 3])
+async def test_a_task_that_moves_to_the_store_while_it_is_listed_is_listed_once(
+    node: FakeNode, call: Caller, reads_before: int
+) -> None:
+    await call.post("/v1/tasks", TASK | {"due": (datetime.now(UTC) + timedelta(days=1)).isoformat()})
+    (place,) = node.log.find(1)
+    reads = []
+
+    async def with_log(work):
+        if len(reads) == reads_before:
+            node.log.delays.defer(
+                [Deferral(place.partition, place.offset, place.batch.due_ms, RUN, place.batch)]
+            )
+        reads.append(work)
+        return work(node.log)
+
+    node.with_log = with_log
+    assert [row["id"] for row in (await call.get("/v1/tasks?state=delayed")).body["tasks"]] == ["1"]
+    assert len(reads) > reads_before
+
+
 async def test_a_retry_that_an_outage_has_put_off_is_shown_with_its_new_time(
     node: FakeNode, call: Caller
 ) -> None:

@@ -67,8 +67,14 @@ async def of_store_and_log(inquiry: Inquiry, wanted: WantedTasks) -> Found:
     node = inquiry.node
     if not _may_exist(node.ledger, wanted):
         return [], None
-    found, following = await _Lister(node, wanted).page(wanted.after, wanted.limit)
-    rows = list({row.id: row for row in found}.values())
+    lister = _Lister(node, wanted)
+    found, following = await lister.page(wanted.after, wanted.limit)
+    if not wanted.after and following is None:
+        # This page claims to be the whole list. But a task that has moved from the log to the store between our
+        # two reads was in neither, so read the store once more.
+        stored, _ = await lister.page("", wanted.limit, reads_log=False)
+        found = stored + found
+    rows = list({row.id: row for row in found}.values())[: wanted.limit]
     tried = {parse_id(row.id): row for row in rows if node.ledger.describe(parse_id(row.id)).attempt > 1}
     for task_id, attempts in (await inquiry.attempts(list(tried))).items():
         if failure := last_failure(attempts):
@@ -94,9 +100,9 @@ class _Lister:
         self._dependencies = Dependencies(node)
         self._permits = _only_permits(node.ledger, wanted.state)
 
-    async def page(self, after: str, limit: int) -> Found:
+    async def page(self, after: str, limit: int, reads_log: bool = True) -> Found:
         if after and not after.startswith(CURSOR):
-            return await self._of_log(Cursor.parse(after), limit)
+            return await self._of_log(Cursor.parse(after), limit) if reads_log else ([], None)
         begin = parse_cursor(after)
         rows, following = await self._of_store(begin, limit)
         if following is not None:
@@ -104,7 +110,7 @@ class _Lister:
         following = self._next_source(begin.after.reason)
         if len(rows) == limit:
             return rows, following
-        more, following = await self.page(following, limit - len(rows))
+        more, following = await self.page(following, limit - len(rows), reads_log)
         return rows + more, following
 
     def _next_source(self, finished: WaitsFor) -> str:
