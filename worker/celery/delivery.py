@@ -296,6 +296,11 @@ class _DeliveredRequest(Request):
         self._delivery.end()
         return True  # it has gone back to the cluster
 
+    def send_event(self, type: str, **fields: Any) -> None:
+        # A pool of threads also accepts a task that has gone back to the cluster, and only then finds that out.
+        if type != "task-started" or self._delivery.is_valid:
+            super().send_event(type, **fields)
+
     def terminate(self, *args: Any, **kwargs: Any) -> None:
         with self._delivery.terminating():
             super().terminate(*args, **kwargs)
