@@ -52,10 +52,13 @@ go_program() { # NAME PACKAGE VERSION [WHAT ELSE TO DO WITHOUT GO]
 }
 
 # Runs apt-get or apt-cache with lists of packages of its own, so that it needs no root and changes nothing in the system.
+# Container images switch apt's index of these lists off, and each call would then spend seconds on reading them.
 own_apt() { # PROGRAM ARGUMENT...
     program=$1
     shift
     "$program" -qq -o Dir::State::Lists="$cache/apt/lists" -o Dir::Cache="$cache/apt" -o Debug::NoLocking=1 \
+        -o Dir::Cache::pkgcache=pkgcache.bin -o Dir::Cache::srcpkgcache=srcpkgcache.bin \
+        -o Acquire::Languages=none -o Acquire::IndexTargets::deb::DEP-11::DefaultEnabled=false \
         -o APT::Sandbox::User="$(id -un)" "$@"
 }
 
