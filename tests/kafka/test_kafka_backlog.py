@@ -24,8 +24,9 @@ from tests.support.log_suite import ids_in
 from tests.support.real_kafka import KafkaCluster
 from tests.support.searches import first
 
+pytestmark = pytest.mark.nightly
 
-@pytest.mark.nightly
+
 async def test_a_second_read_gets_its_tasks_from_the_broker_and_a_loss_stops_the_partition(
     kafka, prefix, tmp_path: Path, monkeypatch
 ) -> None:
@@ -97,7 +98,6 @@ def other() -> None:
 """
 
 
-@pytest.mark.nightly  # tests/property/test_backlog.py shows the same without a broker
 @pytest.mark.parametrize("has_keys", first(1, [True, False]))
 def test_another_handler_and_an_urgent_task_overtake_a_long_backlog(
     kafka, prefix, tmp_path: Path, monkeypatch, has_keys: bool

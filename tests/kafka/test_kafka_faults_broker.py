@@ -23,6 +23,8 @@ from tests.support.kafka_broker import ProxiedKafka, proxied
 from tests.support.real_kafka import GROUP_SESSION, KafkaCluster, working
 from tests.support.served_cluster import Load
 
+pytestmark = pytest.mark.nightly
+
 # A send is given up after 10 s; a question to the log after 5 to 8. What would take librdkafka by itself 45 s and
 # more must not, on the slowest machine either.
 ANSWER_S = 35.0
@@ -66,7 +68,6 @@ def silence(broker: ProxiedKafka, *directions: str) -> Iterator[None]:
         broker.proxy.heal()
 
 
-@pytest.mark.nightly
 def test_while_the_broker_is_unreachable_everything_says_so_soon_and_afterwards_all_goes_on(
     cluster: KafkaCluster, broker: ProxiedKafka
 ) -> None:
@@ -133,7 +134,6 @@ def ask_all(cluster: KafkaCluster, node: str, slowest: dict[str, float]) -> None
         slowest[what] = max(slowest.get(what, 0.0), time.monotonic() - began)
 
 
-@pytest.mark.nightly
 def test_what_was_stored_and_not_acknowledged_is_sent_again_and_runs_once(
     cluster: KafkaCluster, broker: ProxiedKafka
 ) -> None:
