@@ -122,7 +122,9 @@ class RunDebts:
             done = _forgotten(done)  # those of all children get one name
         (self._without_body if done.is_forgotten or done.is_spent else self.done)[done.name] = done
         if len(self.done) > DONE_MAX:
-            self.remember(_forgotten(self.done.pop(next(iter(self.done)))))
+            oldest = self.done.pop(next(iter(self.done)))
+            if not oldest.is_before_commit:
+                self.remember(_forgotten(oldest))
 
     def spend(self, name: str) -> None:
         """From now on, a call of this undo is no repetition."""
@@ -132,7 +134,7 @@ class RunDebts:
 
     def _spend_equal(self, undo: e.Undo | None) -> None:
         """The same step has taken effect once more, so a call of its undo is no repetition."""
-        for done in [*self.paid()]:
+        for done in [*self.unspent()]:
             if undo and (done.handler, done.body) == (undo.handler, undo.body):
                 self.spend(done.name)
 
@@ -189,7 +191,12 @@ class RunDebts:
     def _make_final(self, made: e.MadeFinal, last_serial: int) -> None:
         if made.steps is None:
             for done in [*self.paid()]:
-                del (self._without_body if done.is_forgotten else self.done)[done.name]
+                if done.is_forgotten:
+                    del self._without_body[done.name]
+                elif done.name.startswith(OF_PARENT):
+                    self.done[done.name] = msgspec.structs.replace(done, is_before_commit=True)
+                else:
+                    del self.done[done.name]
             self.final_serial = last_serial
             self.left_out = frozenset(made.left_out)
             self.final_earlier += tuple(undo for key, undo in self.owed.items() if not key[0])
@@ -207,10 +214,15 @@ class RunDebts:
         serial = step.called.serial
         return step.is_settled or (serial <= self.final_serial and serial not in self.left_out)
 
-    def paid(self) -> Iterator[e.DoneUndo]:
-        """Yields the undos that a call by hand would repeat: the newest first, and then the forgotten ones."""
+    def unspent(self) -> Iterator[e.DoneUndo]:
+        """Yields the undos that a call by hand would repeat, here or in a parent: the newest first, and then the
+        forgotten ones."""
         known = chain(reversed(self.done.values()), self._without_body.values())
         return (each for each in known if not (each.by_hand or each.is_spent))
+
+    def paid(self) -> Iterator[e.DoneUndo]:
+        """Yields those of them that a call in this run would repeat."""
+        return (each for each in self.unspent() if not each.is_before_commit)
 
     def has_forgotten(self, handler: str) -> bool:
         """Whether a call of this handler by hand may repeat an undo, whatever its arguments are."""
@@ -235,7 +247,7 @@ class RunDebts:
             size += len(done.body)
             if size <= DONE_BYTES_MAX:
                 newest.append(done)
-            else:
+            elif not done.is_before_commit:
                 forgotten = _forgotten(done)
                 without_body[forgotten.name] = forgotten
         return (*reversed(newest), *without_body.values())

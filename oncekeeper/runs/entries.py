@@ -78,6 +78,9 @@ class DoneUndo(msgspec.Struct, frozen=True, omit_defaults=True):
     """It is the parent's, which has started this child in a clean-up."""
     is_forgotten: bool = False
     """It has no body, and stands for any number of undos of its handler, whose arguments are not known any more."""
+    is_before_commit: bool = False
+    """It is the parent's, and this run has committed since. So it holds back no call here, but the parent must
+    still learn if its step runs again."""
 
 
 class Conclusion(msgspec.Struct, frozen=True, omit_defaults=True):

@@ -143,7 +143,7 @@ class RunSteps:
                 is_cleaning_up(), is_shielded=bool(open_shields()),
                 gets_cancel=kind == "child" and replay.cancels.is_put_off, is_fallback=is_fallback(),
                 done_by=done_before(replay.history, handler, body),
-                inherits=kind == "child" and any(replay.history.debts.paid()), undoes_a_task=handler.is_an_undo,
+                inherits=kind == "child" and any(replay.history.debts.unspent()), undoes_a_task=handler.is_an_undo,
             )  # fmt: skip
 
         def start() -> bytes:

@@ -117,6 +117,32 @@ def test_a_step_that_a_child_takes_again_for_good_can_be_undone_by_hand(cluster,
     assert (shop.done, letters(cluster)) == (["a", "undo A", "a", "undo A"], [])
 
 
+@pytest.mark.parametrize("where", ["child", "grandchild", "next round"])
+@pytest.mark.parametrize("books", [True, False])
+def test_a_parent_learns_of_a_step_that_its_child_takes_again_after_a_commit(
+    cluster, shop, ways, where, books
+):
+    @shop.app.workflow
+    def book_for_good(is_first: bool = True) -> None:
+        workflows.commit()
+        if is_first and where != "child":
+            (book_for_good if where == "grandchild" else book_for_good.restart)(is_first=False)
+        elif books:
+            shop.book("a")
+        workflows.commit()
+
+    def code():
+        with suppress(StepFailed):
+            ways["in a block"]()
+        try:
+            book_for_good()
+        finally:
+            ways["call"]("a")
+
+    shop.workflow(code).submit().result()
+    assert (shop.done, letters(cluster)) == (["a", "undo A"] * (1 + books), [])
+
+
 def test_a_step_that_is_taken_again_can_be_undone_by_hand(cluster, shop, ways):
     def code():
         with suppress(StepFailed):
@@ -322,3 +348,29 @@ def test_tasks_that_undo_each_other_leave_nothing_wherever_a_child_calls_them(cl
     # What a child makes final stays, unless it has taken back a step of its parent.
     stays = {"B": 1} if ending == "commits" and child.stop == 3 else {}
     assert (run.status(), {site: n for site, n in stock.items() if n}) == ("failed", stays)
+
+
+@pytest.mark.parametrize("most", [2, 3])
+def test_after_its_commit_a_child_calls_any_undo_that_its_parent_has_done(
+    cluster, shop, ways, monkeypatch, most
+):
+    monkeypatch.setattr(debts, "DONE_MAX", most)
+
+    @shop.app.workflow
+    def child() -> None:
+        workflows.commit()
+        with suppress(LookupError), workflows.saga():
+            shop.do("c")
+            raise LookupError
+        ways["call"]("b")
+
+    @shop.do.undo
+    def forget(text: str) -> None: ...
+
+    shop.workflow(lambda: [book_and_undo_two(shop), child()]).submit().result()
+    assert shop.done == [*BOTH_UNDONE, "c", "undo B"]
+
+
+def test_two_calls_by_hand_are_two_steps(cluster, shop, ways):
+    shop.workflow(lambda: [shop.book("a"), ways["call"]("a"), ways["call"]("a")]).submit().result()
+    assert (shop.done, letters(cluster)) == (["a", "undo A", "undo A"], [])
