@@ -53,6 +53,8 @@ def restore(
     ran_until_ms = parse_time(ran_until, "ran_until") if ran_until else 0
     made = backups.restore(backup, directory, ran_until_ms, host)
     _tell("restored", made, directory, json)
+    if not json:
+        print(backups.ABOUT_RUNS)
     if made.others and not json:
         print(
             f"The cluster begins with the nodes of this machine alone. {', '.join(made.others)} must never run "

@@ -294,8 +294,11 @@ def _held_tasks(api: Api) -> dict[str, int]:
 
 def _hint_at_run(api: Api, task: str) -> dict[str, str]:
     """A run has the id and key of the task that began it. That task is executed while the run goes on."""
-    if not (run := api.get(f"/v1/tasks/{task}/why").get("run")):
+    answer = api.get(f"/v1/tasks/{task}/why")
+    if not (run := answer.get("run")):
         return {}
+    if run != answer["id"]:
+        return {"warning": f"it belongs to a run. To see what that waits for: oncekeeper why {run}"}
     return {"warning": f"it is only one task of a run. To find the run's step in doubt: oncekeeper why {run}"}
 
 

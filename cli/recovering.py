@@ -48,6 +48,7 @@ def recover_cluster(
     print_up(cluster, start_detached(cluster, timeout_s=timeout), json)
     if not json:
         print("`oncekeeper in-doubt list` shows the tasks in doubt")
+        print(backups.ABOUT_RUNS)
         if len(cluster.peers) < 3:
             print(_how_to_grow(cluster))
 

@@ -191,9 +191,10 @@ def show(
 
 def _timeline_cells(row: dict[str, Any]) -> tuple[object, ...]:
     what = row["name"] if row["kind"] == "run" else f"{row['kind']} {row['name']}".rstrip()
-    until = row["ended"] and row["kind"] in ("sleep", "receive") and f"until {row['ended'][:19]}Z"
+    word = "at" if row["state"] in ("received", "timed out") else "until"
+    end = row["ended"] and row["kind"] in ("sleep", "receive") and f"{word} {row['ended'][:19]}Z"
     values = " -> ".join(cut(each, SHOWN_CHARS) for each in (row["arguments"], row["value"]) if each)
-    detail = one_line(cut(row["error"], 2 * SHOWN_CHARS)) if row["error"] else until or values
+    detail = one_line(cut(row["error"], 2 * SHOWN_CHARS)) if row["error"] else end or values
     return row["number"], f"{row['at'][:19]}Z", what, row["state"], detail, row["task"] or ""
 
 

@@ -44,6 +44,10 @@ from oncekeeper.raft.storage.snapshot_store import SnapshotError
 from oncekeeper.text.text_files import read_json
 
 FORMAT: Final = 1
+ABOUT_RUNS: Final = (
+    "If your application has workflows, their further steps may be in doubt until you run "
+    "`oncekeeper workflow trust`. `oncekeeper attention` says what to do before that"
+)
 MANIFEST: Final = "backup.json"
 STORE: Final = "raft"
 _HISTORY = "history.db"

@@ -63,6 +63,16 @@ async def post_retry(node: NodeApi, id: TaskId, body: ActBody) -> ActAnswer:
 
     It begins with attempt 1. 409: it is neither dead nor cancelled, or its message is gone (`outcome`).
     """
+    if (run := await run_begun_by(node, id)) is not None:
+        command = "why" if run.is_over else "workflow retry"
+        hint = f"it has begun a run of a workflow{', which is over' * run.is_over}: oncekeeper {command}"
+        raise ApiError(
+            409,
+            f"nothing to retry: {hint} {id_text(id)}",
+            outcome="not dead",
+            state="executed",
+            id=id_text(id),
+        )
     await cancel_and_retry.retry(node, id, body.name())
     return ActAnswer(id_text(id), "revived", ledger_state(node.ledger, id))
 

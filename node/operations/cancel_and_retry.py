@@ -68,7 +68,7 @@ from oncekeeper.node.views.task.state import BROUGHT_BACK, FINAL, ledger_state
 from oncekeeper.raft.ledger.commands import Cancel, Outcome, Revive
 from oncekeeper.raft.ledger.state import STOPPED_SINCE
 from oncekeeper.raft.ledger.steering import STEERING_SINCE
-from oncekeeper.runs.names import run_of_step
+from oncekeeper.runs.names import is_flag_key, run_in, run_of_step
 from oncekeeper.text.words import is_worker
 from oncekeeper.worker.messages import HandlerInfo
 
@@ -431,6 +431,14 @@ def _unless_step(batch: TaskBatch) -> TaskBatch:
     return batch
 
 
+def _refuse_flag(letter: TaskBatch, task_id: TaskId) -> None:
+    """Such a letter only tells a person what a run has left behind, so it would die again."""
+    if letter.keys and is_flag_key(letter.keys[0]):
+        why = f"it only tells of run {run_in(letter.keys[0], '')}, and retries nothing"
+        advice = f"When you have seen to what it says: oncekeeper task close {id_text(task_id)}"
+        raise ApiError(409, f"cannot retry: {why}. {advice}", "id", outcome="step")
+
+
 def _park(
     log: TaskLog,
     task_id: TaskId,
@@ -453,6 +461,7 @@ def _park(
             except InvalidTask as error:
                 unusable = str(error)
                 continue
+            _refuse_flag(parked, task_id)
             if is_cancelled:
                 # The leader may have appended this copy for an earlier retry, and be about to drop it.
                 log.park([replace(task, at_ms=max(task.at_ms + 1, wall_ms()))])

@@ -18,13 +18,13 @@ from msgspec.structs import replace
 
 from oncekeeper.dedup.ids import TaskId, id_text, parse_id
 from oncekeeper.dedup.value_rules import parse_rule
-from oncekeeper.node.api import ApiError, LedgerAndLog, Unavailable, fresh
+from oncekeeper.node.api import ApiError, Unavailable, fresh
 from oncekeeper.node.coordinator.base.old_workers import has_old_worker
 from oncekeeper.node.operations.cancel_and_retry import cancel_all
 from oncekeeper.node.operations.give_up_runs import give_up
 from oncekeeper.node.operations.reopen_steps import reopen_steps
 from oncekeeper.node.operations.run_pages import PageWriter, append_to
-from oncekeeper.node.operations.supply_result import supply_result
+from oncekeeper.node.operations.supply_result import ResolvingNode, check_result, supply_result
 from oncekeeper.node.views.runs.loading import find_history, history_of, no_run, was_cancelled_early
 from oncekeeper.node.views.task.current_states import current_statuses
 from oncekeeper.node.views.task.state import ShownState, ledger_state
@@ -46,7 +46,7 @@ BEGIN_TRIES = 30
 BEGIN_PAUSE_S = 0.1
 
 
-class RunsNode(LedgerAndLog, PageWriter, Protocol):
+class RunsNode(ResolvingNode, PageWriter, Protocol):
     @property
     def handlers(self) -> Mapping[str, HandlerInfo]: ...
 
@@ -235,6 +235,8 @@ class RunSteering:
                     409, "nothing to retry: the run was cancelled before it began", state="cancelled"
                 )
             raise no_run(run)
+        if result is not None:
+            await check_result(self._node, history, bytes(result), step)
         halt = history.halt
         notes: list[str] = []
         children = [each async for each in self._halted_children(history)]

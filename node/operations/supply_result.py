@@ -34,6 +34,16 @@ class ResolvingNode(LedgerAndLog, Protocol):
     async def result_refusal(self, handler: str, queue: str, result: bytes) -> str: ...
 
 
+async def check_result(node: ResolvingNode, history: RunHistory, result: bytes, task: str | None) -> None:
+    """Raises ApiError 400 if the result is for the step that the run waits for, and does not fit its type. A failed
+    undo takes null, whatever it returns."""
+    step = awaited_step(history)
+    if step is None or step.has_failed:
+        return
+    if task is None or read_id(task, "step") == history.id_of(step):
+        await _check_type(node, step.called.handler, step.called.queue, result)
+
+
 def supply_result(
     draft: Draft, result: msgspec.Raw, task: str | None, children: Sequence[RunHistory], by: str
 ) -> str:
@@ -90,11 +100,13 @@ async def _store(node: ResolvingNode, task_id: TaskId, result: bytes) -> None:
         if message is not None and (run := run_in("", message.submitted_by)):
             why += f": run {run} has submitted it with a key or submit_now, and does not ask for its result"
         raise ApiError(400, f"{why}. Resolve it without a result", "result")
-    if refusal := await node.result_refusal(message.handler, message.queue, result):
-        raise ApiError(
-            400, f"result: does not fit the type that {message.handler} returns: {refusal}", "result"
-        )
+    await _check_type(node, message.handler, message.queue, result)
     await node.with_log(lambda log: log.keep_results([supplied_record(task_id, message.handler, result)]))
+
+
+async def _check_type(node: ResolvingNode, handler: str, queue: str, result: bytes) -> None:
+    if refusal := await node.result_refusal(handler, queue, result):
+        raise ApiError(400, f"result: does not fit the type that {handler} returns: {refusal}", "result")
 
 
 async def _withdraw(node: LedgerAndLog, fences: Mapping[TaskId, int], only_open: bool) -> None:
@@ -129,4 +141,5 @@ async def _missing_result(node: LedgerAndLog, task_id: TaskId) -> str:
         return ""
     if await node.with_log(lambda log: log.kept_results(ids_of([task_id]))):
         return ""
-    return f"run {history.run} stops if it needs this step's result. Then: {supply_command(history, step)}"
+    stops = f"run {history.run} stops when it waits for this step's result, even if its code discards that"
+    return f"{stops}. Then: {supply_command(history, step)}"

@@ -247,7 +247,7 @@ def _why_lost(told: dict[str, Any]) -> str:
         return (
             f"it has raised {attempts[-1].error_class}, and a check or a person has found that it took effect"
         )
-    return "its worker died before that was stored, or it has no JSON form"
+    return "it was resolved without one, its worker died too early, or it has no JSON form"
 
 
 def _close_letter(client: Client, letter: TaskId, is_flag: bool) -> None:

@@ -69,7 +69,11 @@ def birth_of(key: str, submitted_ms: int, chance: str) -> str:
 
 def is_of_older_run(key: str, time_ms: int) -> bool:
     """Whether this is the key of a step or submit whose run may have been submitted before this time."""
-    return key.startswith((STEP_KEY, SUBMIT_KEY)) and 1000 * _second_in(birth_of_step(key)) < time_ms
+    return key.startswith((STEP_KEY, SUBMIT_KEY)) and is_born_before(birth_of_step(key), time_ms)
+
+
+def is_born_before(birth: str, time_ms: int) -> bool:
+    return 1000 * _second_in(birth) < time_ms
 
 
 def _second_in(birth: str) -> int:

@@ -25,7 +25,7 @@ from oncekeeper.message.times import wall_ms
 from oncekeeper.message.wire import encode_refused, encode_task
 from oncekeeper.node.history.model import Attempt, Ending
 from oncekeeper.node.http import attention
-from oncekeeper.raft.ledger.commands import RaiseVersion, Result, Rule, Verdict
+from oncekeeper.raft.ledger.commands import DoubtRuns, RaiseVersion, Result, Rule, Verdict
 from oncekeeper.raft.ledger.versions import NEWEST
 from oncekeeper.runs import entries as e
 from oncekeeper.runs.concerns import Concern
@@ -329,3 +329,41 @@ def test_a_result_goes_only_with_one_step_that_is_resolved_as_executed(node, cal
     assert [(each.status, each.body["field"]) for each in answers] == [*[(400, "result")] * 3, (409, "ids")]
     assert [node.ledger.describe(each).state for each in (step, plain)] == ["suspect"] * 2
     assert supplied_result(step, node.log) is None
+
+
+def test_resolving_a_step_twice_leads_to_its_run(node, command):
+    step = id_text(step_in_doubt(node))
+    command(in_doubt.resolve, [step], executed=True, reason="seen")
+    said = command(in_doubt.resolve, [step], executed=True, reason="seen")
+    assert ("step in doubt" in said, "oncekeeper why 1\n" in said) == (False, True)
+
+
+def test_why_of_a_restored_step_names_the_trust_until_it_is_given(node, command):
+    node.apply(*(RaiseVersion(version, ()) for version in range(node.ledger.version + 1, NEWEST + 1)))
+    node.apply(DoubtRuns(2_000))
+    step = id_text(step_in_doubt(node))
+    assert "until you run `oncekeeper workflow trust`" in command(task_commands.why, step)
+    command(commands.trust)
+    assert "workflow trust" not in command(task_commands.why, step)
+
+
+@pytest.mark.parametrize(
+    ("entry", "hint"), [(FAILURE, "workflow retry"), (e.RunEnded(1, e.Conclusion("failed")), "why")]
+)
+def test_a_retry_of_the_task_that_began_a_run_leads_to_the_run(node, call, loop, entry, hint):
+    assert loop.run(call.post("/v1/tasks", {"handler": "shop.flow", "body": {}})).body["ids"] == ["1"]
+    node.settle(node.join(), Ids(((1, 1),)), Result.DONE)
+    store(node, "1", entry)
+    answer = loop.run(call.post("/v1/tasks/1/retry", {}))
+    assert (answer.status, answer.body["outcome"], answer.body["state"]) == (409, "not dead", "executed")
+    assert answer.body["error"].endswith(f": oncekeeper {hint} 1")
+
+
+def test_the_timeline_says_until_only_of_a_time_limit(node, command):
+    taken = e.Receiving(1, "go", 0), e.Arrived("7", "go", e.NULL, 1_000), e.Took(1, "7")
+    store(node, "1", *taken, e.Receiving(2, "stop", 60_000), e.Blocked((2,)))
+    rows = [line.split()[3:] for line in command(commands.show, "1").splitlines() if " receive " in line]
+    assert rows == [
+        ["go", "received", "at", "1970-01-01T00:00:01Z"],
+        ["stop", "waiting", "until", "1970-01-01T00:01:00Z"],
+    ]

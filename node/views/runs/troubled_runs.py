@@ -19,12 +19,17 @@ from oncekeeper.node.views.task.texts import when
 from oncekeeper.runs.concerns import Concern
 from oncekeeper.runs.draft import LETTER_DELAY_MS
 from oncekeeper.runs.entries import RunSummary, summary_in
-from oncekeeper.runs.names import HALTED, letter_key
+from oncekeeper.runs.names import HALTED, is_born_before, letter_key
 from oncekeeper.text.words import counted
 
 NAMED_MAX = 10
 PAGES_MAX = 50
 """Among more runs than these pages hold, some may be missed here. Their dead letters are still listed."""
+_RESTORED = Need(
+    "runs",
+    "Runs of workflows are older than a restore, so each of their further steps is in doubt",
+    "Resolve the steps that had run as executed, until each run is where it was. Then: oncekeeper workflow trust",
+)
 
 
 class TroubledRuns(NamedTuple):
@@ -35,13 +40,25 @@ class TroubledRuns(NamedTuple):
 
 async def troubled_runs(node: RunsAtHand, now_ms: int) -> TroubledRuns:
     """Raises LogUnusable."""
-    found = [each async for each in _summaries(node) if _needs_person(node, each, now_ms)]
+    found = []
+    awaits_trust = False
+    async for each in _summaries(node):
+        if _needs_person(node, each, now_ms):
+            found.append(each)
+        awaits_trust |= _awaits_trust(node, each)
     found.sort(key=lambda each: each.at_ms)
     needs = [*map(_need, found[:NAMED_MAX])]
     if more := len(found[NAMED_MAX:]):
         title = f"{counted(more, 'more run has', 'more runs have')} failed or stopped"
         needs.append(Need("runs", title, count=more))
+    if awaits_trust:
+        needs.append(_RESTORED)
     return TroubledRuns(needs, sum(_has_letter(node, each) for each in found))
+
+
+def _awaits_trust(node: RunsAtHand, summary: RunSummary) -> bool:
+    doubt = node.ledger.run_doubt
+    return doubt.is_open and not summary.is_over and is_born_before(summary.opened.birth, doubt.before_ms)
 
 
 def _has_letter(node: RunsAtHand, summary: RunSummary) -> bool:

@@ -50,6 +50,7 @@ from oncekeeper.node.views.task.state import (
 from oncekeeper.node.views.task.task_facts import Facts, LogEntryRef, lead_of, with_lead
 from oncekeeper.node.views.task.value_of_task import value_of
 from oncekeeper.raft.ledger.absences import deadline_ms
+from oncekeeper.runs.names import is_of_older_run
 from oncekeeper.worker.messages import HandlerInfo
 
 LETTERS_SEARCHED = 200
@@ -142,6 +143,7 @@ async def _own_facts(node: NodeApi, task_id: TaskId, scan: bool) -> Facts:
     queue = facts.queue
     handler = facts.handler
     info = node.handlers.get(facts.handler)
+    run_doubt = node.ledger.run_doubt
     was_in_doubt = any(event.kind is EventKind.SUSPECTED for event in facts.events)
     return replace(
         facts,
@@ -151,6 +153,7 @@ async def _own_facts(node: NodeApi, task_id: TaskId, scan: bool) -> Facts:
         is_diskless=node.identity.diskless,
         no_container=node.identity.stands_in,
         awaited_recovery=recovery_in(node.local_status().notes) if node.identity.diskless else "",
+        awaits_trust=run_doubt.is_open and is_of_older_run(facts.key, run_doubt.before_ms),
         is_pulled=info is not None and info.kind == "pulled",
         expires_ms=info.expires_ms if info is not None else 0,
         expires_from_ms=node.ledger.values.expires_from_ms(task_id),

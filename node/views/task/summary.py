@@ -171,11 +171,13 @@ def _in_doubt(facts: Facts) -> Iterator[str]:
         else:
             yield _DECIDES.get(facts.on_doubt, "The handler's on_doubt will decide whether it runs again.")
         return
-    yield (
-        cause
-        if facts.on_doubt == "hold" or not now.held_reason
-        else f"{cause} Then {first_line(now.held_reason)}."
-    )
+    if facts.on_doubt != "hold" and now.held_reason:
+        cause += f" Then {first_line(now.held_reason)}."
+    if facts.awaits_trust:
+        cause += (
+            " Each further step of its run will be in doubt, too, until you run `oncekeeper workflow trust`."
+        )
+    yield cause
     executed = "--executed --result JSON" if run_of_step(facts.key) else "--executed"
     yield (
         f"Find out whether it took effect, then run: oncekeeper in-doubt resolve {id_text(facts.id)} {executed} "

@@ -64,6 +64,7 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
     is_diskless: bool = False
     no_container: bool = False  # none runs or answers, so the facts come from the database alone
     awaited_recovery: str = ""  # sentences, while no task starts because of it
+    awaits_trust: bool = False  # its run is older than a restore, and nobody has trusted the runs yet
     standing: TaskState  # in the ledger
     late_effect: LateEffect | None = None
     batch: TaskBatch | None = None  # the message, as a single task

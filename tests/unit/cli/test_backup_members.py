@@ -110,3 +110,12 @@ def test_the_last_time_of_the_lost_cluster_may_be_copied_from_why(
     monkeypatch.setattr(backup, "restore", restore := Mock(side_effect=ClusterError("enough")))
     assert run([*command, str(source.dir), "--dir", str(tmp_path / "data"), "--ran-until", typed]) == 1
     restore.assert_called_once_with(source.dir, tmp_path / "data", 1_780_000_000_012, "")
+
+
+def test_a_restore_names_the_command_that_runs_of_workflows_wait_for(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    source = backup_with_postgres(tmp_path, monkeypatch)
+    monkeypatch.setattr(backup, "restore", lambda *_: backup.verify(source.dir))
+    assert run(["backup", "restore", str(source.dir), "--dir", str(tmp_path / "data")]) == 0
+    assert "oncekeeper workflow trust" in capsys.readouterr().out

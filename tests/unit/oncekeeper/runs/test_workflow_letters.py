@@ -4,7 +4,7 @@ from contextlib import suppress
 
 import pytest
 
-from oncekeeper import App, GiveUp, StepFailed, workflows
+from oncekeeper import App, GiveUp, Refused, StepFailed, workflows
 from tests.support.workflow_shop import BookingShop, Shop, cancelled, letters
 
 
@@ -154,3 +154,15 @@ def test_the_letter_of_a_failed_clean_up_is_closed_when_a_retry_has_done_it(once
         if run.status() == "failed":
             run.retry()
     assert (run.status(), letters, oncekeeper_cluster.dead_letters()) == ("succeeded", [1, 1, 1, 0], {})
+
+
+def test_the_letter_of_a_run_that_has_undone_its_steps_cannot_be_retried(oncekeeper_cluster):
+    shop = BookingShop()
+    shop.broken = {"b"}
+    shop.workflow(lambda: [*map(shop.book, "ab")]).submit()
+    oncekeeper_cluster.run_until_idle()
+    (letter,) = oncekeeper_cluster.dead_letters()
+    with pytest.raises(Refused, match=r"cannot retry: .* oncekeeper task close"):
+        oncekeeper_cluster.retry(letter)
+    oncekeeper_cluster.client.close_letter(oncekeeper_cluster.describe(letter).id, "seen")
+    assert (letters(oncekeeper_cluster), shop.done) == ([], ["a", "undo A"])

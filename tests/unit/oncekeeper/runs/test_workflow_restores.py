@@ -11,6 +11,7 @@ from oncekeeper.chaos.testing.world import WorldAsNode, at_once
 from oncekeeper.node.cluster.restored import RestoreNote
 from oncekeeper.node.operations.trust_runs import trust_runs
 from oncekeeper.node.recovery.recovery import Recovery
+from oncekeeper.node.views.runs.troubled_runs import troubled_runs
 from oncekeeper.raft.ledger.commands import DoubtRuns
 from oncekeeper.workflows import receive
 from tests.support.workflow_shop import Shop
@@ -224,3 +225,37 @@ def test_a_step_that_is_claimed_just_before_the_trust_is_not_skipped(cluster, mo
     shop.workflow(lambda: step("charge")).submit()
     held(cluster)
     assert not trust(cluster)
+
+
+def test_attention_names_the_trust_only_while_a_restored_run_is_open_and_lacks_it(cluster, back_up):
+    def names_trust():
+        needs = at_once(troubled_runs(WorldAsNode(cluster._world), cluster._world.wall_ms)).needs
+        return ["oncekeeper workflow trust" in each.detail for each in needs]
+
+    flow = Shop().workflow(lambda: receive("go"))
+    first = flow.submit()
+    cluster.advance(5)
+    back_up()()
+    flow.submit()
+    assert names_trust() == [True]
+    first.send("go")
+    first.result()
+    assert names_trust() == []
+    back_up()()
+    assert names_trust() == [True]
+    trust(cluster)
+    assert names_trust() == []
+
+
+def test_a_restored_step_that_is_resolved_without_its_result_says_so(cluster, back_up):
+    shop = Shop()
+
+    @shop.app.task
+    def pay() -> str:
+        return "paid"
+
+    run = restored_after_its_steps(cluster, back_up, shop, pay)
+    cluster._world.attempts.clear()  # as if the nodes' histories were lost, too
+    cluster.resolve(held(cluster), executed=True)
+    cluster.advance(30)
+    assert "is not known (it was resolved without one, " in run.info()["error"]

@@ -102,8 +102,7 @@ def test_a_lost_result_stops_the_run_until_it_is_supplied(oncekeeper_cluster, sh
     assert "--result JSON" in next(iter(oncekeeper_cluster.dead_letters().values()))
     with pytest.raises(Refused, match="result: is needed"):
         run.retry()
-    run.retry(result=5)
-    oncekeeper_cluster.run()
-    assert "does not fit its type" in run.info()["error"]
+    with pytest.raises(Refused, match=r"does not fit the type that shop\.do returns: Expected str"):
+        run.retry(result=5)
     run.retry(result="X")
     assert (run.result(), shop.done) == ("XB", ["mute", "b"])

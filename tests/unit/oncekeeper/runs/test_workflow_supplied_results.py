@@ -121,6 +121,9 @@ def test_a_result_that_no_worker_could_check_can_be_given_again(cluster, shop, m
     monkeypatch.setattr(WorldAsNode, "result_refusal", no_answer)
     run, step, _ = step_in_doubt(cluster, shop)
     cluster.resolve(step, executed=True, result=7)
+    run.retry(result=8, step=step_in(letters(cluster)))
+    cluster.run_until_idle()
+    assert "does not fit its type" in run.info()["error"]
     run.retry(result="seven", step=step_in(letters(cluster)))
     assert (run.result(), shop.done) == (["seven", "B"], ["a", "b"])
 
@@ -170,3 +173,15 @@ def test_a_task_that_a_run_has_submitted_with_a_key_needs_no_result(cluster, sho
     (task,) = cluster.in_doubt()
     with pytest.raises(Refused, match=r"run \w+ has submitted it with a key .* Resolve it without a result"):
         cluster.resolve(task, executed=True, result="paid")
+
+
+def test_a_failed_undo_is_marked_as_done_with_null_whatever_it_returns(cluster, shop):
+    @shop.do.undo
+    def refund(text: str) -> str:
+        raise GiveUp("the bank is closed")
+
+    shop.broken = {"b"}
+    run = shop.workflow(lambda: [shop.do("a"), shop.do("b")]).submit()
+    run.retry(result=None, step=step_in(letters(cluster)))
+    cluster.run_until_idle()
+    assert run.info()["is_over"]
