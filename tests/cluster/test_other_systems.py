@@ -292,7 +292,9 @@ from oncekeeper.cli.program import COMMANDS, run
 assert run(["--help"]) == 0
 print("refused:", *(name for name in sorted(COMMANDS) if run([name, "--help"])))
 """
-    refused = "backup certs cluster config console dev logs node worker" if system == WINDOWS else "worker"
+    refused = (
+        "backup certs cluster config console dev logs node " if system == WINDOWS else ""
+    ) + "run worker"
     assert machine.python(each_command).splitlines()[-1] == f"refused: {refused}"
     instead = "WSL" if system == WINDOWS else "`oncekeeper dev`"
     sentence = f"error: a node needs Linux: on this system, use {instead} or a container\n"
