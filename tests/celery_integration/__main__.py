@@ -1,11 +1,10 @@
 """Runs Celery's integration tests. Fails if one passes only on Redis, unless the manual names it with the reason.
 
-    redis        Celery's worker, with Redis as its broker
-    oncekeeper   the same, with oncekeeper://
+    oncekeeper   Celery's worker, with oncekeeper:// as its broker
     hosted       only the tests of the canvas, whose tasks run on a node
 
-Redis always has the results. The outcomes are kept, so one side can run again alone. The tests mostly wait, so they
-run in several parts at once, each with its own Redis and its own node.
+Those that have not passed then run with Redis as the broker. Redis always has the results. The tests mostly wait,
+so they run in several parts at once, each with its own Redis and its own node.
 """
 
 from __future__ import annotations
@@ -18,6 +17,7 @@ import subprocess
 import sys
 import tempfile
 from collections import Counter
+from collections.abc import Collection
 from contextlib import ExitStack
 from fnmatch import fnmatchcase
 from pathlib import Path
@@ -28,7 +28,7 @@ from tests.support.places import ALONE
 from tests.support.programs import ROOT, run_program, tool
 from tests.support.redis_server import redis_server
 
-SIDES = {"redis": "t/integration", "oncekeeper": "t/integration", "hosted": "t/integration/test_canvas.py"}
+SIDES = {"oncekeeper": "t/integration", "hosted": "t/integration/test_canvas.py"}
 REPORTS = ROOT / "build" / "celery-tests"
 PLUGINS = "celery.contrib.pytest tests.celery_integration.plugin no:cacheprovider no:django no:oncekeeper"
 
@@ -46,6 +46,7 @@ def prepare(side: str, source: str, undo: ExitStack) -> dict[str, str]:
         "WORKER_LOGLEVEL": "INFO",  # some tests read the log
         "ONCE_TEST_SIDE": side,
         "ONCE_TEST_OUTCOMES": str(REPORTS / f"{side}.jsonl"),
+        "ONCE_TEST_LEFT_OUT": str(REPORTS / "left-out.json"),
         "PATH": os.pathsep.join((str(Path(sys.executable).parent), os.environ["PATH"])),
         "PYTHONPATH": os.pathsep.join((source, str(ROOT))),
     }
@@ -62,9 +63,11 @@ def prepare(side: str, source: str, undo: ExitStack) -> dict[str, str]:
     return env
 
 
-def run(side: str, parts: int) -> None:
+def run(side: str, tests: str, parts: int, left_out: Collection[str] = ()) -> None:
+    (REPORTS / f"{side}.jsonl").write_text("")
+    (REPORTS / "left-out.json").write_text(json.dumps(list(left_out)))
     source = tool("get-celery-source")
-    command = [sys.executable, "-m", "pytest", "-v", "--tb=short", "--timeout=300", SIDES[side]]
+    command = [sys.executable, "-m", "pytest", "-v", "--tb=short", "--timeout=300", tests]
     command += (f"-p{each}" for each in PLUGINS.split())
     with ExitStack() as undo:
         for part, env in enumerate([prepare(side, source, undo) for _ in range(parts)]):
@@ -87,9 +90,24 @@ def missed(side: str) -> list[str]:
     wanted = [
         name for name, each in outcomes("redis").items() if each == "passed" and name.startswith(SIDES[side])
     ]
-    assert wanted, "no test has passed on Redis"
     others = (name for name in wanted if found.get(name) != "passed")
     return [name for name in others if not any(fnmatchcase(name, each) for each in excused)]
+
+
+def judge(sides: list[str], parts: int) -> int:
+    """Tries on Redis each test that has not passed on all of its sides, and prints the result."""
+    found = {side: outcomes(side) for side in sides}
+    passed = [
+        name
+        for name in set().union(*found.values())
+        if all(found[side].get(name) == "passed" for side in sides if name.startswith(SIDES[side]))
+    ]
+    run("redis", min((SIDES[side] for side in sides), key=len), parts, passed)
+    # Some tests are skipped on every broker, so without an outcome, Redis' side has not worked.
+    assert outcomes("redis"), f"no test has run on Redis; see {REPORTS}"
+    for side in sides:
+        print(f"{side}: {dict(Counter(found[side].values()))}", *missed(side), sep="\n  MISSED ")
+    return int(not passed or any(map(missed, sides)))
 
 
 def main() -> int:
@@ -99,13 +117,9 @@ def main() -> int:
     given = parser.parse_args()
     REPORTS.mkdir(parents=True, exist_ok=True)
     print(f"This takes some minutes. The output of the tests goes to {REPORTS}", flush=True)
-    for side in (sides := given.side or SIDES):
-        (REPORTS / f"{side}.jsonl").write_text("")
-        run(side, given.parts)
-        print(
-            f"{side}: {dict(Counter(outcomes(side).values()))}", *missed(side), sep="\n  MISSED ", flush=True
-        )
-    return int(any(map(missed, sides)))
+    for side in (sides := given.side or list(SIDES)):
+        run(side, SIDES[side], given.parts)
+    return judge(sides, given.parts)
 
 
 if __name__ == "__main__":

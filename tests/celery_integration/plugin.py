@@ -3,6 +3,7 @@
 import json
 import os
 from contextlib import nullcontext
+from pathlib import Path
 
 from celery.contrib.testing import worker
 
@@ -20,7 +21,10 @@ def pytest_ignore_collect(collection_path):
 
 def pytest_collection_modifyitems(items):
     part, parts = map(int, os.environ["ONCE_TEST_PART"].split("/"))
-    items[:] = [each for each in items if each.name not in NOT_RUN][part::parts]
+    left_out = set(json.loads(Path(os.environ["ONCE_TEST_LEFT_OUT"]).read_text()))
+    items[:] = [each for each in items if each.name not in NOT_RUN and each.nodeid not in left_out][
+        part::parts
+    ]
 
 
 def pytest_runtest_logreport(report):
