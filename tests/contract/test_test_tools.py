@@ -47,6 +47,11 @@ def test_nightly_goes_on_after_a_failure_and_later_runs_only_what_has_not_passed
     assert (tmp_path / "ran").read_text().split() == ["first", "second", "third", "second"]
 
 
+def test_a_part_that_needs_the_machine_runs_after_all_others_have_ended(tmp_path):
+    parts = {"alone": "test -f other", "other": "touch other"}
+    assert run_parts(parts, tmp_path / "results", tmp_path, jobs=1, alone={"alone"}) == []
+
+
 def test_each_failure_of_a_search_becomes_a_part_of_nightly_once(tmp_path, monkeypatch):
     kept = tmp_path / "failed_before.txt"
     kept.write_text("# A comment\nknown\n")

@@ -17,6 +17,8 @@ NIGHTLY = "nightly and not search"
 FILES_ON_ONE_BROKER = 4
 ONLY_COMPUTE = "tests/property/", "tests/chaos/test_simulation.py", "tests/chaos/test_generations.py"
 """These may wait long for a processor, and no clock matters to them. So they have no time limit."""
+ALONE = ("celery-tests",)
+"""It starts five workers of its own, and Celery's tests have time limits that a busy machine misses."""
 ON_OLDEST_KAFKA = "group opening rights rights_contract rights_delayed"
 ON_OTHER_POSTGRES = (
     f"{PYTEST} -m 'not search' -k 'not direct' tests/contract/test_log_postgresql.py "

@@ -9,6 +9,7 @@ import subprocess
 import sys
 import threading
 import time
+from collections.abc import Container
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -84,8 +85,12 @@ def has_passed(folder: Path, name: str) -> bool:
     return (folder / f"{name}.passed").exists()
 
 
-def run_parts(parts: dict[str, str], folder: Path, tree: Path, jobs: int) -> list[str]:
-    """Runs the parts that have not passed, also after one has failed. Returns the names of those that failed."""
+def run_parts(
+    parts: dict[str, str], folder: Path, tree: Path, jobs: int, alone: Container[str] = ()
+) -> list[str]:
+    """Runs the parts that have not passed, also after one has failed. Returns the names of those that failed.
+
+    The parts in ``alone`` run last, with nothing beside them."""
     runner = Runner(folder, tree, jobs)
 
     def run(name: str) -> None:
@@ -96,5 +101,8 @@ def run_parts(parts: dict[str, str], folder: Path, tree: Path, jobs: int) -> lis
     print(f"{len(parts) - len(left)} of {len(parts)} parts have passed before", flush=True)
     # Ctrl-C reaches the running parts by itself, and ``map`` then cancels those that wait.
     with ThreadPoolExecutor(jobs) as pool:
-        list(pool.map(run, left))
+        list(pool.map(run, [name for name in left if name not in alone]))
+    for name in left:
+        if name in alone:
+            run(name)
     return [name for name in left if not has_passed(folder, name)]
