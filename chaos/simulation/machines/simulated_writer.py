@@ -128,6 +128,11 @@ class SimulatedWriter:
     def commit_group(self, batches: Sequence[TaskBatch]) -> frozenset[str]:
         return self._world.log.commit_group(batches)
 
+    def append_singles(self, batches: Sequence[TaskBatch]) -> tuple[list[Appended], set[TaskId]]:
+        stored = self.append_new(batches)
+        self._world.judge.reached.add("single submits share a commit")
+        return stored
+
     def append_new(self, batches: Sequence[TaskBatch]) -> tuple[list[Appended], set[TaskId]]:
         world = self._world
         fails = self._has_trouble(2) or self.random.random() < world.log_fails
