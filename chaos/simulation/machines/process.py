@@ -27,7 +27,7 @@ from oncekeeper.node.cluster.locks import Locked
 from oncekeeper.node.cluster.roster import Roster, members_of
 from oncekeeper.node.cluster.supervisor import EXIT_BAD_CONFIG
 from oncekeeper.node.effects.wake import NobodyWakes
-from oncekeeper.node.leader.schedule_firer import ScheduleFirer
+from oncekeeper.node.leader.schedule_firer import Append, ScheduleFirer
 from oncekeeper.node.mode import RaftMode
 from oncekeeper.node.node import Node
 from oncekeeper.node.pools.events import PoolSettings, WorkerStartError
@@ -323,12 +323,24 @@ def watch_schedules(process: Process, driver: ScheduleFirer) -> None:
     due = driver._due
     propose = driver._propose
     append = driver._append
+    fire_for_recovery = driver.fire_for_recovery
     looked_ms = 0
 
     async def looking() -> list[c.Fire]:
         nonlocal looked_ms
         looked_ms = process.machine.clock.wall_ms()
         return await due()
+
+    async def recovering(until_ms: int, store: Append) -> None:
+        # A recovery fires with a copy of the driver, which calls ``proposing``, but not ``looking``.
+        nonlocal looked_ms
+        looked_ms = min(until_ms, process.machine.clock.wall_ms())
+
+        async def storing(batches: Sequence[TaskBatch]) -> object:
+            world.judge.reached.add("a recovery fires a schedule")
+            return await store(batches)
+
+        await fire_for_recovery(until_ms, storing)
 
     async def proposing(commands: tuple[c.Command, ...]) -> tuple[c.Answer, ...]:
         world.judge.timetables.proposing(process.name, commands, looked_ms)
@@ -339,6 +351,7 @@ def watch_schedules(process: Process, driver: ScheduleFirer) -> None:
         world.happened("schedule: append", process)
         return await append(batches)
 
+    driver.fire_for_recovery = recovering  # type: ignore[method-assign, assignment]
     driver._propose = proposing
     driver._append = appending
     driver._due = looking  # type: ignore[method-assign]
