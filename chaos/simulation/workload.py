@@ -113,7 +113,9 @@ def overlap_of(when: str, catch_up: str) -> str:
     return "skip" if is_short and catch_up != "all" else "allow"
 
 
-def with_values(handlers: tuple[HandlerInfo, ...], seed: int, only_ordered: bool) -> tuple[HandlerInfo, ...]:
+def with_values(
+    handlers: tuple[HandlerInfo, ...], seed: int, only_ordered: bool, only_handler: str
+) -> tuple[HandlerInfo, ...]:
     """Returns the handlers, and a few more that have rules for values."""
     draw = random.Random(f"rules {seed}")
 
@@ -145,6 +147,8 @@ def with_values(handlers: tuple[HandlerInfo, ...], seed: int, only_ordered: bool
     )
     chosen = groups[:2] if only_ordered else draw.sample(groups, draw.choice((1, 2, 3)))
     rules = {name: rule for group in chosen for name, rule in group.items()}
+    if only_handler:
+        rules = {only_handler: next(group[only_handler] for group in groups if only_handler in group)}
     # In some runs a handler also has a limit for all values together.
     shared = {"queues": handlers[0].queues, "concurrency": draw.choice((0, 0, 0, 2))}
     shared["expires_ms"] = draw.choice((0, 0, 0, 1500))

@@ -109,6 +109,10 @@ class RunOptions:
     values: bool = False
     """Tasks with rules for their values are submitted. Without this option that happens in three of 19 seeds."""
 
+    only_rule_of: str = ""
+    """With ``values``: only this handler has a rule. It gets many tasks with two values, and no deploy changes its
+    rule. So a bug in one kind of rule shows in most seeds."""
+
     workers: int = 0
     """The number of remote workers. Without this option, three of 17 seeds have one to three."""
 
@@ -179,8 +183,8 @@ class World:
         self.log = MemoryLog(PARTITIONS, lambda: EPOCH_MS + int(self.scheduler.now * 1000))
         self.database = SimulatedDatabase(self.scheduler, lambda: EPOCH_MS + int(self.scheduler.now * 1000))
         """Its clock is far behind those of the machines."""
-        self.burst_ids: set[TaskId] = set()
-        """The tasks of chaos/simulation/users/burster.py. Each is a row of its own in the log."""
+        self.burst_handlers: dict[TaskId, str] = {}
+        """The tasks of chaos/simulation/users/burster.py, with their handlers. Each has its own row in the log."""
         self.restored_ms = 0
         """When the whole cluster was restored from a backup; 0 again after it has recovered."""
         self.restorer: NodeIncarnation | None = None
@@ -255,7 +259,9 @@ class World:
         elif seed % 2 == 0 and not self.upgrades and not options.long_lives:  # older releases know no limits
             self.handlers = with_limits(seed)
         if options.has_values(seed):
-            self.handlers = with_values(self.handlers, seed, options.fault == LINE_IS_CUT)
+            self.handlers = with_values(
+                self.handlers, seed, options.fault == LINE_IS_CUT, options.only_rule_of
+            )
         self.rules = {info.name: rule for info in self.handlers if (rule := parse_rule(info.per))}
         """The rules for values by which the run is judged. Before or after a deploy, the code has other ones."""
         self.has_flows = False
@@ -351,7 +357,10 @@ class World:
         if node in self.served:  # clients submit nothing to its queue
             text = f"{id_text(task_id)} starts on {node}, which does not serve its queue"
             self.judge.violated(12, text, task_id)
-        if len(work.bodies) > 1 and task_id in self.burst_ids:
+        if (own := self.burst_handlers.get(task_id, work.handler)) != work.handler:
+            text = f"{id_text(task_id)} was submitted for {own}, and starts as a task of {work.handler}"
+            self.judge.violated(2, text, task_id)
+        if len(work.bodies) > 1 and task_id in self.burst_handlers:
             self.judge.reached.add("single submits joined")
         self.happened("start" if node in self.clocks else "remote start", node, work)
 

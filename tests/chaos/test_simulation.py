@@ -41,7 +41,6 @@ FIRST = {
     "a-loan-is-an-end": 3,
     "absence-is-proof": 3,
     "acknowledged-during-the-sync": 3,
-    "answered-before-the-commit": 1,
     "barrier-lies": 5,
     "blocked-unseen": 1,
     "bloom-is-proof": 1,
@@ -51,6 +50,8 @@ FIRST = {
     "check-not-asked": 3,
     "children-ignored": 28,
     "children-not-listed": 2,
+    "copied-journals-believed": 10,
+    "dead-holds-nothing-back": 1,
     "debounce-not-awaited": 1,
     "due-time-looked-at-once": 6,
     "failed-handler-submits": 1,
@@ -60,6 +61,7 @@ FIRST = {
     "guests-are-not-claimed": 1,
     "handler-submits-again": 50,
     "held-is-granted": 4,
+    "holder-waits-again": 6,
     "joined-passes-its-neighbours": 2,
     "late-work-is-taken": 1,
     "leads-not-listed": 2,
@@ -67,24 +69,31 @@ FIRST = {
     "limit-per-claim": 6,
     "links-ignored": 1,
     "merged-into-a-stopped-task": 1,
+    "message-has-the-last-word": 2,
     "no-vote-of-two": 1,
     "no-window": 1,
     "old-rule-stays": 51,
     "recovery-outruns-workers": 1,
-    "retry-answered-early": 7,
-    "second-try-has-the-last-word": 1,
+    "removed-still-votes": 14,
+    "retry-answered-early": 1,
+    "ruled-has-started": 5,
+    "runs-after-its-grace": 2,
+    "second-try-has-the-last-word": 8,
     "settle-without-fence": 1,
     "settled-tasks-take-room": 1,
     "silence-counted-on": 1,
     "slow-line-takes-all-room": 1,
     "snapshot-without-retries": 19,
+    "stale-sweep": 6,
     "stored-lines-not-found": 1,
+    "sweeper-drops-first": 2,
     "testimony-twice": 1,
     "unclaimed-so-ended": 1,
     "unfinished-is-waiting": 1,
     "workers-die-with-their-node": 1,
     "works-after-its-lease": 1,
     "writer-knows-too-much": 7,
+    "wrong-life-testifies": 22,
 }
 """Which seed finds a planted bug at present, if one above 0 is known."""
 
@@ -148,6 +157,7 @@ RUNS = {
         RunOptions(writer=True),
         6,
         {"the writer dies before its commit", "the writer dies before an answer", "the writer is late"}
+        | {"single submits share a commit"}
         | {
             f"shared submit: {told}"
             for told in ("known key", "new or known key", "KeyConflict", "UnknownAppend")
@@ -160,6 +170,11 @@ RUNS = {
     "hundreds of requests wait for peers that stall": (RunOptions(fault="crowd"), 2, {"crowd is answered"}),
     "many remote workers come and go": (RunOptions(workers=12), 2, {"LeaseOpened"}),
     "firing is cut short": (RunOptions(fault="firing is cut short"), 3, {"firing: all", "firing: latest"}),
+    "a cluster with schedules is restored": (
+        RunOptions(overlaps=True, fault="cluster restored"),
+        2,
+        {"a recovery fires a schedule"},
+    ),
     "clocks leap under schedules": (
         RunOptions(overlaps=True, fault="wall clock"),
         4,

@@ -20,7 +20,7 @@ def deploy_rules(world: World, agents: SimulatedAgents, seed: int) -> None:
     """In some runs, new code adds, removes or relaxes the rules. Nodes and workers get it one by one."""
     draw = Random(f"deploy {seed}")
     change = draw.choice(("adds", "removes", "relaxes", *[""] * 6))
-    if not change or world.options.long_lives:
+    if not change or world.options.long_lives or world.options.only_rule_of:
         return
     world.deploys_rules = True
     judged = {name: rule.text for name, rule in world.rules.items()}

@@ -12,6 +12,7 @@ import errno
 import oncekeeper.node.coordinator.waiting.delays
 from oncekeeper.chaos.recording import events as h
 from oncekeeper.chaos.simulation.faults.aimed_at_clocks import AimedAtClocks
+from oncekeeper.chaos.simulation.faults.aimed_at_letters import LETTERS_FOR_S, AimedAtLetters
 from oncekeeper.chaos.simulation.faults.aimed_faults import AimedFaults
 from oncekeeper.chaos.simulation.faults.pauses import Pauses
 from oncekeeper.chaos.simulation.faults.slowness import SLOW_FOR_S, Slowness
@@ -33,7 +34,7 @@ PAUSE_S = 10.0
 STEPS = CRASH_STEPS + DELAY_STEPS + SCHEDULE_STEPS
 
 
-class RandomFaults(AimedFaults, AimedAtClocks, Pauses, Slowness):
+class RandomFaults(AimedFaults, AimedAtClocks, AimedAtLetters, Pauses, Slowness):
     def __init__(self, world: World, nodes: SimulatedNodes, agents: SimulatedAgents) -> None:
         super().__init__(world, nodes, agents)
         world.healed_s = 2.0 + 1.5 * world.random.random()
@@ -69,6 +70,7 @@ class RandomFaults(AimedFaults, AimedAtClocks, Pauses, Slowness):
             **self.aimed_at_evidence(),
             **self.aimed_at_times(),
             **self.aimed_at_workers(),
+            **self.aimed_at_letters(),
             **self.pauses(),
         }
         if world.options.diskless:
@@ -85,6 +87,7 @@ class RandomFaults(AimedFaults, AimedAtClocks, Pauses, Slowness):
             super().needs_s(name)
             or self.remote_needs_s(name)
             or self.pause_needs_s(name)
+            or LETTERS_FOR_S.get(name, 0.0)
             or SLOW_FOR_S.get(name, 0.0)
         )
 

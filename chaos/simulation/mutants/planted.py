@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from oncekeeper.chaos.simulation.faults.aimed_at_letters import LAGGING_RETRY, POWER_AFTER_LETTERS
 from oncekeeper.chaos.simulation.faults.aimed_at_workers import (
     LATE_CLAIM,
     LATE_WORK,
@@ -240,11 +241,13 @@ PLANTS = (
         "no-fsync",
         "the journal writes a batch and does not sync it",
         edit(Segments, "append", "self._file.fdatasync()", "pass"),
+        {"fault": "power loss of all"},
     ),
     Plant(
         "due-time-ignored",
         "a delayed task is run at once",
         edit(Intake, "_route_first", "if wait_ms > 0:", "if False:"),
+        CUT_RESCHEDULE,
     ),
     Plant(
         "never-loaded",
@@ -461,8 +464,11 @@ PLANTS = (
         edit(
             LibraryCore,
             "tick",
-            "self._stands = stands",
-            "self.log.persist_sync_point()\nself._stands = stands or self.election_deadline < self.clock()",
+            "if not stands and",
+            "began = self.clock()\n"
+            "self.log.persist_sync_point()\n"
+            "stands = stands or (not self.is_leader and began <= self.election_deadline < self.clock())\n"
+            "if not stands and",
         ),
         {"fault": DISK_STALLS},
     ),
@@ -518,7 +524,7 @@ PLANTS = (
         "dead-is-for-good",
         "a node skips tasks that its ledger calls dead, although its ledger may be old",
         edit(Intake, "sort", "if span.outcome in _NOT_FINAL:", "if False:"),
-        {"fault": "slow links"},
+        {"fault": LAGGING_RETRY},
     ),
     Plant(
         "stale-sweep",
@@ -530,7 +536,7 @@ PLANTS = (
             edit(Wiring, "_replica_status", "self.guard.is_admitted", "not self.is_restored"),
             edit(task_requeuer.TaskRequeuer, "all", "self._log.run,", "self._log._log.run,"),
         ),
-        {"fault": "power loss of all"},
+        {"fault": POWER_AFTER_LETTERS},
     ),
     Plant(
         "failed-node-lingers",

@@ -20,9 +20,16 @@ from oncekeeper.raft.ledger import queues, value_table, values
 from oncekeeper.raft.ledger.recent_starts import RecentStarts
 from oncekeeper.raft.ledger.value_table import ValueTable
 
+# For each kind of rule: a handler that has it (chaos/simulation/workload.py).
+ORDERED = "debit"
+ORDERED_AND_HELD = "credit"  # a person decides its doubts, in any order
+UNIQUE = "index"
+UNFINISHED = "refresh"
+DEBOUNCED = "save"
 
-def _plant(name: str, what: str, put_in: PutIn) -> Plant:
-    return Plant(name, what, put_in, {"values": True})
+
+def _plant(name: str, what: str, put_in: PutIn, only_rule_of: str = "") -> Plant:
+    return Plant(name, what, put_in, {"values": True, "only_rule_of": only_rule_of})
 
 
 _IN_LEDGER = (
@@ -30,21 +37,25 @@ _IN_LEDGER = (
         "retry-loses-its-turn",
         "an ordered task gives up its permit when it fails",
         edit(value_table, "_keeps_permit", "if rule.ordered or rule.merges:", "if rule.merges:"),
+        ORDERED,
     ),
     _plant(
         "dead-holds-nothing-back",
         'a dead letter gives up its permit, also with if_dead="wait"',
         edit(value_table, "_keeps_permit", 'rule.if_dead == "wait"', "False"),
+        ORDERED,
     ),
     _plant(
         "dead-always-holds-back",
         'a dead letter keeps its permit, also with if_dead="run"',
         edit(value_table, "_keeps_permit", 'rule.if_dead == "wait"', "True"),
+        ORDERED,
     ),
     _plant(
         "one-more-of-a-value",
         "a claim is granted although as many tasks of its value run as may",
         edit(ValueTable, "wait_ms", "rule.at_once <= value.running", "rule.at_once < value.running"),
+        UNIQUE,  # only a rule that merges gives more permits than its limit
     ),
     _plant(
         "starts-of-values-forgotten",
@@ -55,6 +66,7 @@ _IN_LEDGER = (
         "merged-into-a-running-task",
         "a submit is merged into a task that has started already",
         edit(ValueTable, "_claim", 'permit.rule.unique != "unfinished"', "False"),
+        UNIQUE,
     ),
     _plant(
         "unfinished-is-waiting",
@@ -65,11 +77,13 @@ _IN_LEDGER = (
         "debounce-keeps-the-first",
         "a debounced task is never replaced by a newer one",
         edit(values, "_merge", "and is_newer", "and False"),
+        DEBOUNCED,
     ),
     _plant(
         "debounce-overtakes-a-retry",
         "a debounced task starts while the one before it waits for a retry",
-        edit(ValueTable, "wait_ms", "if rule.debounce_ms or ", "if "),
+        edit(ValueTable, "wait_ms", "if rule.debounce_ms or ", "if not rule.debounce_ms and "),
+        DEBOUNCED,
     ),
     _plant(
         "merged-into-a-stopped-task",
@@ -80,11 +94,13 @@ _IN_LEDGER = (
         "successor-swallowed",
         "a unique task is merged into the task whose handler has submitted it",
         edit(values, "_must_run_itself", "other.was_claimed and", "False and"),
+        UNFINISHED,
     ),
     _plant(
         "older-arguments-run-last",
         "a debounced task that has waited, or was retried, runs after a newer one",
         returns(values, "_is_late", False),
+        DEBOUNCED,
     ),
     _plant(
         "old-rule-stays",
@@ -97,6 +113,7 @@ _IN_COORDINATOR = (
         "holder-waits-again",
         "a task that has its turn waits again for a retried task, which waits for the turn",
         edit(Intake, "line_up", "if has_permit or not", "if not"),
+        ORDERED,
     ),
     _plant(
         "carried-rule-ignored",
@@ -107,6 +124,7 @@ _IN_COORDINATOR = (
         "retry-answered-early",
         "a retry is answered before its task is in the line again",
         returns(cancel_and_retry, "_until_in_line", None),
+        ORDERED,
     ),
     _plant(
         "stored-line-overtaken",
@@ -146,7 +164,7 @@ _IN_COORDINATOR = (
         "recovery-forgets-the-order",
         "after a recovery, ordered tasks run in the order in which their doubts are decided",
         edit(Intake, "_suspects_with_turn", "not rule.keeps_order", "True"),
-        {"values": True, "fault": "cluster restored"},
+        {"values": True, "fault": "cluster restored", "only_rule_of": ORDERED_AND_HELD},
     ),
     _plant(
         "strays-not-awaited",
@@ -172,6 +190,7 @@ _IN_COORDINATOR = (
         "offsets-left-out",
         "a node does not tell the ledger which of two debounced tasks is newer",
         edit(Admitting, "command", "[offset for offset", "[0 for offset"),
+        DEBOUNCED,
     ),
     _plant(
         "debounce-not-awaited",
@@ -190,7 +209,7 @@ _IN_FLOWS = (
         "leads-not-asked",
         "the walk of a flow does not ask the ledger into which task another was merged",
         edit(FlowWalk, "round", "ledger.leads_of(wanted)", "[]"),
-        {"values": True, "dependents": True},
+        {"values": True, "dependents": True, "only_rule_of": UNIQUE},
     ),
     Plant(
         "leads-not-listed",

@@ -54,10 +54,10 @@ class Burster(SimulatedUser):
             name = names[draw.random() < 0.2]
             row = TaskBatch(handler=name, ids=ids_of([task_id]), bodies=(b"{}",), submitted_ms=wall_ms)
             rows.append((partition, self.clients.with_priority(row)))
+            world.burst_handlers[task_id] = name
             judge.note("client", "SUBMIT", task_id, name)
             judge.history.submit(row.ids, POLICY[name], acknowledged=True, t_ns=judge.t_ns)
         if draw.random() < 0.3:
             rows.append(draw.choice(rows))
-        world.burst_ids.update(ids)
         world.seen_appended(lambda: world.log.append_to(rows))
         world.wake(frozenset({partition}))

@@ -49,6 +49,9 @@ class Customers:
         self._unmarked = draw.choice((0.0, 0.0, 0.2, 0.6))
         self._waiting = draw.choice((0.0, 0.15, 0.4))
         self._tasks_max = draw.choice(TASKS)
+        if world.options.only_rule_of:
+            self._values = 2
+            self._tasks_max = max(TASKS)
         self._queues: tuple[str, ...] = draw.choice((("default",), ("default", QUEUE)))
         if world.options.has_partner(seed):
             self._queues += (PARTNER_QUEUE,)
