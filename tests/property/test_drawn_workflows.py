@@ -147,7 +147,8 @@ class Trouble:
         self.rival._evict(everything=True)
 
 
-def faults_of(seed, day_s, folder, monkeypatch):
+def faults_of(seed, day_s, folder, monkeypatch, program=None):
+    """Plays drawn programs, or this one as a plain and as an async workflow."""
     (folder := folder / str(seed)).mkdir()
     monkeypatch.setenv(drawn.FOLDER, str(folder))
     monkeypatch.setitem(drawn.CODE, "version", "first")
@@ -156,7 +157,9 @@ def faults_of(seed, day_s, folder, monkeypatch):
         InMemoryCluster(deterministic=False) as cluster,
         closing(Trouble(cluster, seed, monkeypatch)) as trouble,
     ):
-        trials = [drawn.Trial(RUNS * seed + number, day_s) for number in range(RUNS)]
+        trials = [
+            drawn.Trial(RUNS * seed + number, day_s, program) for number in range(2 if program else RUNS)
+        ]
         chance = trouble.chance
         calm = 0
         for turn in range(400):
@@ -226,6 +229,13 @@ PLANTS = {
     "a step that is submitted again is new": edit(Draft, "repair", "history = self.history", NEW_TRY),
 }
 
+PROGRAMS = {
+    "a message that comes again counts again": [[["message"], ["step", "works"]] * 5],
+    # Each step waits for a retry by hand. So the history has only steps when the code that does not fit comes.
+    "other code is taken for the old": [[["step", "mended"]] * 12],
+    "items that come again are stored again": [[["emit"]] * 4],
+}
+"""For the planted bugs that few drawn programs show: a program that does."""
 FIRST = {}
 """Which seed finds a planted bug at present, if it is not the first one that is tried."""
 QUICK = "a half stored write is not mended", "an alarm rings too early"
@@ -238,7 +248,7 @@ QUICK = "a half stored write is not mended", "an alarm rings too early"
 def test_a_planted_bug_is_found(name, tmp_path, monkeypatch):
     def finds(seed):
         try:
-            return faults_of(seed, 600, tmp_path, monkeypatch)
+            return faults_of(seed, 600, tmp_path, monkeypatch, PROGRAMS.get(name))
         except LogUnusable as error:
             return "the log is damaged" in str(error)
         except EndlessTurns:
@@ -246,4 +256,7 @@ def test_a_planted_bug_is_found(name, tmp_path, monkeypatch):
 
     # With odd seeds, pages and tasks are stored apart, and workers report no steps.
     with PLANTS[name]():
-        seed_that_finds(finds, range(0 if "guard" in name else 1, 40, 2), FIRST.get(name))
+        seed = seed_that_finds(finds, range(0 if "guard" in name else 1, 40, 2), FIRST.get(name))
+    if name in PROGRAMS:  # no other test plays it without the bug
+        (folder := tmp_path / "without the bug").mkdir()
+        assert faults_of(seed, 600, folder, monkeypatch, PROGRAMS[name]) == []

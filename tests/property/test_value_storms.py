@@ -31,7 +31,6 @@ PLANTS = {
         "stored-tail-forgotten",
         "tail-overtaken",
         "reservation-ignored",
-        "absent-task-overtaken",
         "strays-not-awaited",
     )
 } | {
@@ -121,6 +120,26 @@ def test_a_retried_task_is_not_overtaken_because_a_replica_still_shows_its_permi
     node.do_only("Read", "LoadLines", "propose")
     storm.calm_down()
     assert [task_id for task_id, _ in storm.started] == [first, second]
+
+
+def test_a_retried_task_is_not_overtaken_while_its_node_asks_whether_it_is_still_cancelled():
+    def retry_and_submit():
+        storm, node, put = one_value("order behind dead letters")
+        node.feed(m.Assigned({}))
+        first = put()
+        storm.propose((Cancel(ids_of([first]), "a person"),))
+        node.apply_all()
+        storm.revive(first)
+        second = put()
+        node.assign()
+        node.do_only("Read", "LoadLines", "propose")
+        storm.calm_down()
+        assert [task_id for task_id, _ in storm.started] == [first, second]
+
+    retry_and_submit()
+    # The storms hardly ever find this bug: they do not judge the order of a task that was cancelled and retried.
+    with BY_NAME["absent-task-overtaken"].put_in(), pytest.raises(AssertionError, match="overtaken"):
+        retry_and_submit()
 
 
 def test_a_holder_is_found_behind_another_task_in_the_partition_to_which_it_was_forwarded():

@@ -337,9 +337,9 @@ async def of_async(name: str, rounds: list, day_s: float, value: int = 0) -> int
 class Trial:
     """One drawn program on a cluster. Call ``tend`` now and then, until ``is_over``."""
 
-    def __init__(self, seed, day_s):
+    def __init__(self, seed, day_s, rounds=None):
         self.name = f"seed-{seed}"
-        self.rounds = draw(seed)
+        self.rounds = rounds or draw(seed)
         self._day_s = day_s
         self.expected = Expected(self.rounds)
         self._chance = random.Random(seed)
