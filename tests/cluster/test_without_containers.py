@@ -337,6 +337,7 @@ def test_what_a_killed_container_leaves_asks_for_another_one(shop):
     status = shop.command("status")
     assert (status["tasks"]["running"], status["unreachable"], shop.wanted()) == (1, [name], 1)
     shop.up("b")
+    second = shop.node_of("b")
     eventually("it is absent", lambda: shop.command("status")["absent"])
     shop.command("node", "lost", name)
     eventually("a person is asked", lambda: shop.command("status")["held"] and not shop.wanted())
@@ -345,6 +346,12 @@ def test_what_a_killed_container_leaves_asks_for_another_one(shop):
     eventually("the report is outdated", shop.wanted)
     (shop.app_dir / "long").touch()
     shop.up("c")
+    # The kill may have come between b's claim and the handler's first line. Then the task waits for b, visibly.
+    eventually("it runs or waits", lambda: len(shop.effects()) == 2 or shop.command("status")["absent"])
+    if len(shop.effects()) == 1:
+        shop.command("node", "lost", second)
+        eventually("a person is asked again", lambda: shop.command("status")["held"])
+        shop.command("in-doubt", "resolve", task.id, "--not-executed", "--reason", "nor this time")
     eventually("it runs again", lambda: shop.effects() == ["long-began"] * 2)
 
 
