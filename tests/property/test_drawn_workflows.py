@@ -233,6 +233,7 @@ PROGRAMS = {
     "a message that comes again counts again": [[["message"], ["step", "works"]] * 5],
     # Each step waits for a retry by hand. So the history has only steps when the code that does not fit comes.
     "other code is taken for the old": [[["step", "mended"]] * 12],
+    "a restart drops waiting messages": [[["sleep", 5]], [["message"]]],
     "items that come again are stored again": [[["emit"]] * 4],
 }
 """For the planted bugs that few drawn programs show: a program that does."""
