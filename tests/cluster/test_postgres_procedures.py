@@ -171,6 +171,8 @@ def test_three_machines_are_upgraded_in_turn_while_tasks_run(database: Database,
     for machine in machines:
         Installation(machine.folder)
         machine.run(install)
+        app = machine.folder / "letters.py"
+        app.write_text(app.read_text().replace(", strict=True", ""))  # release 0.3.0 lacks the option
     _, init = procedure("operate/cluster.md", "Several machines")
     follow(database.hosts, 1, init.replace("shop.tasks", "letters"))
 
