@@ -35,17 +35,17 @@ help: ## lists these commands
 demo: $(STAMP) ## three nodes, real kills, and the money is counted; LOG=kafka: on a Kafka broker
 	$(BIN)/oncekeeper demo $(if $(LOG),--log $(LOG))
 
-# Tests of real nodes, brokers and workers often wait, so `quick` and `real` run side by side.
-# No clock matters to mypy, the simulation and the properties, so they take what those two leave.
+# Tests of real nodes, brokers and workers often wait, so `quick` and `real` run side by side; mypy follows the first to end.
+# No clock matters to the simulation and the properties, so they take what those leave.
 # For this, `nice` is not enough: Linux first shares the processors among sessions (autogroup), and each node has its own.
 test: ## all that CI runs: lint, the manual, and all tests but the nightly ones
 	@tools/check-machine $(PYTHON)
 	@$(MAKE) -j 4 --no-print-directory $(STAMP) $(PROGRAMS) ruff docs
 	@echo 'The tests run for about 15 minutes on two cores. Each suite prints its result when it has ended.'
 	@setsid sh -c '{ echo 19 > /proc/self/autogroup; } 2>/dev/null; exec nice -n 19 "$$@"' - \
-	  $(MAKE) -s -j 2 --output-sync timeless of-types simulate > build/beside.txt 2>&1 & beside=$$!; \
+	  $(MAKE) -s -j 2 --output-sync timeless simulate > build/beside.txt 2>&1 & beside=$$!; \
 	trap 'kill -- -$$beside' INT TERM; \
-	$(MAKE) -j 2 --output-sync --no-print-directory quick real || { kill -- -$$beside 2>/dev/null; cat build/beside.txt; exit 2; }; \
+	$(MAKE) -j 2 --output-sync --no-print-directory quick real of-types || { kill -- -$$beside 2>/dev/null; cat build/beside.txt; exit 2; }; \
 	wait $$beside; result=$$?; cat build/beside.txt; exit $$result
 
 OF_SIMULATION := tests/chaos/test_simulation.py
