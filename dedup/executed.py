@@ -130,8 +130,10 @@ class ExecutedSet:
         return new + len(keys)
 
     def fading(self, keys: Sequence[bytes], now_ms: int) -> list[bytes]:
-        """Returns those of the keys that are in the set, and may be removed within half of the retention. If other
-        tasks still wait for these, the caller should ``renew`` them."""
+        """Returns those of the keys that are in the set, and may be removed within half of the retention.
+
+        A task that was submitted with ``after`` starts only when the set has the tasks that it names. While it
+        waits, the caller should ``renew`` their keys: a removed key looks like a task that has not run yet."""
         keys = list(dict.fromkeys(keys))
         if not keys:
             return []

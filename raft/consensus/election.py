@@ -67,7 +67,8 @@ FIRST_TERM: Final = 1
 HURRIES: Final = 3
 """When the link to the leader breaks, a follower asks so many more times for pre-votes at short intervals."""
 HURRY_STEP_S: Final = 0.05
-"""The seconds that are added to each of these short intervals."""
+"""The first request follows the break after a random time (``_hurried_deadline``). Each of the further intervals is
+such a random time plus this fixed one. So the requests span more time, in which the others may notice the break."""
 PROOF_RETRY_S: Final = 0.5
 """A voter that lost its journal asks the leader this often to append its proof."""
 
@@ -98,6 +99,8 @@ class Elections(Replication):
 
     def gives_vote(self, term: int, pair: bool) -> bool:
         """Whether we may vote for a candidate of this term. ``pair``: it says that there are only two voters.
+
+        ``learns`` is true from the loss of our journal until our proof is committed.
 
         The module's docstring says when a voter that lost its journal may vote. An observer (a member without a
         vote) may vote, too, because it may have become a voter without knowing it yet
@@ -185,7 +188,7 @@ class Elections(Replication):
             self.log.newborn = False
         self._step_down(m.term)
         if not self.gives_vote(m.term, m.pair):
-            return  # the higher term in this message has shown us that we may have lost our journal
+            return  # we were newborn, so ``_step_down`` has just made us a voter that lost its journal
         SyncObj._SyncObj__onMessageReceived(
             self,
             node,

@@ -4,11 +4,13 @@ The *ledger* is the replicated record of tasks. To *revive* is a person's retry 
 *close* a dead letter is to give it up for good. To *hold* a task is to delay its start while it is rescheduled. An
 *id range* is consecutive numbers that a client reserves for its tasks. A *fence* is the index of the Raft entry
 that last let a task run. A handler's *class* says whether its tasks are short or long, and whether they compute.
+A task is *in doubt* (``Suspect``) if nobody knows how its attempt ended. The *proposer* is the sender of a command.
 
 A command for tasks answers with a list of ``Span``: an outcome for each run of its ids (``put`` appends one).
-SETTLED means that the command has done what it asks for, BUSY that the task runs or is in doubt, and MERGED that
-another task runs in its place. ``state.parts`` splits the ids into runs with the same *value*, their state in the
-ledger. None is the value of new and of executed tasks, which ``state.unknown`` tells apart.
+SETTLED means that the command has done what it asks for, BUSY that the task runs or is in doubt, MERGED that
+another task runs in its place, and NEW that the task is unknown or waits, so the command had nothing to change.
+``state.parts`` splits the ids into runs with the same *value*, their state in the ledger. None is the value of
+unknown and of executed tasks, which ``state.unknown`` tells apart.
 """
 
 from __future__ import annotations
@@ -112,8 +114,9 @@ def cancel(state: LedgerState, command: Cancel) -> Answered:
             if command.running and isinstance(value, OpenClaim) and state.version >= STOPPED_SINCE:
                 state.stopped.set(part, command.by)
                 for permit in state.values.of(part) if state.version >= IN_TURNS_SINCE else ():
-                    # With ``unique``, new submits may be merged into this task, and then end with it. Allow no more
-                    # of these, because they would be cancelled, too.
+                    # A *permit* is the task's turn under its handler's option ``per`` (raft/ledger/value_table.py).
+                    # With the option ``unique``, new submits are merged into a task whose permit is open. Close it,
+                    # because they would be cancelled with this task.
                     state.values.close(permit)
             put(spans, count, Outcome.BUSY)
     return Answered(tuple(spans))
@@ -123,7 +126,8 @@ def revive(state: LedgerState, command: Revive) -> Answered:
     """Allows the dead and cancelled tasks among ``ids`` to run again, from attempt 1.
 
     The proposer has first stored (*parked*) the tasks' messages, which a node appends to the task log again.
-    ``command.forgotten``: the proposer knows that the tasks have failed, although the ledger has forgotten them."""
+    To bound its memory, the ledger forgets dead tasks after ``closed_retention_ms``. ``command.forgotten`` revives
+    such tasks, too: the proposer has found their failure in the task log, or in a workflow's history."""
     parked = parked_submits(state, command, state.check_ids("ids", command.ids))
     check_text("by", command.by)
     takes_forgotten = command.forgotten and state.version >= STEERING_SINCE
@@ -152,8 +156,9 @@ def revive(state: LedgerState, command: Revive) -> Answered:
         elif isinstance(value, MergedTask):
             put(spans, count, Outcome.MERGED)
         elif isinstance(value, Dead | Cancelled) and command.reopens and state.version >= STEERING_SINCE:
-            # A workflow's retry reopens its step, even a closed one. ``seen_index`` and ``seen_ms`` name the
-            # failure that it means, so that a repeated command does not undo a later end.
+            # A workflow runs tasks as its *steps*, and itself closes the dead letter of a failed step. So its retry
+            # may undo a close, as nothing else may. Here ``seen_index`` and ``seen_ms`` are the fence and the time
+            # of that failure, so that a repeated command does not undo a later end.
             if value.fence <= command.seen_index and value.at_ms <= command.seen_ms:
                 revive_part(part, count, value)
             else:
@@ -219,7 +224,10 @@ def close(state: LedgerState, command: Close) -> Answered:
 
 
 def hold(state: LedgerState, command: Hold) -> Answered:
-    """Delays the tasks among ``ids`` that have not started or wait for a retry. ``hold_ms=0`` ends the delay."""
+    """Delays the tasks among ``ids`` that have not started or wait for a retry. ``hold_ms=0`` ends the delay.
+
+    A reschedule holds a task, writes its new time to the task log, and ends the hold. ``due_ms`` is that time (wall
+    clock), or 0 for none."""
     state.check_ids("ids", command.ids)
     check_number("hold_ms", command.hold_ms, 0, HOLD_MS_MAX)
     new_ms = command.due_ms if state.version >= STEERING_SINCE else 0
@@ -248,7 +256,8 @@ def hold(state: LedgerState, command: Hold) -> Answered:
                 if not command.hold_ms:
                     state.events.append(Freed(part))
             if new_ms:
-                # The last command of a reschedule has ``hold_ms`` 0. By then the task log has the new time.
+                # When the hold ends, the task log has the new time, and the ledger lets no copy of the task start
+                # before it. Until then the reschedule may fail, so the time only replaces a later recorded one.
                 state.steering.reschedule(part, new_ms, is_stored=not command.hold_ms)
             put(spans, count, Outcome.SETTLED)
     return Answered(tuple(spans))
@@ -262,8 +271,9 @@ def put_queue(state: LedgerState, command: PutQueue) -> Done:
     if known is None and len(state.queues) >= state.settings.queues_max:
         reject(f"queue: {len(state.queues)} queues are known, as many as queues_max allows")
     if known is None or known.paused != command.paused:
-        # Where nodes have no disks, the ledger's clock stands still while none runs, and a person may pause a queue
-        # then. ``time_at`` adds the time that has passed.
+        # If the ledger is in PostgreSQL, the command line can pause a queue while no node runs. Only nodes move the
+        # ledger's clock (``state.now_ms``), so it is behind then. ``time_at`` adds the time that has passed by the
+        # proposer's wall clock (``state.wall_ms``).
         since_ms = time_at(state, state.wall_ms)
         state.queues[command.queue] = QueueSetting(command.paused, command.by, since_ms)
         if command.paused or known is not None:

@@ -64,8 +64,9 @@ class _Partition:
     """During a second read: the stream whose left tasks are being read. None if the read continues at
     ``next_offset``."""
     left_hidden: bool = False
-    """Whether the last second read returned nothing from the first left task on. Repeating that read would give the
-    same answer, so none is tried until the node hears of new tasks."""
+    """Whether the log returned nothing when the left tasks were last read again, as Kafka's does while the node
+    rejoins its consumer group. Asking again at once would be a busy loop, so second reads wait until ``more`` is
+    called."""
     old_end: int = 0
     """The ledger forgets after some weeks that a task with an idempotency key was executed. Tasks below this offset
     were stored so long ago that they may have run, although the ledger calls them new. 0: no such task was read."""
@@ -94,10 +95,12 @@ class Partitions:
         self._paused: frozenset[str] = frozenset()
         """The queues that are paused now."""
         self.costs = Costs()
-        """What the kind of log makes cheap or dear, such as whether its store needs a copy of each task."""
+        """Flags and sizes in which the kinds of log differ. Only other parts of the coordinator read them: to learn
+        how large a body may be, whether the store needs a copy of each task, and whether an id may come twice."""
 
     def describe(self, queues: Mapping[int, str], costs: Costs) -> None:
-        """Call it with the fields of ``Assigned``, before ``assign``."""
+        """Notes the queue of each partition and the log's ``costs``. Both come with each new assignment of
+        partitions (the event ``m.Assigned``)."""
         self._queues = queues
         self.costs = costs
 
@@ -210,10 +213,11 @@ class Partitions:
     def wait(self, piece: TaskSlice, until_ms: int, why: Outcome | None, value: bytes = b"") -> None:
         """Lets the piece wait in memory until ``until_ms`` (monotonic clock).
 
-        ``why`` is the ledger's answer about the tasks. HELD: another claim of them is open. EARLY: the ledger
-        grants them only later, as for a retry. NEW: they wait for their due time, a debounce or a limit of their
-        value. None: only another node can run them. ``value``: the key of their value, if ``take_freed`` may end
-        the wait early."""
+        ``why`` is the ledger's answer about the tasks. HELD: a node already has their *claim*, the sole right to
+        run them. EARLY: the ledger gives that right only later, because of a retry's delay or a reschedule (the
+        command ``Hold`` leads to EARLY, not to HELD). NEW: they wait for their due time, a debounce or a limit of
+        their value. None: only another node can run them. ``value``: the key of their value, if ``take_freed`` may
+        end the wait early."""
         piece.enter(_WAITING.get(why, SliceState.TIMED))
         if self.is_ours(piece):
             self._waiting.add(piece, until_ms, why, value)
@@ -225,7 +229,10 @@ class Partitions:
         return self._waiting.take_of(values)
 
     def take_early(self, numbers: frozenset[int]) -> list[TaskSlice]:
-        """Takes out and returns the delayed tasks of these partitions that the ledger does not grant yet."""
+        """Takes out and returns the pieces of these partitions that wait as EARLY, and may have a row in the store
+        (``is_delayed``).
+
+        Call it after a reschedule: the ledger refused its tasks meanwhile, and they may be free to run now."""
 
         def is_meant(piece: TaskSlice, why: Outcome | None) -> bool:
             return why is Outcome.EARLY and piece.partition in numbers and piece.is_delayed
@@ -347,7 +354,9 @@ class Partitions:
             is_hidden = event.next_offset <= partition.left.streams[partition.reads_again].first
             partition.left_hidden = is_hidden and not has_grown
         else:
-            # A small read may have stopped before a large batch, so it does not prove that the end was reached.
+            # ``event.exhausted`` is a guess: the read returned few tasks. But a read also stops before a batch that
+            # would exceed its size, which is likely with ``reads_little``. After any other wrong guess, the rest is
+            # read when ``more`` is called, at the node's next tick at the latest.
             partition.exhausted = event.exhausted and not (has_grown or partition.reads_little)
             partition.next_offset = event.next_offset
         return True

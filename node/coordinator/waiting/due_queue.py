@@ -1,10 +1,14 @@
-"""The delayed tasks that this node has loaded from the store, and when it runs or enqueues them (pure).
+"""The delayed tasks that this node has loaded from the store, and when it runs or enqueues them (no I/O, no clock).
+
+The *store* is a table of waiting tasks beside the log (oncekeeper/log/delay_port.py). A *row* of it stands for
+consecutive tasks of one partition that have the same due time.
 
     store --LoadDue--> wheel --due--> FetchDue --> the coordinator runs them ----settled----> drops
                             `--due--> EnqueueDue (appended anew, and no longer here)
 
-An *epoch* is a number that changes whenever this node gets a partition anew. Some rows wait for a paused queue or
-for other tasks. They have a very large number in place of a time, and are due when the caller says so.
+An *epoch* is a number that changes whenever this node gets a partition anew. Some rows wait for a paused queue, for
+other tasks, or for their turn among the tasks of one *value*: what a handler's option ``per`` names, such as one
+customer. They have a very large number in place of a time, and are due when the caller says so.
 
 The *wheel* is a timer. It holds rows, not messages: those that are due within the horizon, and at most about
 ``rows_max`` for each partition. The rows of a partition are loaded in due order. The *cursor* is the last row that
@@ -307,7 +311,10 @@ class DueQueue:
                 self._due[RUN].extend(run)
 
     def hurry(self, row: WaitRow) -> None:
-        """Makes a row due now whose wait may be over, without waiting until its page is loaded."""
+        """Makes a row due before its page is loaded, because an ordered task in it holds back the later ones of its
+        value. The row's time has come, or the tasks that it waits for may have ended.
+
+        Unlike ``resumed``, this also takes a row with a due time, and enqueues it if the row asks for that."""
         if row.partition in self._known:
             self._is_due(row, _way_of(row))
 
@@ -351,8 +358,8 @@ class DueQueue:
         self._due[RUN].extendleft(part for row in rows[::-1] for part in self._busy.parts(row, True)[::-1])
 
     def settled(self, row: WaitRow, offset: int, count: int) -> None:
-        """These tasks of a due row are executed, dead or cancelled, or were stored elsewhere for a person. So their
-        row may be deleted."""
+        """Lets the store delete these tasks of a due row. They have ended, or are on disk elsewhere. For example, a
+        task whose outcome is unknown waits in the log's table of *parked* tasks until a person decides."""
         self._settled.append(part_of(row, offset, count))
 
     def forget(self, place: LogPosition) -> None:
@@ -389,8 +396,8 @@ class DueQueue:
     # --- what people see ------------------------------------------------------------------------------------
 
     def untimed_by_partition(self) -> dict[int, int]:
-        """Counts the tasks in hand whose rows have no due time: they waited for their queue, their value, or other
-        tasks."""
+        """Counts the tasks in hand whose rows have no due time: they waited for a paused queue, for other tasks, or
+        for their turn in a value of ``per``."""
         return {
             number: sum(
                 len(offsets) for offsets, due_ms in busy.items() if waits_for(due_ms) is not WaitsFor.TIME
