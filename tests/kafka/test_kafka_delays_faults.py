@@ -49,4 +49,7 @@ def test_each_node_and_then_all_are_killed_as_tasks_fall_due_and_each_runs_once(
     stage.restart(*nodes)
     stage.cluster.wait_up()
     stage.wait_started(ids)
+    # The kill may have left rows of executed tasks in the store. They go when they are due, so before `check`
+    # sets the clocks back.
+    stage.cluster.wait_idle()
     stage.check()
