@@ -9,12 +9,14 @@ import sys
 import textwrap
 from pathlib import Path
 
+import pytest
+
 from oncekeeper.chaos.simulation.machines.disk import Loss
 from oncekeeper.node.history.history_file import HistoryFile
 from oncekeeper.node.history.model import TaskOutput
 from oncekeeper.raft.storage.journal import RaftJournal
 from oncekeeper.raft.storage.snapshot_store import SnapshotStore
-from tests.support.powerloss import PowerLossRecorder, Recording
+from tests.support.powerloss import PowerLossRecorder, Recording, UnrecordedWrite
 
 REPOSITORY = Path(__file__).resolve().parents[2]
 
@@ -60,6 +62,25 @@ def test_a_program_loses_exactly_what_it_did_not_sync(tmp_path: Path) -> None:
     assert all(image["half"].startswith(b"synced,") for image in images)
     assert {image["none"] for image in images} >= {b"", b"lost"}
     assert {"unnamed" in image for image in images} == {True, False}
+
+
+MADE_BY_ANOTHER = """
+    import os, subprocess
+    subprocess.run("printf '{}' > found", shell=True, env={{}}, check=True)  # without LD_PRELOAD
+    found = os.open("found", os.O_WRONLY | os.O_CREAT | os.O_APPEND)
+    os.write(found, b"synced"); os.fsync(found); os.fsync(os.open(".", os.O_RDONLY))
+    """
+
+
+def test_an_empty_file_that_an_unrecorded_process_has_made_keeps_what_is_synced(tmp_path: Path) -> None:
+    recording = record(tmp_path, MADE_BY_ANOTHER.format(""))
+    assert contents(recording.rebuild(tmp_path / "cut", loss=Loss.ALL)) == {"found": b"synced"}
+
+
+def test_a_recording_that_lacks_a_part_of_a_file_is_refused(tmp_path: Path) -> None:
+    recording = record(tmp_path, MADE_BY_ANOTHER.format("unseen"))
+    with pytest.raises(UnrecordedWrite, match="found was written"):
+        recording.rebuild(tmp_path / "cut")
 
 
 def test_a_rename_that_was_not_synced_gives_the_old_or_the_new_file_and_a_synced_one_the_new(

@@ -26,7 +26,8 @@
 #include <unistd.h>
 
 enum {
-    CREATE = 1, WRITE, TRUNCATE, RENAME, UNLINK, LINK, SYNC_BEGIN, SYNC_END, MKDIR, SYNC_ALL_BEGIN, SYNC_ALL_END
+    CREATE = 1, WRITE, TRUNCATE, RENAME, UNLINK, LINK, SYNC_BEGIN, SYNC_END, MKDIR, SYNC_ALL_BEGIN, SYNC_ALL_END,
+    FOUND
 };
 
 struct event {
@@ -401,7 +402,8 @@ static int opened(int folder, const char *path, int flags, mode_t mode) {
     if (fd >= 0 && fd < FDS) known[fd].inode = 0;
     if (fd >= 0 && ours(fd, &s) && S_ISREG(s.st_mode)) {
         if (made && path_of(fd, full)) emit(CREATE, s.st_ino, born_of(fd), full, 0, 0, 0, 0, 0);
-        else if (flags & O_TRUNC) emit(TRUNCATE, s.st_ino, born_of(fd), 0, 0, 0, 0, 0, 0);
+        else if (path_of(fd, full)) emit(FOUND, s.st_ino, born_of(fd), full, 0, s.st_size, 0, 0, 0);
+        if (!made && (flags & O_TRUNC)) emit(TRUNCATE, s.st_ino, born_of(fd), 0, 0, 0, 0, 0, 0);
     }
     errno = saved;
     return fd;

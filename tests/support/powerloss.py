@@ -45,6 +45,8 @@ class Kind(IntEnum):
     MKDIR = 9
     SYNC_ALL_BEGIN = 10
     SYNC_ALL_END = 11
+    FOUND = 12
+    """A process would have created the file, but it was there."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,12 +56,16 @@ class Event:
     file: FileId
     path: str
     path2: str
-    offset: int  # of a write; the size of a truncation; the number of a sync
+    offset: int  # of a write; the size of a truncated or found file; the number of a sync
     data: bytes
 
 
 class NoCompiler(RuntimeError):
     """These tests prove durability, so a machine that cannot run them must say so and not pass."""
+
+
+class UnrecordedWrite(RuntimeError):
+    """The recording lacks a part of a file, so it cannot tell what a power loss leaves."""
 
 
 def build_library(scratch: Path) -> Path:
@@ -205,6 +211,12 @@ class _Replay:
             case Kind.TRUNCATE:
                 disk.file(file).add(Truncate(event.offset))
             case Kind.CREATE | Kind.LINK:
+                disk.file(file)
+                disk.change_names({event.path: file})
+            case Kind.FOUND if file not in disk.files:
+                # A process that is not recorded has made it, as any reader of SQLite may make the empty "-wal".
+                if event.offset and not _is_volatile(event.path):
+                    raise UnrecordedWrite(f"{event.path} was written by a process that is not recorded")
                 disk.file(file)
                 disk.change_names({event.path: file})
             case Kind.RENAME:
