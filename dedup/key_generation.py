@@ -58,7 +58,7 @@ _FILTER = struct.Struct("<QB")  # size of the filter in bytes, whether it is the
 
 
 class KeyGeneration:
-    """Keys that were added within one period of ledger time. The executed set removes them all at once."""
+    """Keys that were added within one period of ledger time. ``ExecutedSet`` forgets them all at once."""
 
     def __init__(self, seed: int, start_ms: int, error_rate: float = FILTER_ERROR_RATE) -> None:
         self.start_ms = start_ms
@@ -72,10 +72,10 @@ class KeyGeneration:
         self._error_rate = error_rate
         """The share of new keys that a Bloom filter may take for known ones."""
         self._buckets: list[bytes] = untracked([b""])
-        """The table. Each bucket has its keys end to end."""
+        """The table. Each bucket has its keys end to end. ``untracked`` hides it from the garbage collector."""
         self._views: Views[GenerationView] = Views()
         """The views from which snapshots are still being written. Each must be told before a bucket is replaced, so
-        that it can keep the old content."""
+        that it can keep the old content. A view disappears from here when its reader drops it."""
         self._mask = 1
         """Selects the low L + 1 bits of a hash, where 2**L <= len(buckets) < 2**(L+1)."""
         self._filter = BloomFilter(FILTER_KEYS_MIN, error_rate)
@@ -133,7 +133,7 @@ class KeyGeneration:
     def view(self, grows: bool = True) -> GenerationView:
         """Returns a view of the generation as it is now.
 
-        With ``grows=False`` the caller promises to add no keys."""
+        With ``grows=False`` the caller promises never to add a key again. Then the Bloom filters are not copied."""
         header = (self.start_ms, self.newest_ms, self.count, len(self._buckets), self._carried)
         filters = [(self._filter.view(grows), False)]
         if self._next is not None:
@@ -272,7 +272,7 @@ class GenerationView:
     def free(self) -> None:
         """Frees the old buckets that the view has kept, one by one.
 
-        Freeing them all at once would stall the node."""
+        The reading thread calls this. One ``clear()`` would hold the GIL, and stall the event loop."""
         self._is_read = True
         while self._replaced:
             self._replaced.popitem()

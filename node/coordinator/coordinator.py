@@ -1,4 +1,4 @@
-"""Decides what one node does with the tasks of its partitions. It does nothing itself (pure).
+"""Decides what one node does with the tasks of its partitions. It is pure: it has no I/O and no clock.
 
     log -> ready -> claiming -> running -> closing -> settled -> position moves
              ^         |           |          |
@@ -10,9 +10,12 @@
 The *log* has the submitted tasks, and the *store* beside it those that wait for long. A partition's *position* is
 the offset at which its next owner would begin to read. The *ledger* (the cluster's replicated record of tasks)
 grants the *claim* to run a task, under a number, the *fence*. To *settle* is to tell the ledger how the attempt has
-ended; until then the task is *closing*. A *suspect* is a task that may or may not have taken effect, and a *ruling*
-decides that. A task that needs a person is *parked*: stored outside of the partitions. A *piece* or *slice* is some
-neighbouring tasks of one batch. A *session* is this node's registration in the ledger.
+ended; until then the task is *closing*. A task is *deferred* while it is written to the store. A *piece* or *slice*
+is some neighbouring tasks of one batch. A *session* is this node's registration in the ledger.
+
+A *suspect* is a task that may or may not have taken effect. A *ruling* decides that, by the lost node's record of
+what it ran (*testimony*), or by the handler's ``on_doubt`` (*policy*), which may call the user's *check*. A task
+that needs a person is *parked*: stored outside of the partitions.
 
 ``on(event)`` returns effects. The node performs them (node/effects/performer.py) and passes their outcomes back as
 events. This class only passes each event on to one of five duties, which share a ``CoordinatorState``:
@@ -63,8 +66,8 @@ from oncekeeper.node.coordinator.waiting.value_line import ValueLine
 from oncekeeper.raft.ledger.commands import Result
 
 _ROUTINE = frozenset({m.WasRead, m.Answers, m.Reported})
-"""The events that come all the time while tasks flow. To keep them cheap, the coordinator does not check its timers
-after them. A Tick comes for that, and so does a ``MoreToRead`` for all partitions, every second."""
+"""The events that come all the time while tasks flow. To keep them cheap, ``_poll`` skips some timers after
+them. It checks those at the next Tick, or at the ``MoreToRead`` for all partitions that comes every second."""
 
 
 class Coordinator:
@@ -81,7 +84,7 @@ class Coordinator:
         state = self._state
         self._queued: tuple[TaskHolder, ...] = state.lanes, state.forwarding, state.dependents, state.copies
         """The parts whose tasks people see as "waiting": in a pool's queue, on their way to another node, behind
-        other tasks, or in a check for an earlier submit."""
+        other tasks, or while the node looks for an earlier record of the same task on Kafka (``copies``)."""
         waiting = state.partitions, *self._queued, state.suspects, state.delays, self._lender
         # The running slices come last. Such a slice still lists its finished tasks until all have ended, and
         # ``where`` must find their later state first.
@@ -151,7 +154,9 @@ class Coordinator:
             case m.SessionBegan(session):
                 state.session = session
                 state.leased_at = state.ledger.applied_index
-                state.strays.rescheduled()  # without a session, this node was not told of reschedules
+                # ``strays`` remembers due times of ordered tasks, also in other nodes' partitions. Without a
+                # session, this node was not told if somebody changed them.
+                state.strays.rescheduled()
                 intake.session_opened()
             case m.SessionLost():
                 state.session = 0
@@ -310,7 +315,7 @@ class Coordinator:
         """Returns the rows that the store of waiting tasks may delete, as found since the last call."""
         return self._state.delays.drops()
 
-    # --- what people see ----------------------------------------------------------------------------------------
+    # --- what other parts of the node ask -----------------------------------------------------------------------
 
     @property
     def session(self) -> int:
@@ -322,7 +327,7 @@ class Coordinator:
 
     @property
     def idle(self) -> bool:
-        """Whether no task of this node is running, being settled or being stored."""
+        """Whether no task of this node is running, or is being claimed, settled, stored or forwarded."""
         state = self._state
         is_writing = state.delays.is_writing or state.forwarding.tasks or state.parking
         return not (is_writing or state.working or state.closings or self._claimer.tickets)
@@ -366,7 +371,8 @@ class Coordinator:
         return self._state.forwarding.unserved
 
     def has_busy_worker(self, queue: str, handler: str) -> bool:
-        """Whether such tasks may be waiting for a remote worker that has other tasks."""
+        """Whether a remote worker that takes this queue and handler has tasks now. A ready task may then be
+        waiting for that worker, and does not count as stalled."""
         return self._state.fleet.is_at_work(queue, handler)
 
     def where(self, task_id: TaskId) -> str:
@@ -388,7 +394,8 @@ class Coordinator:
 
     def by_queue(self) -> dict[str, tuple[int, int]]:
         """Returns for each queue at least how many of its tasks wait here, and how many run. Of the waiting ones,
-        it counts only those that are ready for a worker, or wait as whole batches behind a line of ``per``."""
+        it counts only those that are ready for a worker, or in an *overflow*: the batches that are kept whole when
+        one value of ``per`` has very many tasks (waiting/value_line.py)."""
         found = self.lanes.by_queue()
         for piece in self._state.lines.in_overflows():
             waiting, running = found.get(piece.batch.queue, (0, 0))

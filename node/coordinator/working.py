@@ -1,10 +1,12 @@
 """What was handed to workers and not reported on yet (pure).
 
 A worker gets tasks in a message, a *Work*, and answers with one or more *reports*. A *piece* is some neighbouring
-tasks of one batch; its *seat* names the remote worker that gets them, if any. A *fence* is the number of the claim
-under which they run. To *follow* tasks is to wait for their report, in order to tell the ledger how they ended. A
-handler is *stuck* if some of its tasks do not come back in time. The node then claims its tasks only for free
-workers, as it does for long tasks."""
+tasks of one batch; its *seat* names the remote worker that gets them, if any. A *claim* is the ledger's grant to
+run them, and a *fence* is its number. To *follow* tasks is to wait for their report, in order to tell the ledger
+how they ended.
+
+The node claims short tasks ahead, so they queue at the workers. A handler is *stuck* if some of its tasks do not
+come back in time. The node then claims its tasks only for free workers, as it does for long tasks."""
 
 from __future__ import annotations
 
@@ -82,7 +84,8 @@ class Working:
             yield m.Dispatch(work, m.Ready(part.batch.queue, part.ready_ms) if is_first else None, part.seat)
 
     def adopt(self, piece: TaskSlice, work: Work, lease: int, now_ms: int, wall_ms: int) -> m.Dispatch:
-        """Follows tasks that a remote worker has got from another node."""
+        """Follows tasks of our partitions that a remote worker has got from another node, because that node may be
+        gone. The returned effect does not run them again. It only asks the worker what became of them."""
         piece.enter(SliceState.RUNNING)
         work = msgspec.structs.replace(work, number=next(self._numbers))
         self._running[work.number] = _Running(piece, work, lease, wall_ms, now_ms, piece.count)

@@ -26,7 +26,8 @@ class KeyKeeping(msgspec.Struct, frozen=True, array_like=True):
     """(node, milliseconds) for each node whose setting is not the default."""
     wanted_ms: int = LedgerSettings().keyed_retention_ms
     """The longest time that any node wants. The time in force (``keyed_retention_ms``) rises to it at once. It
-    sinks to it slowly, so that the leader can renew in time the keys that waiting tasks need."""
+    sinks to it slowly, because a task may wait for an executed one (``after``). The leader needs time to restart
+    the retention of such a key (raft/ledger/renewal.py)."""
     known_from_ms: int = 0
     """When the retention is raised, keys that the shorter one has dropped do not come back. So keys that were
     executed before this ledger time may be missing."""
@@ -34,7 +35,8 @@ class KeyKeeping(msgspec.Struct, frozen=True, array_like=True):
 
 class RunDoubt(msgspec.Struct, frozen=True, array_like=True):
     """After a restore from a backup, a run of a workflow may start steps again that it had started before. So the
-    steps of older runs count as in doubt, until a person ends that (raft/ledger/run_doubts.py). Version 8."""
+    steps of older runs count as in doubt, until a person trusts the runs (raft/ledger/run_doubts.py). A check or a
+    person must decide each step in doubt, unless its handler is safe to repeat. Version 8."""
 
     before_ms: int = 0
     """The doubt is about the runs that were submitted before this time (wall clock); 0: there was no restore."""
@@ -52,13 +54,14 @@ class RunDoubt(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Session(msgspec.Struct, frozen=True, array_like=True):
-    """A live session. It lapses when ledger time reaches ``expires_ms``."""
+    """A live session. Without heartbeats it lapses: when the leader finds the node silent for ``timeout_ms``, or at
+    the latest when ledger time reaches ``expires_ms`` (raft/ledger/sessions.py)."""
 
     session: int
-    """Its number."""
+    """Its number, usually the index of the entry that has opened it."""
     node: str
     incarnation: int
-    """Which start of the node has opened the session. It grows with each start."""
+    """Grows with each start of the node, and each time that the node joins anew because it has lost its session."""
     timeout_ms: int
     """How far each heartbeat moves ``expires_ms`` ahead of the ledger's time."""
     expires_ms: int
@@ -99,7 +102,8 @@ class WorkerCode(msgspec.Struct, frozen=True, array_like=True):
     """The queues whose handlers the worker may declare, by the access key with which it has signed in. Empty:
     all."""
     rank: int
-    """Higher for a version of the application that came later, so that the newest can be told during a deploy."""
+    """Higher for a version of the application that the ledger first saw later, so that the newest can be told
+    during a deploy. From version 8 on, old code that comes back keeps its rank (raft/ledger/code_versions.py)."""
 
 
 class NodeCode(msgspec.Struct, frozen=True, array_like=True):
@@ -147,7 +151,8 @@ class HandlerClass(msgspec.Struct, frozen=True, array_like=True):
     kind: str
     """Whether the tasks mostly compute ("cpu") or wait ("io")."""
     length: str
-    """"short" or "long"."""
+    """Whether they run for a "short" or a "long" time. Long tasks are claimed only for free workers. The thresholds
+    are in node/coordinator/scheduling/learned_classes.py."""
 
 
 class Schedule(msgspec.Struct, frozen=True, array_like=True):
@@ -168,8 +173,8 @@ class Schedule(msgspec.Struct, frozen=True, array_like=True):
     """Firings that were due up to this time never happen. It is when the schedule got its times or was resumed, or
     where the leader has moved it."""
     fired_ms: int = 0
-    """The latest due time that has fired or was left out. It goes back to 0 only if the schedule follows a clock
-    that was set back (``Leap``)."""
+    """The latest due time that has fired, or was left out because of ``overlap`` or ``catch_up``. It goes back to 0
+    only if the schedule follows a clock that was set back (``Leap``)."""
     fired: int = 0  # how often it fired
     missed: int = 0
     """How many firings were missed, as while the cluster was down, and not made up for. The timetable's
@@ -182,8 +187,8 @@ class Schedule(msgspec.Struct, frozen=True, array_like=True):
 
 
 class SetAside(msgspec.Struct, frozen=True, array_like=True):
-    """A schedule as it was when the code that declares it stopped running. If that code comes back soon, as in a
-    rollback, the schedule goes on from here. Version 8."""
+    """A schedule as it was before it was deleted or got other times, because the code that declares it stopped
+    running. If that code comes back within a day, as in a rollback, the schedule goes on from here. Version 8."""
 
     schedule: Schedule
     at_ms: int  # ledger time
@@ -198,10 +203,10 @@ class Leap(msgspec.Struct, frozen=True, array_like=True):
     at_ms: int
     """When the jump happened (ledger time)."""
     missed_until_ms: int = 0
-    """If the schedule has only missed its times: the time with which it went on (wall clock). 0 if the jump is one
-    that the leader has ordered, to follow a clock that was changed."""
+    """If the schedule has only missed its times: the first due time after the gap (wall clock). 0 if the jump is
+    one that the leader has ordered, to follow a clock that was changed."""
     was_ahead: bool = False
-    """Whether the leader has moved the schedule back into the times that the previous jump had missed. That shows
+    """Whether this jump has moved the schedule back into the times that the previous jump had missed. That shows
     that the previous jump came from a clock that was ahead."""
 
 
@@ -221,7 +226,7 @@ class Overlap(msgspec.Struct, frozen=True, array_like=True):
     rule: str = "allow"
     """Either "allow", or "skip": a firing is left out while the task of the last one has not ended."""
     task: bytes = b""
-    """The id of the schedule's last task; empty if there was none."""
+    """The id of the schedule's last task, under either rule; empty if there was none."""
     task_ms: int = 0  # the time of that firing (wall clock)
     has_ended: bool = True
     """Whether ``task`` had ended when the ledger last looked. The ledger forgets ended tasks after a time, and

@@ -1,10 +1,13 @@
 """Loads the lines of values (value_lines.py) from the store, and sweeps for those that are only there (pure).
 
-A *line* lists the waiting tasks of one value of ``per``, such as one customer, by their offsets in the log. Each
-needs a *permit* to run, which the *ledger* (the cluster's replicated record of tasks) gives. A listed task is
-*absent* while it is elsewhere in the node, and holds back those behind it. The *store* is a table of waiting tasks
-beside the log. It finds a line's rows by a short hash of the value. A *sweep* goes through the range of hashes of
-one handler, and loads the first tasks of each hash.
+With ``per="customer"``, a handler's limits or order hold for each customer, a *value*. A *line* lists the waiting
+tasks of one value by their offsets in the log. Each needs a *permit* to run, which the *ledger* (the cluster's
+replicated record of tasks) gives. A listed task is *absent* if the line lacks its message: it is elsewhere in the
+node, or not read yet. It holds back those behind it.
+
+The *store* is a table of waiting tasks beside the log. It finds a line's rows by a short hash of the value. The
+hashes of one handler, or of handlers that share an order, lie in one range. A *sweep* goes through such a range,
+and loads the first tasks of each hash.
 
 A load may bring a task at an offset to which this node has not read the log yet. Its line must wait for that read.
 The partition's former owner may have stored the later tasks of a line, and lost the first ones with its memory, so
@@ -45,12 +48,13 @@ from oncekeeper.node.coordinator.waiting.value_store import FIRST_TASKS
 LINES_MAX = 64
 """Lines in one load. The event loop may have to decode a batch for each."""
 EMPTY_LINES_MAX = 512  # the same while the last load found few rows, so that loads are cheap
-HOLDERS_MAX = 16  # of one load: tasks with a permit that are looked for by id
+HOLDERS_MAX = 16
+"""How many tasks one load looks for by id, because they have a permit but are not in memory (value_holders.py)."""
 ABSENT_MS = 10  # how often lines are checked for absent tasks that have left the node
 ABSENT_LINES = 128  # of a partition in one such check
 CROWDED_SWEEP_MS = 1_000
-"""A sweep pauses while one of its handlers has too many lines in memory. It still makes one step in this time,
-because its range may have other handlers' lines."""
+"""A sweep pauses while a handler of its range has no room for more lines in memory. It still makes one step in this
+time, because other handlers may share the range."""
 
 
 @define(eq=False, slots=False)
@@ -58,7 +62,7 @@ class ValueLoads:
     _settings: ValueSettings
     _ledger: LedgerReads
     _partitions: Partitions  # the partitions that this node owns, and how far it has read each
-    _store: Delays  # knows which tasks of the store are in memory, and fetches single rows
+    _store: Delays  # knows which tasks this node has in memory, and can make a row of the store due at once
     _lines: ValueLines  # all lines in memory, with the lists of those that need a load
     _cache: ValueCache  # says how many tasks a line may keep in memory, and moves lines to the store
 
@@ -68,7 +72,7 @@ class ValueLoads:
     """When the node next checks whether it still has the absent tasks (monotonic clock)."""
 
     def _running(self) -> list[OwnedLines]:
-        """Returns the partitions that have any work on lines, and are not paused."""
+        """Returns the partitions that have any work on lines, except those that belong to a paused queue."""
         used = (
             each
             for each in self._lines.owned.values()
@@ -80,7 +84,7 @@ class ValueLoads:
         return self._absent_ms if any(owned.incomplete for owned in self._running()) else None
 
     def longest_absent(self) -> Iterator[tuple[int, int]]:
-        """Yields each partition that has an absent task, with the lowest such offset."""
+        """Yields each partition that has an absent task that was read, with the lowest such offset."""
         for owned in self._running():
             offset = min((next(line.absent(), ALL) for line in owned.incomplete.values()), default=ALL)
             if offset < self._partitions.read_to(owned.partition):
@@ -119,8 +123,8 @@ class ValueLoads:
         return sum([line.known_to == UNKNOWN for lines in wanted for line in lines.values()]) > most
 
     def found(self, partition: int, short_hash: int) -> None:
-        """A scan has found a row with this hash, perhaps stored by a former owner. So its range must be swept,
-        unless this node has done that."""
+        """The scan for rows without a due time (resumed.py) has met lines in the range of this hash, perhaps stored
+        by a former owner. So the range must be swept, unless this node has done that."""
         self._lines.has_met_rules = True
         hash_range = self._cache.hash_range(partition, short_hash)
         hash_range.is_due |= not hash_range.was_swept
@@ -184,8 +188,9 @@ class ValueLoads:
         """Takes the answer to a load. ``found``: its tasks. ``sort`` gets those of them that this node has read the
         log for, and must put each into the line of its value, or list it as absent.
 
-        A line may overtake a task that waits for other tasks only if that one really still waits. So if the event
-        ``has_dependents``, the caller must first bring its replica of the ledger up to date."""
+        An ordered task may wait in the store for other tasks (``after``). Later tasks of its line may pass it only
+        while it really still waits. So if the load has met such a task (``event.has_dependents``), the caller must
+        first bring its replica of the ledger up to date."""
         lines = self._lines
         owned = self._lines.owned[event.load.partition]
         wanted = owned.loading or {}
@@ -225,10 +230,12 @@ class ValueLoads:
 
     def _list_reservations(self, line: ValueLine, known_to: int, missed: int, event: LinesLoaded) -> None:
         """Sets how far the line is known after a load. ``known_to``: the offset up to which the load has all its
-        rows. ``missed``: the lowest offset that the load may have missed.
+        rows. ``missed``: the lowest offset of a task that was stored during the load, or that lies in the unread
+        part of the log.
 
-        An ordered task that waits in the store for a time or for other tasks has a *reservation* in its line. It is
-        listed as absent, and so holds back the later ones, unless it is known to be still waiting."""
+        An ordered task that waits in the store for a time or for other tasks has a *reservation* in its line. If it
+        is known to be still waiting, later tasks may pass it (``line.passed``). Otherwise it is listed as absent,
+        and holds them back. ``cleared_to``: the offset up to which the load has all reservations."""
         cleared_to, reservations = event.reserved.get(line.short_hash, (ALL, ()))
         passed = []
         for each in reservations:
@@ -242,7 +249,7 @@ class ValueLoads:
                     known_to = min(known_to, each.offset)
             elif self._lines.is_waiting(each) or event.load.until_ms < each.row.due_ms < WHEN_RESUMED_MS:
                 # It was still waiting at the load. If its time has come since, the line notices that before it
-                # asks, and loads again.
+                # asks for a permit, and loads again.
                 passed.append(each)
             elif is_ours:
                 self._store.hurry(each.row)
@@ -271,5 +278,5 @@ class ValueLoads:
 
         Two values may have the same hash, and a sweep reads only a hash's first tasks. If the value of those tasks
         is stuck, the other value would never be found. So this opens a line with that hash which belongs to no
-        value. It loads all rows, and each task goes to its own line."""
+        value. Releasing offset 0 makes it load all rows, and each task goes to its own line."""
         self._lines.release(self._lines.open(owned, key_of_no_value(owned.to_read_whole[0])), [0])
