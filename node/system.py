@@ -19,7 +19,8 @@ from oncekeeper.connection.discovery import OwnNode, http_token, variables_of_no
 from oncekeeper.dedup.ids import Ids
 from oncekeeper.host.background import keep_running
 from oncekeeper.host.systems import BOOT_CLOCK
-from oncekeeper.log.plugins import plugin_of, ring_of, source_of
+from oncekeeper.log.plugins import open_place, plugin_of, ring_of, source_of
+from oncekeeper.log.port import LogMissing
 from oncekeeper.node.api import NodeApi
 from oncekeeper.node.chaos_hooks import recorder
 from oncekeeper.node.cluster.bundles import DEPLOYED, BundleStore, read_public_keys
@@ -52,6 +53,7 @@ from oncekeeper.node.pools.pools import WorkerPools
 from oncekeeper.node.ports import HttpPart, LogNews, LogPart, Parts, ShippingPart, WakePart
 from oncekeeper.node.recovery.copied import forget_copied
 from oncekeeper.node.remote.relay_messages import RELAY_PATH
+from oncekeeper.node.session.generation import LogIsNew
 from oncekeeper.node.telemetry.logs import set_up_logging
 from oncekeeper.node.telemetry.node_counts import NodeCounts
 from oncekeeper.node.writer.starter import WriterStarter
@@ -100,6 +102,16 @@ def log_parts(config: NodeConfig, wake_ports: Collection[int]) -> tuple[LogPart,
         return RemoteLog(plugin, log_address, news), NewsWake(news)
     log = GroupLog(plugin, log_address)
     return log, GroupWake(log.group)
+
+
+def refuse_missing_log(config: NodeConfig) -> None:
+    """Raises ConfigError if the log of this machine is gone. The guard (node/session/generation.py) would refuse a
+    new one, too. But programs could submit to that, and would lose these tasks when the old files come back."""
+    if plugin_of(config.log).is_of_one_machine:
+        try:
+            open_place(config.log_place, create=False).close()
+        except LogMissing as error:
+            raise ConfigError(f"{config.cluster_dir}: {LogIsNew()}") from error
 
 
 class WorkJournals:
@@ -171,6 +183,8 @@ def real_parts(config: NodeConfig, secret: bytes, tls: NodeTls | None, umask: in
     incarnations = Incarnations(config.data_dir)
     evidence = WorkJournals(config)
     restore_note = note_of(config)
+    if incarnations.last and not restore_note.at_ms():
+        refuse_missing_log(config)
     if incarnations.is_copy and not restore_note.at_ms():
         if len(config.peers) == 1 or is_whole_copy(config.cluster_dir, config.peers):
             restore_note.write(SystemClock().wall_ms())

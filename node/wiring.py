@@ -59,7 +59,7 @@ from oncekeeper.node.ports import Parts
 from oncekeeper.node.remote.runners import Runners
 from oncekeeper.node.session.assignment import assignment_of
 from oncekeeper.node.session.fitness import Fitness
-from oncekeeper.node.session.generation import LedgerBehind
+from oncekeeper.node.session.generation import LedgerBehind, LogIsNew
 from oncekeeper.node.session.ledger_comparison import LedgerComparison, LedgersDiffer
 from oncekeeper.node.session.member_news import MemberNews
 from oncekeeper.node.session.reach import ReachKeeper
@@ -85,7 +85,7 @@ _log = logging.getLogger("oncekeeper.node")
 BARRIER_MS = 2_000
 QUIET_CHECKS = 60
 """A node whose heartbeats go to the database of the log need seldom ask whether it reaches the log."""
-NEEDS_A_PERSON = (NewerLedger, LedgersDiffer, LedgerBehind, ListUnusable)
+NEEDS_A_PERSON = (NewerLedger, LedgersDiffer, LedgerBehind, LogIsNew, ListUnusable)
 
 
 class Wiring:

@@ -357,8 +357,8 @@ class _Run:
             wrong.append("the cluster does not work")
         if self.first.working:
             wrong.append("nodes of the former generation work")
-        if self.loss.disks == (KEPT,) * 3 and self.outcome.was_recovered:
-            wrong.append("a cluster that has lost nothing needed a recovery")
+        if self.loss.disks == (KEPT,) * 3 and self.outcome.was_recovered != (self.loss.log == EMPTY):
+            wrong.append("whole ledgers must ask for a recovery if the log is empty, and only then")
         found: dict[str, Sequence[TaskId]] = {
             "took effect twice": [each for each, count in self.effects.items() if count > 1],
             "was given out twice": [each for each, count in self.given.items() if count > 1],

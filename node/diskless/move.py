@@ -26,6 +26,7 @@ import psycopg
 
 from oncekeeper.diskless.schema import MOVED, Identity
 from oncekeeper.host.systems import wait_for_lock
+from oncekeeper.log.generation import Generation, encode_generation
 from oncekeeper.log.postgresql.address import parse_url
 from oncekeeper.log.postgresql.connection import Connection
 from oncekeeper.log.postgresql.provider_urls import secrets_of
@@ -33,6 +34,7 @@ from oncekeeper.log.postgresql.server_connection import ServerConnection
 from oncekeeper.node.cluster.directory import UNBORN, ClusterDirectory, change_shared, exists, open_cluster
 from oncekeeper.node.cluster.files import ClusterError, write_atomically
 from oncekeeper.node.cluster.first_use import DRAFT, WHOLE, move_up
+from oncekeeper.node.session.generation import progress_of
 from oncekeeper.raft.consensus.snapshot_transfer import NO_OP_COMMAND
 from oncekeeper.raft.ledger.ledger import Ledger
 from oncekeeper.raft.storage.store import mark_initialised, open_store
@@ -161,6 +163,9 @@ def _draft(connection: Connection, identity: Identity, directory: Path, create: 
     if index := load_ledger(connection, ledger):
         for node in cluster.here:
             _give_ledger(cluster, node, ledger, max(index, 2))  # entry 1 means an empty ledger to Raft
+    # Containers keep no record of their ledger in the log. Without one, Raft nodes may refuse the log as new.
+    record = encode_generation(Generation(progress=progress_of(ledger)))
+    connection.execute("INSERT INTO meta VALUES ('generation', ?) ON CONFLICT DO NOTHING", (record,))
     cluster.dir.rename(directory / WHOLE)
     write_atomically(directory / MOVE_ID, f"{secrets.token_hex(16)} {directory} on {socket.gethostname()}")
     os.sync()

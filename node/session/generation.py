@@ -10,6 +10,8 @@ points below let a recovery doubt fewer tasks.
 - **Admission.** Until a node has compared its ledger with the record, it gives out no ids, opens no session and
   does not move the ledger's clock. So a ledger that is behind stays behind. A node that cannot reach the log is
   admitted by the heartbeat of another node, because that one has compared.
+- **A new log.** The first record is written before any node is admitted. So if the ledger has had a session, a log
+  without a record has taken the place of a lost one, and no node works with it until a recovery.
 - **The lease** (not that of the node's session). If the log is on another machine, a node claims, reads and writes
   only for LEASE_MS after it last compared. A recovery first notes itself in the record, and then waits for
   LEASE_MS. Tasks that run already are not killed: an outage of the log must put no task in doubt.
@@ -51,7 +53,7 @@ LEASE_MS: Final = 10_000
 HORIZON_MS: Final = 1_000
 """How far ahead a node sets the horizon. It sets the next one when half of that is left."""
 HORIZONS_SINCE: Final = 6
-"""From this version of the ledger on, all nodes are of a release that keeps the horizon."""
+"""From this version of the ledger on, all nodes are of a release that keeps the record and its horizon."""
 WAIT_S: Final = 0.02
 CLAIM_WAIT_S: Final = 0.5
 LEAP_MIN: Final = 1 << 32
@@ -83,6 +85,18 @@ class LedgerBehind(Exception):
         super().__init__(text)
 
 
+class LogIsNew(Exception):
+    """The cluster has worked with another log than the one that it finds now."""
+
+    def __init__(self) -> None:
+        super().__init__(
+            "this cluster has run before, but its task log is missing or new, so the tasks that waited are gone. "
+            "If the log is only out of reach, bring it back: mount its volume, put back tasks.db together with "
+            "tasks.db-wal, or restore its database or topics. To go on without its tasks, run "
+            f"`{COMMAND}`; with several machines, run `oncekeeper cluster restored` on each instead"
+        )
+
+
 class LogState(NamedTuple):
     """What a look at the log has found."""
 
@@ -94,6 +108,11 @@ class LogState(NamedTuple):
     """How far a ledger must have come to belong to this log: the ids given out, its last session, and its time."""
     bases: Mapping[int, int] = {}
     """The offset at which each partition began this life. A task that was read below it may have a new place."""
+
+    @property
+    def is_new(self) -> bool:
+        """Whether nothing in the log shows that nodes have worked with it."""
+        return self.record is None and self.progress == Progress()
 
 
 def progress_of(ledger: Ledger) -> Progress:
@@ -272,7 +291,7 @@ class GenerationGuard:
     # --- comparing ----------------------------------------------------------------------------------------------
 
     async def run(self) -> None:
-        """Raises LedgerBehind."""
+        """Raises LedgerBehind or LogIsNew."""
         while True:
             self._hurry.clear()
             wait_s = WAIT_S
@@ -297,13 +316,14 @@ class GenerationGuard:
         if not await self._fits(seen) or self._note.at_ms():
             return
         self.seen = seen
-        self.is_admitted = True
+        self.is_admitted |= seen.record is not None
         self._is_refused = False
         self._sure_until_ms = asked_ms + LEASE_MS if self._is_shared else inf
         self._knows_until_ms = ledger_ms + LEASE_MS
         self._announce()
         if self._is_write_due():
             await self._write()
+            self.is_admitted |= self.seen.record is not None
         self._notes.pop("generation", None)
 
     async def _fits(self, seen: LogState) -> bool:
@@ -312,6 +332,8 @@ class GenerationGuard:
                 f"{seen.record.recovered_by} recovers the cluster. If that node is gone for good, run `{COMMAND}`"
             )
             return False
+        if seen.is_new:
+            return await self._may_use_new_log()
         if progress_of(self._ledger) >= seen.progress:
             return True
         # Our replica may only be behind the other nodes.
@@ -319,12 +341,29 @@ class GenerationGuard:
         if (ours := progress_of(self._ledger)) >= seen.progress:
             return True
         self._sure_until_ms = -inf
-        if is_current and not self._note.at_ms():
-            error = LedgerBehind(ours, seen.progress)
-            if self.is_admitted or not self._note.is_awaited:
-                raise error
-            self._refuse(str(error))
+        if is_current:
+            self._ask_for_recovery(LedgerBehind(ours, seen.progress))
         return False
+
+    async def _may_use_new_log(self) -> bool:
+        if not await self._barrier():
+            return False
+        if not self._ledger.last_session or self._ledger.version < HORIZONS_SINCE:
+            return True
+        # Look again, because another node may have written the first record and joined since our last look.
+        if (await self._log.run_urgent(read_state)).is_new:
+            self._sure_until_ms = -inf
+            self._ask_for_recovery(LogIsNew())
+        else:
+            self.hurry()
+        return False
+
+    def _ask_for_recovery(self, error: LedgerBehind | LogIsNew) -> None:
+        if self._note.at_ms():
+            return
+        if self.is_admitted or not self._note.is_awaited:
+            raise error
+        self._refuse(str(error))
 
     def _refuse(self, why: str) -> None:
         self._sure_until_ms = -inf

@@ -46,6 +46,11 @@ def test_whole_ledgers_need_no_recovery_on_an_older_log() -> None:
     assert run_loss(Disaster((KEPT,) * 3, OLDER), seed=1) == GenerationOutcome(was_recovered=False)
 
 
+@pytest.mark.nightly
+def test_whole_ledgers_work_with_an_empty_log_only_after_a_recovery() -> None:
+    assert run_loss(Disaster((KEPT,) * 3, EMPTY), seed=1) == GenerationOutcome(was_recovered=True)
+
+
 # Among every seventh loss there is each state of each disk and of the log.
 @pytest.mark.parametrize("loss", nightly(all_losses()[::7], all_losses()), ids=name_of)
 def test_no_state_of_disks_and_log_deceives(loss: Disaster) -> None:

@@ -113,6 +113,17 @@ def test_a_cluster_that_never_had_a_container_moves_with_its_tasks(shop: Diskles
     assert shop.effects() == ["early"]
 
 
+def test_a_cluster_whose_containers_have_run_no_task_moves_without_a_recovery(shop: DisklessShop) -> None:
+    shop.start("a")
+    shop.wait_up()
+    shop.stop("a")
+    shop.submit("note", "first")
+    with NodeProcesses(open_cluster(Path(shop.command(*MOVE, "--nodes", "1")["dir"]))) as nodes:
+        nodes.start_node("n1")
+        nodes.wait_idle()
+    assert shop.effects() == ["first"]
+
+
 def test_nodes_need_the_password_beside_the_url_and_a_new_node_gets_the_ledger(shop: DisklessShop) -> None:
     with psycopg.connect(shop.url, autocommit=True) as admin:
         admin.execute(f"ALTER ROLE postgres PASSWORD '{PASSWORD}'")

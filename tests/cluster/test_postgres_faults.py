@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
 
+import psycopg
 import pytest
 
 from oncekeeper.chaos.harness.waiting import eventually
@@ -18,6 +19,7 @@ from tests.support.cli_shop import ask_nodes
 from tests.support.postgres import PostgresServer, pooled, running_server
 from tests.support.real_postgres import PostgresCluster, log_url
 from tests.support.restored_suite import (
+    a_lost_log_stops_the_node_until_a_person_accepts_that,
     nodes_go_back_and_the_log_does_not,
     the_log_goes_back_and_the_nodes_do_not,
 )
@@ -191,3 +193,17 @@ def lost_tasks(notes: list[str]) -> int:
     """How many tasks PostgreSQL has lost, as a node tells it."""
     found = re.search(r"has lost at least (\d+) tasks", " ".join(notes))
     return int(found[1]) if found else 0
+
+
+@pytest.mark.nightly
+def test_a_dropped_schema_is_not_replaced_in_silence(server: PostgresServer, tmp_path: Path) -> None:
+    url = log_url(server.port)
+    database, schema = url.split("?schema=")
+
+    def drop() -> None:
+        with psycopg.connect(database) as admin:
+            admin.execute(f"DROP SCHEMA {schema} CASCADE")
+
+    with PostgresCluster(tmp_path, url, nodes=1) as cluster:
+        cluster.up()
+        a_lost_log_stops_the_node_until_a_person_accepts_that(cluster, drop)

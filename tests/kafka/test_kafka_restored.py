@@ -14,6 +14,7 @@ from oncekeeper.node.cluster.config import load_config
 from tests.support.kafka_broker import Private, delete_topics
 from tests.support.real_kafka import GROUP_SESSION, working
 from tests.support.restored_suite import (
+    a_lost_log_stops_the_node_until_a_person_accepts_that,
     nodes_go_back_and_the_log_does_not,
     the_log_goes_back_and_the_nodes_do_not,
 )
@@ -56,4 +57,12 @@ def test_the_broker_knows_where_nodes_take_tasks(
             assert found == ["127.0.0.1"]
         cluster.kill("n1")
         assert plugin.KafkaPlugin().nodes_at(place) == []
+    delete_topics(kafka.bootstrap(), cluster.prefix)
+
+
+def test_deleted_topics_are_not_replaced_in_silence(kafka: Kafka, tmp_path: Path) -> None:
+    with working(tmp_path, kafka.bootstrap(), nodes=1) as cluster:
+        a_lost_log_stops_the_node_until_a_person_accepts_that(
+            cluster, lambda: delete_topics(kafka.bootstrap(), cluster.prefix)
+        )
     delete_topics(kafka.bootstrap(), cluster.prefix)

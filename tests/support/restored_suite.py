@@ -12,6 +12,8 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 from oncekeeper.chaos.harness.waiting import eventually
+from oncekeeper.node.cluster.supervisor import EXIT_BAD_CONFIG
+from tests.support.real_cluster import RealCluster
 from tests.support.served_cluster import ServedCluster
 
 
@@ -74,3 +76,21 @@ def the_log_goes_back_and_the_nodes_do_not(
     cluster.wait_idle()
     ids = [*waiting, *lost, *new]
     assert cluster.effects_of(ids) == [1] * len(ids)
+
+
+def a_lost_log_stops_the_node_until_a_person_accepts_that(
+    cluster: RealCluster, lose: Callable[[], None]
+) -> None:
+    """``lose`` deletes the whole log. The ledger knows no task, because the only one is not due."""
+    cluster.client.submit("real.once", {"name": "lost"}, key="lost", delay="1h")
+    cluster.stop()
+    cluster.forget_client()
+    lose()
+    cluster.start()
+    assert cluster.ended() == {"n1": EXIT_BAD_CONFIG}
+    assert "its task log is missing or new" in cluster.log_text("n1")
+    cluster.cli("cluster", "restored", "--dir", str(cluster.cluster.dir))
+    cluster.up()
+    new = cluster.submit("careful")
+    cluster.wait_idle()
+    assert cluster.effects_of(new) == [1]

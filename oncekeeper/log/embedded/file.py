@@ -13,6 +13,7 @@ from oncekeeper.errors import LogUnusable
 from oncekeeper.host.libraries import require_sqlite
 from oncekeeper.host.systems import sync
 from oncekeeper.log import delay_table as delay_rows
+from oncekeeper.log.port import LogMissing
 
 FORMAT = 3
 """The format of the file. 2 added delayed tasks, 3 added their spans. An older file is upgraded when it is opened.
@@ -70,7 +71,7 @@ def connect(file: Path, create: bool) -> sqlite3.Connection:
     try:
         if not create and not _has_meta(database):
             # check this before a pragma changes a file that is not ours
-            raise LogUnusable(f"{file}: not a task log")
+            raise LogMissing(f"{file}: not a task log")
         # A single task changes three pages, so larger ones would slow it down. Only a new file takes the setting.
         database.execute("PRAGMA page_size = 4096")
         _to_wal(database)

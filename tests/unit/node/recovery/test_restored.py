@@ -20,9 +20,11 @@ from oncekeeper.cli.clusters import restored as say_restored
 from oncekeeper.dedup.firing_ids import firing_id
 from oncekeeper.dedup.ids import Ids, TaskId, keyed_id
 from oncekeeper.log.delay_port import RUN, Deferral, when_resumed
+from oncekeeper.log.embedded.file import log_path
+from oncekeeper.log.embedded.log import open_log
 from oncekeeper.log.generation import Generation
 from oncekeeper.log.memory import MemoryLog
-from oncekeeper.log.port import ParkedTask
+from oncekeeper.log.port import LogMissing, ParkedTask
 from oncekeeper.log.reach import Front, Reach, stream_of
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.cluster.config import ConfigError, load_config
@@ -466,7 +468,28 @@ def set_up_by_hand(home: Path) -> None:
     (home / "node.toml").write_text('node_id = "n1"\ncluster_dir = "."\n')
     (home / "raft" / "journal").mkdir(parents=True)
     (home / "raft" / "journal" / "0000000000000001.segment").write_bytes(b"the only ledger there is")
+    open_log(home, create=True).close()
     Incarnations(home).next()
+
+
+@pytest.mark.parametrize("is_copy", [False, True])
+@pytest.mark.parametrize("loss", [Path.unlink, lambda file: file.write_bytes(b"")], ids=["gone", "no tables"])
+def test_a_node_that_has_run_makes_no_new_embedded_log_until_a_person_accepts_the_loss(
+    tmp_path: Path, loss: Callable[[Path], None], is_copy: bool
+) -> None:
+    set_up_by_hand(home := tmp_path / "a")
+    if is_copy:
+        home = shutil.copytree(home, tmp_path / "b")
+    loss(log_path(home))
+    config = load_config(home / "node.toml")
+    with pytest.raises(ConfigError, match=r"tasks.db-wal.*oncekeeper cluster recover"):
+        real_parts(config, b"s" * 32, None)
+    with pytest.raises(LogMissing):  # so no program submits tasks that would be lost when the files come back
+        open_log(home)
+    say_restored(nothing_ran=False, dir=str(home), json=True)
+    parts = real_parts(config, b"s" * 32, None)
+    parts.records.close()
+    parts.log.close()
 
 
 def test_a_copied_cluster_of_one_node_keeps_its_ledger(tmp_path: Path) -> None:

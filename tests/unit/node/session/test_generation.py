@@ -7,6 +7,7 @@ from collections.abc import Callable
 from pathlib import Path
 from types import MappingProxyType, SimpleNamespace
 from typing import Any, cast
+from unittest.mock import patch
 
 import pytest
 
@@ -14,15 +15,18 @@ from oncekeeper.dedup.ids import Ids
 from oncekeeper.errors import LogUnusable
 from oncekeeper.log.generation import Generation, decode_generation
 from oncekeeper.log.memory import MemoryLog
+from oncekeeper.log.port import Unsent
 from oncekeeper.log.reach import OFFSETS_MAX, Front, Reach, stream_of
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.cluster.restored import RestoreNote
 from oncekeeper.node.coordinator.base.slices import TaskSlice
 from oncekeeper.node.session import generation
 from oncekeeper.node.session.generation import (
+    HORIZONS_SINCE,
     LEASE_MS,
     GenerationGuard,
     LedgerBehind,
+    LogIsNew,
     progress_of,
     put_restored_ids,
 )
@@ -95,6 +99,49 @@ async def test_without_a_record_a_new_ledger_is_refused_only_if_tasks_were_settl
         await Node(log_with_a_task(is_settled=True), has_run=False).guard._compare()
 
 
+async def test_a_ledger_that_has_worked_with_a_log_refuses_a_new_one_also_if_programs_have_submitted() -> (
+    None
+):
+    node = Node(log := log_with_a_task(is_settled=False), version=NEWEST)
+    with pytest.raises(LogIsNew, match=r"bring it back.*oncekeeper cluster recover"):
+        await node.guard._compare()
+    assert (node.guard.is_admitted, log.generation()) == (False, None)
+
+
+@pytest.mark.parametrize(("version", "is_settled"), [(HORIZONS_SINCE - 1, False), (NEWEST, True)])
+async def test_a_log_that_may_be_of_a_release_without_records_is_not_new(
+    version: int, is_settled: bool
+) -> None:
+    node = Node(log_with_a_task(is_settled=is_settled), version=version)
+    await node.guard._compare()
+    assert node.guard.is_admitted
+
+
+async def test_no_node_joins_a_new_cluster_before_the_log_has_its_record() -> None:
+    node = Node(log := MemoryLog(1), has_run=False, version=NEWEST)
+    with patch.object(log, "put_generation", side_effect=Unsent("full")), pytest.raises(Unsent):
+        await node.guard._compare()
+    assert not node.guard.is_admitted
+    await node.guard._compare()
+    assert node.guard.is_admitted
+
+
+async def test_a_log_is_not_new_if_another_node_has_begun_to_work_with_it_during_our_look() -> None:
+    log = MemoryLog(1)
+    with patch.object(log, "generation", side_effect=[None, Generation(), Generation()]):
+        node = Node(log, version=NEWEST)
+        await node.guard._compare()
+        await node.guard._compare()
+    assert node.guard.is_admitted
+
+
+async def test_a_replica_that_may_lack_the_first_session_does_not_take_a_new_log_into_use() -> None:
+    node = Node(log := MemoryLog(1), has_run=False)
+    node.has_majority = False
+    await node.guard._compare()
+    assert (node.guard.is_admitted, log.generation()) == (False, None)
+
+
 async def test_the_mark_of_a_restore_by_an_older_release_ends_the_nodes_of_before() -> None:
     log = LogWithLives(1)
     node = Node(log)
@@ -124,9 +171,7 @@ async def test_a_node_claims_nothing_when_its_last_look_is_too_old(monkeypatch: 
 
 
 async def test_the_horizon_is_past_a_task_before_it_is_claimed_whatever_its_programs_clock_says() -> None:
-    log = LogWithLives(1)
-    node = Node(log, version=NEWEST)
-    await node.guard._compare()
+    node = await working(log := LogWithLives(1))
     node.guard.has_read(NOW_MS + 3_600_000)
     claiming = asyncio.ensure_future(node.guard.may_claim())
     await asyncio.sleep(0)
@@ -142,6 +187,8 @@ def test_a_record_of_a_newer_format_is_refused() -> None:
 
 
 async def working(log: MemoryLog) -> Node:
+    if log.generation() is None:
+        log.put_generation(Generation())
     node = Node(log, version=NEWEST)
     await node.guard._compare()
     return node
