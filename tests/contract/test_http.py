@@ -459,6 +459,34 @@ async def test_a_task_that_moves_to_the_store_while_it_is_listed_is_listed_once(
     assert len(reads) > reads_before
 
 
+@pytest.mark.parametrize("reads_before", [1, 2, 3])
+async def test_a_task_that_comes_while_a_list_is_made_pushes_no_other_out_of_it(
+    node: FakeNode, call: Caller, reads_before: int
+) -> None:
+    later = TASK | {"due": (datetime.now(UTC) + timedelta(days=1)).isoformat()}
+    await call.post("/v1/tasks", later)
+    reads = []
+
+    async def with_log(work):
+        reads.append(work)
+        if len(reads) == reads_before + 1:
+            await call.post("/v1/tasks", later)
+            (place,) = node.log.find(2)
+            node.log.delays.defer(
+                [Deferral(place.partition, place.offset, place.batch.due_ms, RUN, place.batch)]
+            )
+        return work(node.log)
+
+    node.with_log = with_log
+    listed, after = [], ""
+    while after is not None:
+        page = (await call.get(f"/v1/tasks?state=delayed&limit=1&after={after}")).body
+        listed += [row["id"] for row in page["tasks"]]
+        after = page["next"]
+    assert "1" in listed
+    assert len(reads) > reads_before
+
+
 async def test_a_retry_that_an_outage_has_put_off_is_shown_with_its_new_time(
     node: FakeNode, call: Caller
 ) -> None:

@@ -74,7 +74,9 @@ async def of_store_and_log(inquiry: Inquiry, wanted: WantedTasks) -> Found:
         # two reads was in neither, so read the store once more.
         stored, _ = await lister.page("", wanted.limit, reads_log=False)
         found = stored + found
-    rows = list({row.id: row for row in found}.values())[: wanted.limit]
+        if len({row.id for row in found}) > wanted.limit:  # the list has outgrown one page
+            found, following = await lister.page("", wanted.limit)
+    rows = list({row.id: row for row in found}.values())
     tried = {parse_id(row.id): row for row in rows if node.ledger.describe(parse_id(row.id)).attempt > 1}
     for task_id, attempts in (await inquiry.attempts(list(tried))).items():
         if failure := last_failure(attempts):
