@@ -14,6 +14,7 @@ from oncekeeper.chaos.local_kafka.broker import Kafka
 from oncekeeper.errors import LogUnusable
 from oncekeeper.log.kafka import buffers as kafka_buffers
 from oncekeeper.log.kafka import group as kafka_group
+from oncekeeper.log.kafka.consumer import CLASSIC, NEW, member_settings
 from oncekeeper.log.kafka.names import Names
 from oncekeeper.log.kafka.plugin import PLUGIN
 from oncekeeper.log.plugins import LogAddress
@@ -83,8 +84,9 @@ def test_partitions_that_another_program_holds_are_reported_and_their_tasks_run_
             status = cluster.status() or {"stuck": [{"cause": "no answer", "queues": []}]}
             return [(stall["cause"], stall["queues"]) for stall in status["stuck"]]
 
-        settings = {"bootstrap.servers": kafka.bootstrap(), "enable.auto.commit": False}
-        stranger = Consumer(settings | {"group.id": cluster.prefix, "group.protocol": "consumer"})
+        protocol = CLASSIC if tested_version().startswith("3.") else NEW
+        settings = member_settings({"bootstrap.servers": kafka.bootstrap()}, cluster.prefix, protocol)
+        stranger = Consumer(settings | {"auto.offset.reset": "latest"})
         try:
             stranger.subscribe([cluster.topic])
             eventually("it has partitions", lambda: stranger.poll(0.1) or stranger.assignment())
