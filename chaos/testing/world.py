@@ -177,7 +177,7 @@ class WorldAsNode:
         return work(self._world.log)
 
     @property
-    def handlers(self) -> Mapping[str, HandlerInfo]:
+    def handlers_to_tell(self) -> Mapping[str, HandlerInfo]:
         return self._world.infos
 
     async def result_refusal(self, handler: str, queue: str, result: bytes) -> str:

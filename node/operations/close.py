@@ -54,7 +54,7 @@ async def close_all(node: NodeApi, task_ids: Sequence[TaskId], by: str, reason: 
     attempts, _ = await attempts_and_silent(node, closed)
     recorded = [task_id for task_id, some in attempts.items() if last_failure(some)]
     try:
-        await give_up_closed(node, closed, wall_ms(), node.handlers)
+        await give_up_closed(node, closed, wall_ms(), node.handlers_to_tell)
         await piecewise(node, recorded, _drop)
     except (Unsent, UnknownAppend, LogUnusable, Unavailable, KeyMissing) as error:
         _log.warning("closed dead letters stay parked until the leader removes them: %s", error)

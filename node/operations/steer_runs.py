@@ -48,7 +48,7 @@ BEGIN_PAUSE_S = 0.1
 
 class RunsNode(ResolvingNode, PageWriter, Protocol):
     @property
-    def handlers(self) -> Mapping[str, HandlerInfo]: ...
+    def handlers_to_tell(self) -> Mapping[str, HandlerInfo]: ...
 
 
 RetryEffect = Literal["steps", "undo", "result", "function", "blocked", "waits"]
@@ -100,7 +100,7 @@ class RunSteering:
         elif halt is not None and halt.is_failure and not halt.undo:
             for loose in failed_clean_ups(history, halt.redo):
                 draft.flag(*loose)
-            give_up(draft, cancelled, self._node.handlers)
+            give_up(draft, cancelled, self._node.handlers_to_tell)
         elif history.debts.is_declared or self._all_read_new_pages(history):
             is_always = history.debts.is_declared and not asked.spares_steps
             draft.add(replace(asked, rule="always" if is_always else "once"))
@@ -163,7 +163,7 @@ class RunSteering:
         by = history.cancel.by if history.cancel else self._by
         for at in range(0, len(steps), CANCELLED_AT_ONCE):
             ids = [history.id_of(step) for step in steps[at : at + CANCELLED_AT_ONCE]]
-            await cancel_all(node, ids, by, after_attempt=True, handlers=node.handlers)
+            await cancel_all(node, ids, by, after_attempt=True, handlers=node.handlers_to_tell)
 
     async def _cancel_child(self, parent: RunHistory, step: RunStep) -> RunHistory | None:
         """Returns the child's history; None if it will never begin."""
@@ -199,7 +199,7 @@ class RunSteering:
         node = self._node
         if step.is_stopped:
             await cancel_all(
-                node, [task_id], step.cancel.by if step.cancel else self._by, handlers=node.handlers
+                node, [task_id], step.cancel.by if step.cancel else self._by, handlers=node.handlers_to_tell
             )
         await fresh(node)
         return ledger_state(node.ledger, task_id) in ("cancelled", "dead")
@@ -218,7 +218,7 @@ class RunSteering:
                     raise no_run(run)
                 return history
             if state is ShownState.CANCELLED or not await cancel_all(
-                node, [task_id], self._by, handlers=node.handlers
+                node, [task_id], self._by, handlers=node.handlers_to_tell
             ):
                 return await find_history(node, run)
             await asyncio.sleep(BEGIN_PAUSE_S)

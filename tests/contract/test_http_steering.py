@@ -417,3 +417,14 @@ async def test_a_node_that_does_not_know_its_handlers_yet_ends_no_task_without_t
     assert sorted(row["handler"] for row in told) == [
         f"shop.{each}" for each in (*[ON_CANCELLED] * 2, ON_RULED)
     ]
+
+
+async def test_an_application_whose_workers_are_away_is_told_that_a_run_was_cancelled(
+    node: FakeNode, call: Caller
+) -> None:
+    await call.post("/v1/tasks", TASK)
+    node.handlers = {}
+    node.handlers_away = {name: handler(name) for name in ("shop.charge", f"shop.{ON_CANCELLED}")}
+    assert (await call.post("/v1/runs/1/cancel", {})).body["state"] == "cancelled"
+    told = (await call.get("/v1/tasks?state=waiting")).body["tasks"]
+    assert [row["handler"] for row in told] == [f"shop.{ON_CANCELLED}"]

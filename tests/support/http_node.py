@@ -128,6 +128,8 @@ class FakeNode:
         self.before_report: Callable[[], object] = lambda: None
         self.takes_work = True
         self.is_starting = False
+        self.handlers_away: dict[str, HandlerInfo] = {}
+        """Those of an application whose remote workers are all away."""
         self.deploys: Any = None
         self.counts = NodeCounts()
         self.caches: dict[type, Any] = {}
@@ -144,7 +146,7 @@ class FakeNode:
 
     @property
     def handlers_to_tell(self) -> Mapping[str, HandlerInfo]:
-        return self.handlers
+        return {**self.handlers_away, **self.handlers}
 
     async def until_handlers_are_known(self) -> None:
         if self.is_starting:
