@@ -48,7 +48,7 @@ class Admitting(msgspec.Struct):
 
     partition: int
     handler: str
-    rule: ValueRule  # the handler's rule of ``per`` that the tasks obey
+    rule: ValueRule  # the rule that the tasks obey: their handler's, or a stricter one in their message
     queue: str
     """Their queue, only with ``unique="waiting"``; else "". The ledger needs it, because it does not merge a new
     task into one that waits in another queue, which is paused."""
@@ -125,15 +125,16 @@ class Admissions:
     no such pause."""
     _asked: Counter[tuple[int, str]] = field(factory=Counter, init=False)
     """How many permits the unanswered requests will probably add, by partition and handler. The ledger does not
-    show these yet, but they count against the bound on permits that are not claimed."""
+    show these yet, but they count against the bound on permits that are not claimed (``admitted_max`` or
+    ``merging_max``)."""
 
     @property
     def has_business(self) -> bool:
         return bool(self._lines.changed or self._lines.ready) or self.rest_ms is not None
 
     def gather(self, closings: Iterable[Closing], now_ms: int) -> list[Admitting]:
-        """Takes from the lines the tasks that may ask now. It counts on the permits that the ``closings`` free, so
-        these must stand earlier in the same proposal."""
+        """Takes from the lines the tasks that may ask for a permit now. It counts on the permits that the
+        ``closings`` free, so these must stand earlier in the same proposal."""
         lines = self._lines
         if self.rest_ms is not None and now_ms >= self.rest_ms:
             self.rest_ms = None
@@ -163,7 +164,8 @@ class Admissions:
         return list(found.values())
 
     def _given_up(self, closings: Iterable[Closing]) -> Iterator[bytes]:
-        """Yields the key of the value for each permit that these settlements will free."""
+        """Yields the key of the value for each permit that these settlements free by a success. Other results may
+        free one, too, but the node does not count on that."""
         for closing in closings if self._ledger.values.permits else ():
             if closing.result is Result.DONE:
                 yield from [permit.key for permit in self._ledger.values.of(closing.piece.ids)]

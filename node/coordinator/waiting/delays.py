@@ -22,10 +22,10 @@ message again must not run the task by the time in it, even if that has come. Th
 whether a task goes to the store (``always_goes_to_store``), and each node that reads such a message hands it on. If
 the store has a row for it already, that row stays as it is.
 
-A task that is due soon after it was submitted waits in memory, unless it must keep an order with other tasks. When
-its time has come, it is looked up in the store (``look_up``): it has a row there only if somebody rescheduled it,
-and then the row says when it is due. A piece that could not run yet is looked up or fetched again before it runs
-(``again``), for the same reason.
+A task that is due within HAND_ON_MS of its submit waits in memory, unless it must keep an order with other tasks.
+When its time has come, it is looked up in the store (``look_up``): it has a row there only if somebody rescheduled
+it, and then the row says when it is due. A piece that could not run yet is looked up or fetched again before it
+runs (``again``), for the same reason.
 
 Here a *ticket* is the number by which the store's answer names its request.
 """
@@ -75,7 +75,7 @@ from oncekeeper.raft.ledger.commands import Outcome
 HAND_ON_MS = 2_000
 """A task that is due within this time after it was submitted waits in memory: the store would cost two writes."""
 RETRY_HAND_ON_MS = 60_000
-"""Retries with a longer delay than this go to the store.
+"""Retries with a longer delay go to the store. So do tasks with a permit that wait longer for a debounce or limit.
 
 The ledger decides by its own clock whether a retry may run. The store knows only the wall clock, so if that was an
 hour fast when the retry was written, the retry runs an hour late. A retry with a shorter delay avoids this: it
@@ -87,12 +87,13 @@ DEFERRING_SLICES_MAX = 4_096  # the same for pieces
 DEFER_ROWS_MAX = 512
 """Rows of one write to the store. They are made on the event loop, and holding it for long would delay Raft."""
 RELOAD_MS = 15_000
-"""How often the rows are loaded anew, in case this node has missed the news of a reschedule."""
+"""How often the rows are loaded anew, in case this node has missed the news of a reschedule. The scan for rows
+without a time is repeated then, too."""
 RELOAD_ROWS = 4_000
 """A reload forgets the loaded rows of a partition, which takes time, and a node may have hundreds of partitions. So
 one ``poll`` begins no further reload once it has forgotten this many rows."""
 LOOK_UP_MAX = 256  # pieces of one LookUp: a few milliseconds of the loop
-MOVE_STEP_MS = 100  # due times of retries are rounded up to this, so that many share one write
+MOVE_STEP_MS = 100  # a row's new due time is rounded up to this, so that many share one write
 _LATEST_MS = WHEN_RESUMED_MS - MOVE_STEP_MS
 """The latest due time that a row can have, because higher numbers mean that a task waits for something else. A
 message from another producer may name any year, so its time is cut to this."""
@@ -148,14 +149,15 @@ class Delays:
     _numbers: Iterator[int]
     """Gives out the tickets."""
     _due_queue: DueQueue
-    """The rows that this node has loaded, until they are due."""
+    """Keeps the loaded rows until they are due, and knows which of their tasks are then in memory (*in hand*)."""
     _dependents: Dependents
     """Knows which rows wait for other tasks, and says when to look at them again."""
     _ledger: m.LedgerReads
     """This node's replica of the ledger, which may lag."""
 
     tasks: int = field(default=0, init=False)
-    """How many tasks are on their way to the store, or being looked up there."""
+    """How many tasks are being deferred, until the position may pass them, or being looked up. Moves do not
+    count."""
     left: LeftRows = field(factory=LeftRows, init=False)
     """Due rows that stay in the store, because their *stream* (the tasks of one queue, handler and priority) has no
     room in memory."""
@@ -169,7 +171,7 @@ class Delays:
     _scans: ResumedTasks = field(factory=ResumedTasks, init=False)
     """Scans the store for the rows whose ``due_ms`` is no time, such as those of a queue that was resumed."""
     _paused: frozenset[str] = frozenset()
-    """The queues that are paused now."""
+    """The queues that are paused now, or that no live node serves."""
     _to_defer: list[_Write] = field(factory=list, init=False)
     """The pieces that get a row with the next write."""
     _to_move: list[_Write] = field(factory=list, init=False)
@@ -192,7 +194,8 @@ class Delays:
     _to_reload: list[int] = field(factory=list, init=False)
     """The partitions that this reload has not reached yet."""
     _is_open: bool = field(default=False, init=False)
-    """Whether the node could take tasks at the last ``poll``."""
+    """Whether the node could take tasks at the last ``poll``: it had a session and handlers, and was not
+    stopping."""
 
     # --- partitions -------------------------------------------------------------------------------------------
 
@@ -386,7 +389,7 @@ class Delays:
                 yield part
 
     def ended(self, piece: TaskSlice) -> None:
-        """Deletes the rows at the places of tasks that have ended."""
+        """Adds the places of tasks that have ended to the next ``drops``, in case they have rows."""
         self._due_queue.forget(LogPosition(piece.partition, piece.offset, piece.count))
 
     def moved(self, ticket: int) -> None:
@@ -572,8 +575,11 @@ class Delays:
                 runs.append(piece.part(at, piece.count - at))
         return runs
 
+    # --- what has ended, and the next look ----------------------------------------------------------------------
+
     def settled(self, piece: TaskSlice) -> None:
-        """The tasks of a piece from the store have ended, or were parked. Their rows will be dropped."""
+        """The tasks of a piece from the store have ended, or are on disk elsewhere, such as in another partition.
+        Their rows will be dropped."""
         piece.enter(SliceState.PASSED)
         if piece.row is None or not self._partitions.is_ours(piece):
             return

@@ -4,10 +4,11 @@
                            |                          |
                            `-- the awaited task ended --> looked at again: it runs, or waits for the next
 
-Such a task is a *dependent*. The *store* is a table beside the log, in which waiting tasks have *rows*. A *piece*
-is some neighbouring tasks of one batch. A partition's *position* is the offset at which its next owner would begin
-to read. A task's id is a number, or the hash of its idempotency key (*keyed*). A *proposal* is a batch of commands
-that the node sends to the ledger, which applies them in one step.
+Such a task is a *dependent*. It goes to the store at once if it came from there, or must keep an order (``per``).
+The *store* is a table beside the log, in which waiting tasks have *rows*. A *piece* is some neighbouring tasks of
+one batch. A partition's *position* is the offset at which its next owner would begin to read. A task's id is a
+number, or the hash of its idempotency key (*keyed*). A *proposal* is a batch of commands that the node sends to the
+ledger, which applies them in one step.
 
 Only the *ledger* (the cluster's replicated record of tasks) says what was executed, and "executed" is final. So a
 dependent never starts early, whatever was lost or forgotten here: the worst that can happen is that nobody looks at
@@ -16,7 +17,7 @@ snapshot from the leader has replaced its replica of the ledger, and at interval
 
 The option ``if_fails`` says what a dependent does if one of those tasks is dead or cancelled: "wait" for a retry by
 a person (also ""), "cancel" or "run". A dependent waits for one task at a time, the *awaited* one: for a failed one
-if there is any and ``if_fails`` is "wait", else for the last one that is not executed. So a group of a million
+if there is any and ``if_fails`` is "wait", else for the last one that has not ended. So a group of a million
 tasks costs a few looks, and not one look for each task. With ``if_fails="cancel"``, the failure of any task of the
 group cancels the dependent, even if the awaited task never ends. So the node also checks such dependents at
 intervals.
@@ -66,16 +67,16 @@ HERE_MAX = 20_000
 """More tasks than this do not wait in memory, because the positions of their partitions cannot pass them."""
 ROWS_MAX = 200_000
 """How many rows of the store this node indexes by their awaited task, so that they are fetched as soon as it ends.
-The other rows are found only by a periodic scan. Tasks that run in order for each customer or the like (``per``)
-are indexed beyond this bound. Such a task does not hold up later ones while it waits for other tasks, and only the
-index can show that it still does (``is_waiting``)."""
+The other rows are found only by a periodic scan of the store (resumed.py). Tasks that run in order for each
+customer or the like (``per``) are indexed beyond this bound. Such a task does not hold up later ones while it waits
+for other tasks, and only the index can show that it still does (``is_waiting``)."""
 _STARTED = frozenset({"retry", "released", "testimony"})
 """The values of ``TaskState.why`` that prove that a node has claimed the task to run it, so that the tasks before
 it had been executed: an attempt failed, the claim was given back, or the node reported on it after a crash. "ruled"
 (a check, a policy or a person has said "not executed") is no proof, because a recovery from a backup also asks that
 about dependents that never could start."""
 _NOT_WALKED = Before(0, None)
-"""Stands for the awaited task while a flow was not walked yet. No task has this id."""
+"""Stands for the awaited task while a flow was not walked yet, or must be walked again. No task has this id."""
 
 
 def look_before(ledger: LedgerReads, batch: TaskBatch) -> Before:
@@ -158,8 +159,8 @@ class _Awaited(NamedTuple):
     end: Outcome | None
     """How that task had ended when the row was stored: executed, dead or cancelled. None: it had not ended."""
     is_only: bool
-    """Whether only the end of this task lets the row's tasks go on. Otherwise the failure of another task may do
-    so, too, and the row is checked at intervals."""
+    """Whether only the end of this task lets the row's tasks go on. Otherwise the failure of another task or a
+    change in their flow may do so, too, and the row is checked at intervals."""
 
 
 class Dependents:
@@ -189,14 +190,14 @@ class Dependents:
         """The dependents that the next proposal cancels, because a task before them has failed. By (reason, whether
         their ids are keyed), because each such group is one command."""
         self._epochs: dict[int, int] = {}
-        """The partitions that this node owned at the last ``assign``, without the paused ones. Each has its
-        *epoch*, a number that changes whenever the node gets the partition anew. By it, the next ``assign`` sees
-        which indexed rows are outdated."""
+        """The partitions that this node owned at the last ``assign``, without those that belong to one paused
+        queue. Each has its *epoch*, a number that changes whenever the node gets the partition anew. By it, the
+        next ``assign`` sees which indexed rows are outdated."""
         self._chained = 0
         """How many pieces of ``_here`` wait only for the tasks just before them in their partition. This node runs
         those tasks itself. If all pieces are such, it need not hear quickly of what ends on other nodes."""
         self.tasks = 0
-        """How many tasks wait in memory."""
+        """How many tasks ``_here`` has. Those in ``flows`` and ``_cancels`` do not count."""
 
     # --- what waits -------------------------------------------------------------------------------------------
 
@@ -243,7 +244,7 @@ class Dependents:
         self._chained += piece.is_chained
 
     def cancel(self, piece: TaskSlice, failed: TaskId) -> None:
-        """Cancels a dependent, because a task before it failed."""
+        """Has the next proposal cancel a dependent, because a task before it failed."""
         piece.enter(SliceState.BLOCKED)
         if not self._partitions.is_ours(piece):
             return
@@ -402,7 +403,7 @@ class Dependents:
         is left out if it is indexed, and only the end of its awaited task can free it."""
         return [row for row in rows if not ((awaited := self._rows_like(row).get(row)) and awaited.is_only)]
 
-    # --- what people see ----------------------------------------------------------------------------------------
+    # --- what the coordinator asks ------------------------------------------------------------------------------
 
     def next_look_ms(self) -> int | None:
         return next(iter(self._here.values()))[0] if self._here else None

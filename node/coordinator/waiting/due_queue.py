@@ -7,8 +7,8 @@ consecutive tasks of one partition that have the same due time.
                             `--due--> EnqueueDue (appended anew, and no longer here)
 
 An *epoch* is a number that changes whenever this node gets a partition anew. Some rows wait for a paused queue, for
-other tasks, or for their turn among the tasks of one *value*: what a handler's option ``per`` names, such as one
-customer. They have a very large number in place of a time, and are due when the caller says so.
+room in memory, for other tasks, or for their turn among the tasks of one *value*: what a handler's option ``per``
+names, such as one customer. They have a very large number in place of a time, and are due when the caller says so.
 
 The *wheel* is a timer. It holds rows, not messages: those that are due within the horizon, and at most about
 ``rows_max`` for each partition. The rows of a partition are loaded in due order. The *cursor* is the last row that
@@ -18,16 +18,16 @@ page will contain it.
 A message is fetched when its row is due. The store returns it only if the row still has that due time. So other
 nodes need not tell this one when they delete a row, or *move* it to another time.
 
-A row waits in the wheel until it is due. From then on its tasks are *busy*, or *in hand*, until they have ended
-(are *settled*), were moved, or were *enqueued*: appended to the log again, as the submitter may ask. If they are
-loaded again meanwhile, also as a part of their row, they are ignored, so that they do not run twice. After a crash,
-or on another node, the row is fetched again, and the *ledger* (the cluster's replicated record of tasks) says which
-of its tasks have run.
+A row waits in the wheel until it is due. From then on its tasks are *busy*, or *in hand*, until they are *settled*
+(have ended, or are on disk elsewhere), were moved, were *released* to wait in their row again, or were *enqueued*:
+appended to the log again, as the submitter may ask. If they are loaded again meanwhile, also as a part of their
+row, they are ignored, so that they do not run twice. After a crash, or on another node, the row is fetched again,
+and the *ledger* (the cluster's replicated record of tasks) says which of its tasks have run.
 
 All times are wall-clock times, because users give due times by it. The clock may jump: see
 node/coordinator/waiting/timing_wheel.py.
 
-A row is deleted only after its task has ended.
+A row is deleted only after its tasks have ended, or are on disk elsewhere.
 """
 
 from __future__ import annotations
@@ -48,7 +48,8 @@ T = TypeVar("T")
 
 
 LOOK_MS_MAX = 1_000
-"""The longest time between two looks while tasks wait, because the wall clock may be set forward meanwhile."""
+"""The longest time between two calls of ``poll`` while tasks wait, because the wall clock may be set forward
+meanwhile."""
 
 
 class DueSettings(msgspec.Struct, frozen=True):
@@ -75,7 +76,7 @@ class _Loaded(msgspec.Struct):
     """Whether further rows may be due soon after the cursor, because the last page was full or none has come
     yet."""
     page: PageLoad = PageLoad.NONE
-    """Whether the next page is being loaded. OUTDATED: it is, but somebody has moved rows meanwhile, so it will be
+    """Whether the next page is being loaded. OUTDATED: it is, but ``reload`` was called since, so it will be
     ignored."""
     rows: set[WaitRow] = msgspec.field(default_factory=set)
     """The loaded rows that wait in the timing wheel."""
@@ -157,13 +158,13 @@ class DueQueue:
         self._wheel: TimingWheel[WaitRow] = TimingWheel(wall_ms)
         """The loaded rows that are not due yet."""
         self._known: dict[int, _Loaded] = {}
-        """How far each of our partitions was loaded."""
+        """How far each of our partitions was loaded. A partition that belongs to one paused queue has no entry."""
         self._due: dict[str, deque[WaitRow]] = {RUN: deque(), ENQUEUE: deque()}
         """The due rows that wait to be fetched and run (RUN), or to be appended to their queue (ENQUEUE)."""
         self._busy = _Busy()
         """The tasks that are due, and that this node has not finished with."""
         self._settled: list[WaitRow] = []
-        """The tasks that have ended. They stay busy until ``drops`` hands them to the store for deletion, so that a
+        """The settled tasks. They stay busy until ``drops`` hands them to the store for deletion, so that a
         load meanwhile does not bring them back."""
         self._drops: list[LogPosition] = []
         """The places whose rows the store may delete."""
@@ -185,7 +186,7 @@ class DueQueue:
             self._known[number] = _Loaded(epochs[number])
 
     def reload(self, partition: int) -> int:
-        """Loads a partition anew from its beginning, because another node may have moved some of its rows.
+        """Loads a partition anew from its beginning, because rows may have been moved, or the wheel has too many.
 
         Returns how many of its rows were in the wheel.
         """
@@ -298,7 +299,7 @@ class DueQueue:
         return latest if due_ms is None else min(due_ms, latest)
 
     def resumed(self, rows: Iterable[WaitRow]) -> None:
-        """Makes rows without a due time due now: their queue is not paused any more, or a task that they wait for
+        """Makes rows without a due time due now: their queue is not paused, or a task that they wait for
         may have ended."""
         for whole, run in _runs(rows):
             if whole.partition not in self._known:
@@ -372,8 +373,8 @@ class DueQueue:
         self.stored((msgspec.structs.replace(row, offset=offset, count=count, due_ms=due_ms),))
 
     def again(self, row: WaitRow, offset: int, count: int) -> None:
-        """Fetches these tasks of a due row again before they run. They waited in memory, and somebody may have
-        deleted or moved them in the store meanwhile."""
+        """Fetches these tasks of a due row again before they run. They were left in the store for lack of room. Or
+        they waited in memory, and somebody may have deleted or moved their row meanwhile."""
         if row.partition in self._known:
             part = part_of(row, offset, count)
             self._busy.add(part)

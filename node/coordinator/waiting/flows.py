@@ -5,7 +5,7 @@ until all of these have ended. A *walk* follows these links through the log, to 
 goes on in *rounds*, each as far as the tasks have ended by then. A task's state is in the *ledger* (the cluster's
 replicated record of tasks). A *piece* is some neighbouring dependents of one batch.
 
-    claimable --state unknown or out of date--> WalkFlows --> FlowsWalked --> sorted again: it runs, or waits
+    claimable --state unknown or out of date--> WalkFlows --> FlowsWalked --> checked again: it runs, or waits
 
 Once the state is known, such a dependent waits for one task of the flow, as other dependents do (dependents.py).
 The walks need the log, so they run outside of the coordinator (``FlowWalks``, node/effects/flow_reader.py).
@@ -54,7 +54,7 @@ class Flows:
         self._states: dict[Flow, tuple[int, FlowState]] = {}
         """What the last walk of each flow has found, with its time (monotonic clock). The oldest is first."""
         self._to_walk: dict[Flow, list[TaskSlice]] = {}
-        """The flows for the next walk, each with the pieces that wait for it."""
+        """The flows for the next walk, each with the pieces that wait for it; none if only strays.py has asked."""
         self._walking: dict[Flow, list[TaskSlice]] = {}
         """The same for the walk that is under way."""
 

@@ -20,7 +20,8 @@ from oncekeeper.node.coordinator.base import messages as m
 from oncekeeper.node.coordinator.base.slices import SliceState, TaskSlice
 
 LOOK_MS = 1_000
-"""How often to look whether another node serves a queue, if its tasks cannot wait in the store."""
+"""How long tasks that no live node serves wait in memory. Then they go to the store, or wait so long again if the
+ledger's version does not allow that."""
 
 
 class Forwarder:

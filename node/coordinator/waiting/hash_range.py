@@ -6,8 +6,8 @@ order, lie in one range. A *sweep* goes through that range, and loads the first 
 lines that the partition's former owner has stored, and those for which there was no room in memory.
 
 Two values can have the same hash, because they collide or the handler's ``per`` has changed. If the value whose
-tasks come first is stuck, a sweep would never find the other one. So if a hash has more rows than a sweep reads,
-each owner of the partition reads them all once. From then on it remembers the values of that hash.
+tasks come first cannot go on, a sweep would never find the other one. So if a hash has more rows than a sweep
+reads, each owner of the partition reads them all once. From then on it remembers the values of that hash.
 """
 
 from __future__ import annotations
@@ -34,13 +34,14 @@ class HashRange(msgspec.Struct):
     """Whether a row could not be read because its encryption key is missing. Then the pause before the next sweep
     is the shortest one, however many lines there are, so that the line goes on soon after the key has come."""
     was_swept: bool = False
-    """Whether this node has begun any sweep of the range since it got the partition."""
+    """Whether any sweep has begun since this object was made. The node drops the object when a sweep finds no
+    line."""
     lines: int = 0
     """How many hashes the running or last sweep has found."""
     crowded: dict[str, bool] = {}
-    """The handlers whose lines have found no room in memory. True: because their tasks' arguments are large; False:
-    because the lines are too many. The sweep slows down until they have room, because it would only load more of
-    them."""
+    """The handlers whose lines have ever found no room in memory. True: that was since the sweep's last step, and
+    because their tasks' arguments are large. The sweep slows down while one of them has no room, because it would
+    only load more of them."""
     long_hashes: dict[int, dict[bytes, None]] = {}
     """The hashes that have more rows than a sweep reads. Each has an ordered set of its values (by their full keys)
     whose lines have left the memory since the last sweep. The next sweep brings these lines back by key, because it

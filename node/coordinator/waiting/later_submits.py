@@ -41,16 +41,16 @@ class Fate(Enum):
     """What becomes of a task that may be a later submit of its id."""
 
     GOES_ON = auto()
-    """It is the first submit, or equal to it."""
+    """It is the first submit or equal to it, or nothing shows that it is a later one."""
     SKIPPED = auto()
-    """It is a repeat, and is dropped."""
+    """It is dropped: it repeats the first, perhaps with other options, or its submitter accepts a conflict."""
     REFUSED = auto()
     """It asks for something else than the first, and becomes a dead letter."""
     TO_COMPARE = auto()
     """Only the log can tell whether it repeats the first task with its number."""
     INCOMPARABLE = auto()
-    """The first task with its number was executed, and its arguments are forgotten. So nobody can tell whether this
-    is a repeat, and it becomes a dead letter."""
+    """The ledger has forgotten the arguments of the first task with its number, or a search of the log has not
+    found that task. So nobody can tell whether this is a repeat, and it becomes a dead letter."""
 
 
 def fate_of(piece: TaskSlice, task_id: TaskId, likeness: Likeness) -> Fate:
@@ -98,7 +98,7 @@ class LaterSubmits:
         return self._is_foreign(piece.batch)
 
     def _is_foreign(self, header: Header) -> bool:
-        """Whether another producer has named the number."""
+        """Whether another producer has named the number, or may have."""
         return not has_own_number(header) if self.are_stored else has_given_id(header)
 
     def fingerprints(self, pieces: Sequence[TaskSlice]) -> tuple[bytes, ...] | None:

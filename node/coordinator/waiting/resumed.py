@@ -2,8 +2,9 @@
 
 The store is a table beside the log, sorted by due time. The rows of a paused queue have no real due time, but a
 very large number that stands for the queue (``when_resumed`` in oncekeeper/log/delay_port.py), so the rows of one
-queue lie beside each other in due order. A scan goes through all such rows of a partition, page by page, and leaves
-out the queues that are paused: their rows are not even read, however many there are.
+queue lie beside each other. Tasks that wait only for room in memory have that number, too. A scan goes through all
+such rows of a partition, page by page, and leaves out the queues that are paused: their rows are not even read,
+however many there are.
 
 A partition is scanned when this node gets it, when a queue was paused or resumed, and again at intervals,
 because a write of the partition's former owner may reach the store late. A scan also finds the tasks that wait for
@@ -49,12 +50,12 @@ class ResumedTasks:
         self._scans: dict[int, _Scan] = {}
         """The scans that are under way, by partition."""
         self._epochs: dict[int, int] = {}
-        """The partitions that this node owns and reads, each with the number of that ownership."""
+        """Our partitions at the last ``assign``, except those of a paused queue, each with its ``_Scan.epoch``."""
         self._paused: list[int] = []
         """The number that stands for each paused queue in place of a due time, ascending."""
         self.hash_ranges: Mailbox[tuple[int, int]] = Mailbox()
         """The ranges in which scans have met rows that wait for a value: (partition, first hash of the range). The
-        caller takes them out, and has them searched."""
+        caller takes them out, and has their rows loaded (hash_range.py)."""
 
     def pause(self, queues: Iterable[str], epochs: Mapping[int, int]) -> None:
         """Exactly these queues are paused now."""

@@ -16,8 +16,9 @@ of one batch.
 
 A second copy may also be right: when a person retries a task, it is appended to the log again, and the earlier copy
 may be gone at any moment. So a copy is skipped only if the ledger says that nothing has happened to the task yet.
-The node first makes sure that its replica is up to date (a *Confirm*). Once a task was claimed, the ledger itself
-tells the copies apart (node/coordinator/waiting/later_submits.py).
+If it has other arguments than the first, it usually becomes a dead letter instead. The node first makes sure that
+its replica is up to date (a *Confirm*). Once a task was claimed, the ledger itself tells the copies apart
+(node/coordinator/waiting/later_submits.py).
 """
 
 from __future__ import annotations
@@ -54,8 +55,8 @@ class _Read:
     first_offsets: dict[TaskId, int] = field(factory=dict)
     """The offset of each task's first copy, until the position may pass it."""
     fingerprints: dict[TaskId, bytes] = field(factory=dict)
-    """A checksum of the arguments and options of each first copy, by which a later copy is found to be a repeat or
-    a conflict. Tasks whose ids Oncekeeper has given out have none."""
+    """A checksum of handler, arguments and options of each first copy, by which a later copy is found to be a
+    repeat or a conflict. Tasks without a key have none if Oncekeeper has given out their ids."""
     pieces: dict[StreamName, deque[tuple[int, Ids]]] = field(factory=dict)
     """For each stream: the offset and the ids of each noted piece, in the order of the log. By these, ids are
     forgotten again."""

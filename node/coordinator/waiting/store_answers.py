@@ -1,8 +1,8 @@
 """Performs the coordinator's effects on the store of waiting tasks, and makes the events that answer them.
 
 The *store* is a table beside the log, in which tasks have *rows*. An *effect* is a request that the coordinator
-returns. The coordinator never calls these functions, because they wait for the store. Whoever drives it does: a
-node in a thread, and the tests in memory.
+returns. The coordinator never calls these functions, because they wait for the store. Whoever drives it does. A
+node uses a thread, except that it reads a log in a local file on its event loop. Tests call them directly.
 """
 
 from __future__ import annotations

@@ -73,7 +73,7 @@ class _Value(msgspec.Struct, gc=False):
 
 
 def needs_permit(ledger: LedgerReads, task_id: TaskId) -> bool:
-    """Whether the task is still waiting for its first turn."""
+    """Whether the task is still waiting for its first turn. "held" only means that it was rescheduled."""
     if task_id in ledger.values.permits:
         return False
     known = ledger.describe(task_id)
@@ -104,8 +104,8 @@ class StrayIndex:
         """The tasks of each value, by its key. ``tidy`` goes on with the first."""
 
     def add(self, entry: Entry, keys: list[bytes], strayed_from: str) -> None:
-        """Adds tasks that a search has found. ``keys``: the value of each. ``strayed_from``: as in
-        ``_Neighbours``."""
+        """Adds tasks that were read from any partition, or from the store. ``keys``: the value of each.
+        ``strayed_from``: as in ``_Neighbours``."""
         item = entry.item
         due_ms, is_dependent = _waits_of(entry)
         dependent = item.batch.without_bodies() if is_dependent else None
@@ -205,8 +205,8 @@ class StrayIndex:
             value.confirmed[partition] = first
 
     def tidy(self, values_max: int, wall_ms: int) -> None:
-        """Forgets the finished tasks of the next ``values_max`` values. ``firsts`` does that, too, but is never
-        called for a value whose lines are all on other nodes."""
+        """Forgets the tasks that need no turn any more, of the next ``values_max`` values. ``firsts`` does that,
+        too, but is never called for a value whose lines are all on other nodes."""
         for _ in range(min(values_max, len(self._values))):
             key = next(iter(self._values))
             self._values.move_to_end(key)

@@ -1,13 +1,15 @@
 """Keeps the order of a value whose tasks stand in several partitions (pure).
 
 With ``per="customer"``, each customer is a *value*, named by a hash, its *key*. An *order* is a rule of ``per``
-under which a value's tasks start as they were submitted; several handlers may share one. The waiting tasks of a
-value in one partition are its *line*, and the first asks the *ledger* (the cluster's replicated record of tasks)
-for a *permit* to run. Tasks that wait for long are in the *store*, a table beside the log.
+with ``ordered`` or ``debounce``, under which a value's tasks start as they were submitted; several handlers may
+share one. The waiting tasks of a value in one partition are its *line*, and the first asks the *ledger* (the
+cluster's replicated record of tasks) for a *permit* to run. Tasks that wait for long are in the *store*, a table
+beside the log.
 
 A submitter chooses the partition by the handler's rule, so that a value has one line. Clients get the rules from
-the nodes. A *stray* is a task whose submitter lacked the rule: another Kafka producer, a client that could reach no
-node, or older code. So it may stand anywhere, and its value has a line (value_line.py) in each such partition.
+the nodes. A *stray* is a task whose submitter lacked the present rule: another Kafka producer,
+a client that could reach no node, or older code. So it may stand anywhere, and its value has a line (value_line.py)
+in each such partition.
 
 While an order has strays, each node also reads the partitions of the others (a *search*), and lists the tasks that
 it finds in an *index* (stray_index.py). The first task of a line may then ask for a permit only if a search that
@@ -113,12 +115,14 @@ class Strays:
     _has_searched = False
     """Whether any search has ended since then."""
     _met_ms: dict[str, int] = field(factory=dict, init=False)
-    """For each order whose strays this node has met lately: when it met the last one (monotonic clock)."""
+    """For each order whose strays this node has met within half of NOTED_MS: when it met the last one (monotonic
+    clock)."""
     _awaiting_task: OrderedDict[tuple[int, bytes], _HeldLine] = field(factory=OrderedDict, init=False)
     """The lines that wait for an earlier task of their value in another partition. Here and below, a line is named
     by its partition and the key of its value."""
     _awaiting_search: dict[tuple[int, bytes], None] = field(factory=dict, init=False)
-    """The lines whose first task no search has covered yet, so that an earlier stray may be unknown."""
+    """The lines whose first task no search has covered yet, or whose index is outdated, so that an earlier stray
+    may be unknown."""
     _awaiting_walk: dict[tuple[int, bytes], None] = field(factory=dict, init=False)
     """The lines whose value has a task that waits for a flow. They wait until the node has found out whether that
     flow is over."""

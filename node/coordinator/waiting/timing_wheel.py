@@ -7,7 +7,7 @@ the wheel's time, so that
 - all timers of a level are later than the wheel's time, and earlier than all timers of higher levels. So the next
   timer is in the lowest occupied slot of the lowest occupied level, and a jump over empty time costs nothing;
 - the slot of a timer follows from the wheel's time and the due time, so cancelling needs no search;
-- a timer moves down a level at most eight times, whatever its delay: the eight levels span all times that a
+- a timer moves down a level at most seven times, whatever its delay: the eight levels span all times that a
   task may have (48 bits of milliseconds since the epoch, beyond the year 10000).
 
 The wheel's time never goes back. If the wall clock is set back, new timers may be due before the wheel's time. They
@@ -109,8 +109,8 @@ class TimingWheel(Generic[T]):
     def next_due_ms(self) -> int | None:
         """Returns a time before which nothing is due, or None if the wheel is empty.
 
-        It is exact if the next item is due within 64 ms. Otherwise it may be too early by the width of a slot; then
-        the caller finds nothing due at that time, and asks again.
+        It is exact if the next item is in level 0, or already due. Otherwise it may be too early by the width of a
+        slot; then the caller finds nothing due at that time, and asks again.
         """
         if not self._due:
             return None

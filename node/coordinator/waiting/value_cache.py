@@ -7,8 +7,8 @@ it.
 
 Every task is read, however many wait before it, so a flood of one value hides no other value. What does not fit
 into memory goes to the store: the later tasks of a long line, lines that are *blocked* for long (their value has no
-free permit), and further lines of a handler that has many already. None of this can change the order in which a
-value's tasks start.
+free permit, or has an earlier task in another partition), and further lines of a handler that has many already.
+None of this can change the order in which a value's tasks start.
 
 A *sweep* finds the lines that are only in the store. It goes through the range of hashes under which one handler's
 lines are stored. A line's *overflow* has whole batches that hold only its value, and are not listed task by task
@@ -44,7 +44,8 @@ from oncekeeper.node.coordinator.waiting.value_line import (
 from oncekeeper.node.coordinator.waiting.value_lines import LineGroup, OwnedLines, ValueLines
 
 READY_IDLE = 120
-"""A line that only waits for its group's turn to ask stays in memory this many times as long as a blocked one."""
+"""A line that only waits for its group's turn to ask stays in memory this many times as long as a blocked one
+(``idle_ms``)."""
 LEAVING_MAX = 1_024  # the most idle lines that are evicted at once, without giving way to the event loop
 
 

@@ -2,13 +2,14 @@
 
 With ``per``, a task may start only with a *permit* for its *value*, such as one customer. The *ledger* (the
 cluster's replicated record of tasks) has all permits. That task is the permit's *holder*. The permit carries the
-*rule* of ``per``, such as a limit or a debounce. If the handler's code has a newer rule, the permit gets that one.
+*rule* of ``per``, such as a limit or a debounce. If the handler's code has changed the rule's numbers or
+``if_dead``, a permit whose task does not run gets the new rule.
 
 A holder is usually in the node's memory, about to run, or the first of its *line* (the waiting tasks of its value).
 In two cases it is not, and its value would wait for ever or too long. The partition's former owner may have asked
 for the permit, and an earlier task may have joined the line since. Or the holder's debounce is over, but its row in
-the *store* of waiting tasks has a later time, from an older rule or a wrong clock. So the node looks by id for each
-holder that it does not have.
+the *store* of waiting tasks has a later time, from an older rule or a wrong clock. So the node takes a holder out
+of its line, or looks for it by id in the store if it is not in memory.
 
 A *round* goes through all permits once, in *steps*.
 """
@@ -52,8 +53,9 @@ class ValueHolders:
     _rest: list[Permit] = field(factory=list, init=False)
     """The permits that this round has not reached yet."""
     _sought: dict[TaskId, tuple[int, int]] = field(factory=dict, init=False)
-    """For each holder that this round has found unclaimed: when the node first looked for it, and when last. The
-    pauses between looks double, because most holders are not lost, but wait for a worker."""
+    """For each holder that this round has found overdue (``_could_go_on``): when the node first looked for it, and
+    when last (monotonic clock). The pauses between looks double, because most holders are not lost, but run or wait
+    for a worker."""
     _sought_before: dict[TaskId, tuple[int, int]] = field(factory=dict, init=False)
     """The same for the round before. An entry that this round does not take over is forgotten."""
 
@@ -100,8 +102,8 @@ class ValueHolders:
         return rule if rule is not None and rule != permit.rule and rule.is_like(permit.rule) else None
 
     def _could_go_on(self, permit: Permit, wall_ms: int) -> bool:
-        """Whether the holder has had its permit for a while, and neither a debounce nor a limit explains why it has
-        not started."""
+        """Whether the holder has had its permit for ``idle_ms``, and waits neither for a debounce nor for a limit.
+        It may be running."""
         now_ms = self._ledger.now_ms
         if permit.since_ms >= now_ms - self._settings.idle_ms or permit.debounce_left_ms(wall_ms, now_ms):
             return False

@@ -4,11 +4,11 @@ With ``per="customer"``, each customer is a *value*. A task may start only with 
 the node *asks* the *ledger* (the cluster's replicated record of tasks). The tasks of a value that have no permit
 yet are its *line*, in the order of their offsets in the *log*, the partition to which they were submitted.
 
-A line *lists* offsets. A listed task is *present* if the line has its message, and *absent* while another part of
-the node has it, for example to write it to disk. A *piece* is some neighbouring tasks of one batch. Tasks ask only
-from the front of the list, and never past an absent one. An offset leaves the list in two ways: the ledger has
-dealt with its task (``finish``), or the line must look for it on disk again (``release``). So if any other part of
-the node delays, misplaces or loses a task, the later ones wait for it. They cannot overtake it
+A line *lists* offsets. A listed task is *present* if the line has its message, and *absent* if not: it is elsewhere
+in the node, for example on its way to disk, or not read yet. A *piece* is some neighbouring tasks of one batch.
+Tasks ask only from the front of the list, and never past an absent one. An offset leaves the list in two ways: the
+ledger has dealt with its task (``finish``), or the line must look for it on disk again (``release``). So if any
+other part of the node delays, misplaces or loses a task, the later ones wait for it. They cannot overtake it
 (docs/internals/order.md).
 
 Only the front of a long line is in memory. The rest is in the *store*, a table of waiting tasks beside the log,
@@ -42,15 +42,15 @@ UNKNOWN: Final = -1
 
 class LineState(Enum):
     OPEN = auto()
-    """The line waits for a free permit, for a load, or for an absent task."""
+    """The line waits for a free permit, a load, an absent task, or an earlier task in another partition."""
     ASKING = auto()
     """It is queued to ask the ledger for a permit, or has asked and has no answer yet."""
     LEAVING = auto()
-    """Its first task cannot get a permit now, so its tasks are moving to the store. Then it is forgotten, until its
-    value has a free permit, or a periodic search through the store (a *sweep*) finds it."""
+    """Its first task cannot get a permit now, or cannot be decrypted, so its tasks are moving to the store. Then it
+    is forgotten, until its value has a free permit, or a periodic search through the store (a *sweep*) finds it."""
     LEAVING_FOR_SWEEP = auto()
-    """The same, but its first task might get a permit, and only memory is short. No freed permit will bring it
-    back, so the store must be swept soon."""
+    """The same, but its first task might get a permit. It leaves because memory is short, or it has long made no
+    progress. No freed permit will bring it back, so the store must be swept soon."""
 
 
 # These are read for each task, and Python finds a global faster than a member of an enum.
@@ -59,13 +59,13 @@ ASKING: Final = LineState.ASKING
 
 
 class InLine(msgspec.Struct, eq=False, gc=False):
-    """A task that is present in its line."""
+    """A task that is present in its line. In an overflow it stands for all tasks of its piece."""
 
     piece: TaskSlice
     """Neighbouring tasks of one batch: this one, and usually tasks of other lines, too. The line knows which one by
     its offset, and ``slices_of`` cuts it out."""
     rule: ValueRule
-    """The handler's rule of ``per``: the limits or the order that hold for each value."""
+    """The limits or the order that hold for each value: the handler's rule, or a stricter one in the message."""
 
 
 def slices_of(tasks: Iterable[tuple[int, InLine]]) -> Iterator[TaskSlice]:
@@ -111,14 +111,14 @@ class ValueLine(msgspec.Struct, eq=False, gc=False):
     """How far the reservations are checked: each one below this offset is listed in ``tasks``, or was found to be
     still waiting. A task must be below this, too, to ask for a permit."""
     active_ms: int
-    """When the line was made, or a task of it last got a permit (monotonic clock). A line that is idle for long
-    leaves the memory."""
+    """When the line was made, or a task of it last got a permit, or was told that it needs none (monotonic clock).
+    A line that is idle for long leaves the memory."""
     tasks: dict[int, InLine | None] = {}
     """The listed tasks, by offset. None: the task is absent, for example on its way to the store."""
     overflow: list[InLine] = []
     """Whole batches that have only this value, in order. Their offsets are listed when they leave the overflow."""
     count: int = 0
-    """How many tasks are present."""
+    """How many tasks are present. The overflow does not count."""
     end: int = 0
     """An offset above all that the line has had, also those of the overflow."""
     is_sorted: bool = True

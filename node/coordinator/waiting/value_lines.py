@@ -14,9 +14,9 @@ permit yet are its *line* (value_line.py).
 This node reads its own replica of the ledger first, so that it rarely asks in vain. A line whose value has no free
 permit costs nothing until the ledger says that one is free.
 
-A line lists its tasks by offset. A task is *present* if the line has its message, and *absent* while another part
-of the node has it, for example to store it. If one value floods the log, listing each task would take too long. So
-whole batches wait behind the list, as the line's *overflow*.
+A line lists its tasks by offset. A task is *present* if the line has its message, and *absent* if not: it is
+elsewhere in the node, for example on its way to the store, or not read yet. If one value floods the log, listing
+each task would take too long. So whole batches wait behind the list, as the line's *overflow*.
 
 There may be millions of lines, so most are only in the *store*, a table of waiting tasks beside the log. It finds a
 line's rows by a short hash of the value. To *load* a line is to fetch its next tasks from there. A *sweep* goes
@@ -141,7 +141,7 @@ class ValueLines:
     """Most applications have no handler with ``per``. So the coordinator skips all work on lines until this node
     has met a task with such a rule, or a sign of one in the store or the ledger. Once True, it stays so."""
     tasks = 0
-    """How many tasks are present in all lines."""
+    """How many tasks are present in all lines. Overflows do not count."""
     entered = 0
     """How many tasks have ever been listed one by one when they came, and not kept as overflow. Listing takes time.
     So if one read of the log raises this count by much, the node makes its next read smaller."""
@@ -173,7 +173,7 @@ class ValueLines:
         self.tasks = sum(map(_count_of, self.all()))
 
     def open(self, owned: OwnedLines, key: bytes) -> ValueLine:
-        """Returns the line of this value, which is made if it is not in memory. Adds the line to ``changed``."""
+        """Returns the line of this value, which is made if it is not in memory, and wakes it (see ``wake``)."""
         line = owned.lines.get(key)
         if line is None:
             known_to = ALL if owned.is_bare else UNKNOWN
@@ -259,7 +259,8 @@ class ValueLines:
                         self.open(self.owned[part.partition], key).put(offset, None)
 
     def ended(self, piece: TaskSlice) -> None:
-        """A replica that is up to date shows that these tasks have ended."""
+        """These tasks will never ask for a permit: a replica that is up to date shows that they have ended, or they
+        repeat the id of an earlier submit. So their lines stop waiting for them."""
         for offset, key, _ in self.each(piece) if self._partitions.is_ours(piece) else ():
             self._finish(self.owned[piece.partition], key, offset)
 
@@ -282,7 +283,7 @@ class ValueLines:
         return tasks
 
     def take_all(self) -> list[TaskSlice]:
-        """Takes out all tasks, so that the caller can sort them by rules that may have changed."""
+        """Takes out all present tasks, because their rules may have changed. Overflows stay (``use_overflow``)."""
         self.freed(None)
         return [piece for line in self.all() for piece in slices_of(self.take(line, [*line.present()]))]
 
@@ -389,6 +390,8 @@ class ValueLines:
                 line.forget_passed()  # a waiting task that the line may overtake may have been rescheduled
                 self.wake(line)
 
+    # --- which task may ask for a permit ----------------------------------------------------------------------
+
     def head(self, line: ValueLine) -> InLine | None:
         """Returns the task that is surely next in the line, if it is present."""
         if line.passed and not all(map(self.is_waiting, line.passed)):
@@ -403,7 +406,8 @@ class ValueLines:
         return self._dependents.is_waiting(reservation)
 
     def free(self, line: ValueLine, head: InLine) -> int:
-        """Returns how many tasks of the line would get a permit, beginning with ``head``, its first one."""
+        """Returns how many tasks of the line would get a permit, beginning with ``head``, its first one. It is 0
+        while ``strays`` holds the line back."""
         values = self._ledger.values
         # Usually the line may count on the permits that this proposal frees (``ending``). Not if it would overtake
         # a task that waits for other tasks: that one may wait for the very task that ends now, and would then be
@@ -431,7 +435,7 @@ class ValueLines:
         is_merged = head.rule.merges and self._ledger.values.open_permit(line.key) is not None
         return head.piece.partition, head.piece.batch.handler, not is_merged
 
-    # --- what people see --------------------------------------------------------------------------------------
+    # --- all lines and their tasks ----------------------------------------------------------------------------
 
     def all(self) -> list[ValueLine]:
         return [*chain.from_iterable(owned.lines.values() for owned in self.owned.values())]
