@@ -1,8 +1,9 @@
 """Whether another node has a handler that this node's application lacks, or has with other arguments (pure).
 
 In a rolling deploy some nodes run the new application already, and others still the old one. A task of a new
-handler waits on an old node until that node is restarted, or another one gets its partition. The task becomes a
-dead letter only if no node has the handler.
+handler waits on an old node until that node is restarted, or another one gets its partition. It also waits if code
+that is about to be deployed, or the next remote worker, may have the handler. All these count as "another node"
+here. Otherwise the task becomes a dead letter.
 
 The same holds for a task whose arguments a worker here has refused, as long as another node has the handler with
 other arguments. Such a task has not started, so it uses up no retry. Such tasks are *unfit*. Times are by the
@@ -22,7 +23,7 @@ KNOWN_LOOK_MS = 1_000  # how long it waits if another node has its handler, or m
 LOOK_US = 200
 """The least time between two *looks*, each of which checks whether one waiting task of a handler may go on now. A
 look takes some 10 µs. After a rollback to older code, programs may submit tasks of a new handler for hours. Looking
-at 100,000 of them each second would take that whole second, and the node would lose its lease."""
+at 100,000 of them each second would take that whole second, and the node would miss its heartbeats."""
 TRUSTED_MS = 5_000
 """How long an answer holds: the other nodes may be restarted with another application, too."""
 UNSURE_MS_MAX = 60_000
@@ -34,7 +35,8 @@ class _Answer:
     """What the other nodes have said about one handler."""
 
     known: bool | None
-    """Whether one of them has it. None: none that answered has it, and some did not answer."""
+    """Whether one of them has it (with other arguments, if this node has it, too). None: none that answered has it,
+    and some did not answer."""
     trusted_until_ms: int
     """From this time on, they must be asked again."""
     unsure_since_ms: int
@@ -79,7 +81,8 @@ class OtherApps:
         self.unfit = RunMap()
 
     def wait_ms(self, handler: str, now_ms: int) -> int:
-        """How long a task of this handler waits until it is looked at again; 0: no other node has the handler."""
+        """How long a task of this handler waits until it is looked at again; 0: no other node has the handler. A
+        node that has been silent for UNSURE_MS_MAX counts as not having it."""
         answer = self._answers.get(handler)
         if answer is None or now_ms >= answer.trusted_until_ms:
             if handler not in self._asking:
@@ -99,7 +102,7 @@ class OtherApps:
         """The handlers about which the other nodes must be asked now.
 
         There is one question at a time, for all handlers together. A question for each of some thousand handlers
-        would keep the nodes so busy that they lose their leases.
+        would keep the nodes so busy that they miss their heartbeats.
         """
         if self._asking or not self._to_ask:
             return frozenset()
@@ -108,8 +111,7 @@ class OtherApps:
         return self._asking
 
     def answered(self, known: Mapping[str, bool | None], now_ms: int) -> None:
-        """Notes whether another node has each handler. It is None if no node that answered has it, and some did
-        not answer."""
+        """Takes the answer to the question of ``to_ask``. The values are as in ``_Answer.known``."""
         self._asking = frozenset()
         self._last_look_us = {name: us for name, us in self._last_look_us.items() if us > 1000 * now_ms}
         # Forget old answers. Otherwise the ``unsure_since_ms`` of a node that was silent long ago would shorten the

@@ -33,7 +33,7 @@ class Reading:
         self._backlog = state.backlog
         """Decides how many tasks there is room for, and leaves the others on disk."""
         self._bodies = state.bodies  # counts the bytes of tasks with large arguments
-        self._copies = state.copies  # finds second submits of a key, in logs that store every submit
+        self._copies = state.copies  # finds second submits of a task, in logs that store every submit
         self._forwarding = state.forwarding
         """Has the tasks that are on their way to a node that serves their queue. They take room."""
         self._lanes = state.lanes  # knows the handlers, and has the tasks that wait for a worker
@@ -43,8 +43,9 @@ class Reading:
         self._delays = state.delays  # puts tasks into the store, and gets them back
         self._partitions = state.partitions  # the partitions that this node owns, and how far each is read
         self.unconfirmed: dict[int, m.LinesLoaded] = {}
-        """Loads of lines that wait for a Confirm, by its ticket. Each has found a task that waits for other tasks.
-        Later tasks of its line may overtake that task only if it still waits, and a lagging replica cannot tell."""
+        """Loads of lines that wait for a Confirm, by its ticket. Each has found an ordered task that waits for
+        other tasks (``after``). Later tasks of its line may overtake that task only if it still waits, and a
+        lagging replica cannot tell."""
 
     def was_read(self, event: m.WasRead) -> None:
         if not self._partitions.was_read(event):
@@ -69,8 +70,8 @@ class Reading:
                 batch = batch_of(item)
                 stored_ms = 0
             piece = TaskSlice(event.partition, event.epoch, item.base, batch, 0, len(batch.bodies))
-            # The wait counts from when the task was stored, or is due. Not from its submit: if a person retries a
-            # dead task, it is stored anew with the old submit time.
+            # The wait counts from when the log got the task, or from its due time. Not from its submit: if a person
+            # retries a dead task, it is appended anew with the old submit time.
             piece.ready_ms = stored_ms if stored_ms > batch.due_ms else batch.due_ms
             piece.weight = weight_of(batch)
             if pieces and batch.after.is_same(pieces[-1].batch.ids):
@@ -185,8 +186,9 @@ class Reading:
     # --- reading on ---------------------------------------------------------------------------------------------
 
     def read_more(self, is_routine: bool) -> None:
-        """Asks for the next reads of the log, and the next reads and writes of the store. ``is_routine``: only the
-        usual events of running tasks have come. Then work that waits only for a time is left to a later call."""
+        """Asks for the next reads of the log, and the next reads and writes of the store. ``is_routine``: only
+        events of steady work have come (submits, reads, the ledger's answers, workers' reports). Then an idle store
+        is not polled, so its periodic reload waits for a later call."""
         skips_store = is_routine and not self._lines.has_met_rules and self._delays.is_idle
         if skips_store and self._partitions.are_read:
             return

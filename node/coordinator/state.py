@@ -3,9 +3,9 @@ places where tasks wait (pure).
 
 The *ledger* (the cluster's replicated record of tasks) grants the *claim* to run a task, and a *settlement* tells
 it how the attempt has ended. The *session* is this node's registration in the ledger, and its *lease* the time for
-which it may start tasks without another confirmed heartbeat. The *store* is a table of waiting tasks beside the
-log. With the option ``per``, a task needs the ledger's *permit* for its *value*, such as one customer, and waits
-for it in the value's *line*. A *slice* is some neighbouring tasks of one batch.
+which it is sure without a break that its session is live. The *store* is a table of waiting tasks beside the log.
+With the option ``per``, a task needs the ledger's *permit* for its *value*, such as one customer, and waits for it
+in the value's *line*. A *slice* is some neighbouring tasks of one batch.
 """
 
 from __future__ import annotations
@@ -54,8 +54,8 @@ class TaskHolder(Protocol):
 
 
 class CoordinatorState:
-    """The parts are never replaced. ``Coordinator`` sets the clocks, the session and ``draining``, and ``Intake``
-    sets ``paused``."""
+    """The parts are never replaced. ``Coordinator`` sets the clocks, ``session``, ``leased_at`` and ``draining``,
+    and ``Intake`` sets ``paused``."""
 
     def __init__(self, ledger: LedgerReads, settings: CoordinatorSettings) -> None:
         self.ledger = ledger
@@ -66,10 +66,11 @@ class CoordinatorState:
         self.wall_ms = 0
         """The wall clock at that event."""
         self.session = 0
-        """The session that is open; 0: none."""
+        """This node's session. 0: it has none, or no lease, although the ledger may still have the session."""
         self.leased_at = 0
-        """The index of the ledger's last entry when this node's present lease began. The ledger may have put an
-        earlier claim in doubt while the node had no lease, so the node starts no task under such a claim."""
+        """The index of the last entry that our replica had applied when the present lease began. The ledger may
+        have put an earlier claim in doubt while the node had no lease, so the node starts no task under such a
+        claim."""
         self.draining = False
         """Whether the node is about to stop, and so claims nothing more."""
         self.paused: frozenset[str] = frozenset()
@@ -81,7 +82,8 @@ class CoordinatorState:
         request."""
 
         self.partitions = Partitions(settings)
-        """The partitions that this node owns, and how far each is read and settled."""
+        """The partitions that this node owns, how far each is read, and from where its next owner would have to
+        read."""
         self.fleet = Fleet(ledger, settings.node)
         """The remote workers, and which of them has room."""
         self.lanes = Lanes(settings, self.fleet)
@@ -98,7 +100,8 @@ class CoordinatorState:
         )
         """Decides which waiting tasks stay in memory."""
         self.later_submits = LaterSubmits(ledger)
-        """The same from the first claim on: keeps a later submit of an id from running in place of the first."""
+        """Does the job of ``copies`` from the first claim on: keeps a later submit of an id from running in place
+        of the first."""
         self.dependents = Dependents(ledger, self.partitions)
         """The tasks that wait for other tasks (``after``)."""
         due = DueQueue(DueSettings(), 0)
@@ -125,7 +128,8 @@ class CoordinatorState:
         )
         """Loads lines from the store."""
         self.permit_watch = ValueHolders(settings.values, ledger, self.lanes, self.lines, self.delays)
-        """Looks for tasks that hold a permit but are not claimed, and so keep their whole value waiting."""
+        """Looks for tasks that hold a permit but are not claimed, and so keep their whole value waiting. It also
+        gives permits their handler's new rule after a deploy."""
         self.admissions = Admissions(settings.values, ledger, self.lines, self.line_cache)
         """Asks the ledger for permits."""
         self.forwarding = Forwarder(settings.served, self.numbers, self.fleet.serves)
@@ -135,7 +139,7 @@ class CoordinatorState:
         self.borrower = Borrower(ledger, self.lanes, self.gate, self.numbers, self.forwarding.serves)
         """Borrows the ready tasks of other nodes."""
         self.other_apps = OtherApps()
-        """Knows whether another node has a handler that this one lacks."""
+        """Knows whether another node has a handler that this one lacks, or has with other arguments."""
         self.claimed_ids = ClaimedIds()
         """The ids that this node has claimed or is claiming."""
         self.working = Working(self.numbers)
@@ -144,11 +148,12 @@ class CoordinatorState:
         """Tasks of our partitions that a remote worker has claimed through another node. That node may be gone, so
         this one asks the worker how they end."""
         self.stops = Stops(ledger)
-        """The tasks that somebody has cancelled while this node runs them."""
+        """Claimed tasks that must not start any more, because somebody has cancelled them or their further
+        attempts."""
         self.closings = Closings()
         """The settlements for the next proposal."""
         self.suspects = Suspects(ledger, settings, self.numbers, self.other_apps)
-        """The tasks in doubt."""
+        """The tasks *in doubt*, which may or may not have taken effect."""
         self.parking = Parking(self.numbers)
         """The dead letters and tasks in doubt that are being written outside of the partitions, where they wait for
         a person."""

@@ -1,8 +1,9 @@
-"""Tasks that somebody has cancelled while this node runs them (pure).
+"""Claimed tasks that must not start, because somebody has cancelled them or their further attempts (pure).
 
 The *ledger* (the cluster's replicated record of tasks) knows of the cancel, too, and allows such a task no further
-attempt. But the node's *claim*, its right to run the task, is still open. A worker may give back a task that it has
-not started, and normally another worker then gets it under the same claim. For these tasks that must not happen.
+attempt. But the *claim*, the right of this node or a remote worker to run the task, is still open. A worker may
+give back a task that it has not started, and normally another worker then gets it under the same claim. For these
+tasks that must not happen. Nor may they start if the cancel arrives before the answer to the claim.
 """
 
 from __future__ import annotations

@@ -1,10 +1,11 @@
 """Decides what becomes of the tasks in doubt (``Suspect``) in this node's partitions (pure: no I/O, no clock).
 
 A node or worker runs a task under a *claim*, a grant of the *ledger* (the cluster's replicated record of tasks). If
-it is lost before it has reported the result, the task is in doubt (a *suspect*): it may have run. A *ruling* tells
-the ledger whether it counts as executed. A *fence* is the number of a claim, and a *piece* is some neighbouring
-tasks of one batch. A partition's *position* is the offset at which its next owner would begin to read. Evidence is
-gathered in this order:
+it is lost before it has reported the result, the task is in doubt (a *suspect*): it may have run. So is a task
+whose worker process died, whose run the ledger may have forgotten, or that a restore from a backup has brought
+back. A *ruling* tells the ledger whether it counts as executed. A *fence* is the number of a claim, and a *piece*
+is some neighbouring tasks of one batch. A partition's *position* is the offset at which its next owner would begin
+to read. Evidence is gathered in this order:
 
 1. *The crash report* (*testimony*): workers note the start and end of each task in a file, their *journal*. The
    lost node starts again, reads these, and tells the ledger "never started" or "finished", which closes the
@@ -20,9 +21,9 @@ gathered in this order:
    A log entry that cannot be decoded has no handler and never ran, so it is ruled "not executed" at once.
    A check that cannot tell is asked again, until the task has been in doubt for ``check_wait_ms``: the service
    that it asks may be down, or restarting.
-3. *A person*: if the policy is ``hold``, or if no check could tell in that time. The task's message is *parked*
-   (stored outside of its partition), and the task is ruled *held*. Then nobody need read it from the log again, so
-   the partition's position may pass it.
+3. *A person*: if the policy is ``hold``, if no node has the handler, or if the check could not tell in that time or
+   has raised ``Undecidable``. The task's message is *parked* (stored outside of its partition), and the task is
+   ruled *held*. Then nobody need read it from the log again, so the partition's position may pass it.
 
 Each ruling names the fence of the claim that was lost, so it can never decide about a later claim.
 
@@ -67,7 +68,7 @@ class _Doubt:
     """With ``attempt``: the claim that was lost."""
     attempt: int
     since_ms: int
-    """When this node learned of the doubt."""
+    """When this node learned of the doubt. The waits for testimony and for ``absent_ms`` count from here."""
     look_ms: int
     """When this node looks at the evidence next."""
     tries: int = 0
@@ -83,7 +84,8 @@ class _Doubt:
     """What the ledger remembers of the tasks' earlier attempts."""
     is_stopped: bool = False  # whether somebody has cancelled the tasks while they ran
     is_apart: bool = False
-    """Whether their check must run in a process of its own, because they may have crashed a shared one."""
+    """Whether their check must run in a process of its own, because they or their check may have crashed a shared
+    one."""
 
     def is_early(self, absent_ms: int) -> bool:
         """The lost attempt may have sent a request that is still on its way. The handler says for how long
@@ -135,9 +137,10 @@ class Suspects:
     _undecided: dict[_Doubt, None] = field(factory=dict, init=False)
     """An ordered set of the doubts without a ruling. Each of them is in one of the next three."""
     _waiting: list[tuple[int, int, _Doubt]] = field(factory=list, init=False)
-    """A heap of those that wait for testimony, or for the next check: by ``look_ms``, and then by serial."""
+    """A heap of those that wait for testimony, an outside program, a node with their handler, or the next check: by
+    ``look_ms``, and then by serial."""
     _parking: dict[TaskSlice, _Doubt] = field(factory=dict, init=False)
-    """Those that the log is storing for a person, by their piece."""
+    """Those that are being parked, by their piece."""
     _checking: dict[int, tuple[_Doubt, int]] = field(factory=dict, init=False)
     """Those whose check runs, by the number of its Work. Each with how many tasks have no answer yet."""
     _serials: Iterator[int] = field(factory=itertools.count, init=False)

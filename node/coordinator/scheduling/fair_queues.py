@@ -20,8 +20,9 @@ priorities count between queues, and perhaps the queues have a fixed order, whic
 that *strict* mode the highest level of all queues is next, and only queues whose first tasks have the same level
 share the workers.
 
-Usually that time is when this node has read the task. Under a limit, it is when the task could first have run,
-because then the nodes compare their tasks with each other (raft/ledger/limit_queue.py).
+A task usually counts as ready since it came here (``push``), and a debounced one since its due time. Under a limit
+it is ready since it could first have run, because then the nodes compare their tasks with each other
+(raft/ledger/limit_queue.py).
 
 The tasks of each handler and level wait in a list of their own (``Stream``). If no task of a handler may be claimed
 now, the others go on. A task that higher levels pass for too long is *lifted* to their level.
@@ -72,7 +73,7 @@ class Stream(msgspec.Struct, eq=False):
 
     @property
     def sort_key(self) -> SortKey:
-        """How urgent the first task is. It is by this node's clock, so other nodes cannot compare it as it is."""
+        """The first task's sort key; lower is more urgent. It is by this node's clock, so others cannot use it."""
         return _sort_key_of(self.pieces[0])
 
     def passed(self, by: SortKey, slot_time: float, tasks: object = None) -> None:
@@ -87,8 +88,9 @@ class Stream(msgspec.Struct, eq=False):
 
 
 class _Taken(msgspec.Struct):
-    """A piece that was taken for a claim after more urgent tasks had passed it. If a limit refuses the claim, the
-    piece comes back, and must not wait all over again. This record keeps its progress meanwhile."""
+    """A piece that was taken for a claim or a borrower after more urgent tasks had passed it. If a limit refuses
+    the claim, or the borrower makes none, the piece comes back, and must not wait all over again. This record keeps
+    its progress meanwhile."""
 
     place: tuple[int, int]  # partition and offset
     level: int
@@ -145,8 +147,7 @@ class FairQueues:
         """Says whether the mode is strict, and each queue's *rank* in the order that Celery's workers want. Among
         tasks of one priority, a higher rank gives a lower level, so rank 0 goes first."""
         self._taken: dict[StreamName, _Taken] = {}
-        """For each StreamName: the last piece that was taken for a claim after others had passed it, in case it
-        comes back."""
+        """For each StreamName: the last piece that was taken after others had passed it, in case it comes back."""
         self._queues: dict[str, _Queue] = {}
         """The queues with waiting tasks, by name. An empty queue stays while its start is above ``_served``, so
         that it cannot shed the slot time that it has just used."""
@@ -158,7 +159,7 @@ class FairQueues:
         """Orders the pieces that come in the same millisecond."""
 
     def __bool__(self) -> bool:
-        """False if no task waits. A queue that has just become empty may still count."""
+        """Whether tasks may wait. It can be True without any, because ``_queues`` keeps some empty queues."""
         return bool(self._queues)
 
     def push(
@@ -167,7 +168,7 @@ class FairQueues:
         """Adds the piece to its stream. A piece that comes back before it ran gets its old place again.
 
         ``since_ms`` is given only under a limit: the time since which the piece is ready, by the clock of
-        ``now_ms``. ``handler`` names the stream.
+        ``now_ms``. ``handler``: the name under which it is queued, the same for all unknown handlers.
         """
         piece.enter(SliceState.READY)
         taken = self._taken_before(piece)

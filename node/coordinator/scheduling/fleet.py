@@ -5,8 +5,8 @@ has *lanes* (pools, such as "io"), each with a *slot* for every task that can ru
 and lane that get some tasks. To *claim* tasks is to ask the ledger for the right to run them, and a *look* is one
 round in which this node chooses what to claim. A *piece* is some neighbouring tasks of one batch.
 
-Every node claims tasks for every worker, so the nodes share each worker's slots. They tell each other how many
-slots they use, and for which queues they find no room: for those they are *hungry*.
+Every node claims tasks for every worker that it reaches, so the nodes share each worker's slots. They tell each
+other how many slots they use, and for which queues they find no room: for those they are *hungry*.
 
 - A node takes any slot that it knows to be free. Two nodes may take the same one, because their news is a moment
   old. Then the worker refuses the second task, and that node leaves the worker alone for REST_MS.
@@ -58,8 +58,8 @@ class _Group(msgspec.Struct, eq=False):
     size: int = 0
     """How many workers there are."""
     open: dict[str, OrderedDict[int, RemoteWorker]] = {}
-    """For each lane (a pool, such as "io"): the workers whose slots are not all taken by long tasks. The first one
-    is next."""
+    """For each lane (a pool, such as "io"): the workers whose slots are not all taken by long tasks, by lease. The
+    first one is next."""
     near: OrderedDict[int, None] = msgspec.field(default_factory=OrderedDict)
     """An ordered set of the leases of the workers that are connected to this node. The others are reached through
     another node."""
@@ -80,7 +80,7 @@ class Fleet:
         self.workers: dict[int, RemoteWorker] = {}
         """The workers that this node reaches, by their leases."""
         self.by_queue: Counter[str] = Counter()
-        """How many of this node's tasks are at remote workers, by queue."""
+        """How many tasks this node has claimed or is claiming for remote workers, until they are back. By queue."""
         self.has_news = False
         """Whether the result of ``load`` may have changed since the other nodes were told it. The coordinator
         resets this when it tells them."""
@@ -100,13 +100,13 @@ class Fleet:
         """The workers that have got tasks since the last ``begin``, by lane."""
         self._rests_until_ms: dict[int, int] = {}
         """A worker that has returned tasks without starting them *rests*: it gets no more until this time
-        (monotonic clock). By lease."""
+        (monotonic clock), or until one of this node's tasks ends there. By lease."""
         self._refused: RunMap[frozenset[str]] = RunMap()
         """During a deploy, remote workers may have a handler with different parameters. If a worker refuses a
         task's arguments, this notes the worker's text for the parameter types (``_Group.takes``) under the task's
         id. The task then goes to a worker with other types."""
         self._now_ms = 0
-        """The time of the last ``begin``."""
+        """The time of the last ``begin`` (monotonic clock)."""
 
     # --- workers and other nodes --------------------------------------------------------------------------------
 
@@ -140,7 +140,7 @@ class Fleet:
         return any(group.serves(queue) for group in self._groups.values())
 
     def is_at_work(self, queue: str, handler: str) -> bool:
-        """Whether a worker that takes such tasks has tasks of any node."""
+        """Whether a worker that takes this queue and handler has any tasks now, from any node."""
         workers = (self.workers.get(lease) for lease, _, _ in self._used)
         return any(
             each is not None and handler in each.takes and (not each.queues or queue in each.queues)
@@ -207,7 +207,7 @@ class Fleet:
 
     @property
     def look_ms(self) -> int | None:
-        """When to look again, because a rest may be over or the shares may have rotated."""
+        """When a hungry node looks again, because a rest may be over or the shares may have rotated; else None."""
         return self._now_ms + HUNGRY_LOOK_MS if self._hungry else None
 
     def seat(
@@ -248,8 +248,8 @@ class Fleet:
         return None
 
     def _prefer_near(self, group: _Group, lane: str) -> None:
-        """Lets a worker of this node be next if it has nothing to do. For a short task, the way through another
-        node would take longer than the task."""
+        """Lets a worker that is connected to this node be next if it has nothing to do. For a short task, the way
+        through another node would take longer than the task."""
         if group.near:
             lease = next(iter(group.near))
             group.near.move_to_end(lease)
@@ -269,7 +269,7 @@ class Fleet:
 
     def _free(self, worker: RemoteWorker, lane: str, is_long: bool, rivals: list[str], kept: int) -> int:
         """Returns how many parts of the worker's slots this node may still take. ``rivals``: the nodes that share
-        them. ``kept``: the slots that are reserved for other queues."""
+        them. ``kept``: the slots that other queues have reserved, which long tasks must not take."""
         slots = worker.rooms[lane]
         share, larger = divmod(slots, len(rivals))
         if larger:

@@ -47,15 +47,16 @@ GROWTH = 2.0  # the factor of two that the module's docstring explains
 RUN_US_UNKNOWN = 10_000.0  # a first guess of a task's running time, until a worker has reported one
 AHEAD_US = 1_000_000
 """A lane with slots for tasks that are claimed ahead (``Lane._ahead``) leaves these empty while its tasks run
-longer than this."""
+longer than this, or were not measured yet."""
 ISOLATED_WORK_US = 10_000  # running time of one Work of isolated tasks
 ISOLATED_TASKS_MAX = 32  # in one Work
 HELD_UP_MS = 1_000
 """Workers give back tasks that are queued behind slow ones. Then they get no more until a task ends, or for this
 long."""
 SHARED_SLOTS_MIN = 8
-"""From this size on, a pool leaves one idle slot to a handler whose tasks wait while none of them runs
-(``idle_slots``). A smaller pool cannot afford that: a limit may keep that handler from using the slot."""
+"""On a node without a disk, a pool with so many started slots leaves one idle slot to a handler whose tasks wait
+while none of them runs (``idle_slots``). A smaller pool cannot afford that: a limit may keep that handler from
+using the slot."""
 
 
 class LaneHandlerStats:
@@ -65,11 +66,12 @@ class LaneHandlerStats:
 
     def __init__(self) -> None:
         self.run_us = RUN_US_UNKNOWN
-        """How long one of its recent tasks has run, on average."""
+        """How long one of its recent tasks has run, on average, here or at a remote worker."""
         self._run_us = RecentMean()
         """Computes that mean."""
         self.outstanding = 0
-        """How many of its tasks are claimed, or being claimed, and not back from the workers."""
+        """How many of its tasks are claimed or being claimed for this pool, and not back from the workers. Slots
+        that are kept for tasks which the node is about to borrow count, too. Tasks at remote workers do not."""
         self.by_queue: Counter[str] = Counter()  # the same, for each queue
         self.length: str | None = None
         """A cache of ``Lane.length``: SHORT, LONG, or UNKNOWN if too few tasks were measured. None: it must be
@@ -107,7 +109,7 @@ class Lane:
     """Knows which handlers are short, and which are long."""
     _ahead: int = 0
     """How many of the slots run nothing, and only hold a task that is claimed ahead, so that it is ready when a
-    process becomes free."""
+    process becomes free. Only the lane for I/O handlers that turned out to compute has such slots."""
     number: int = 0
     """Identifies the lane in the ledger. If a limit of rate or concurrency refuses a claim, each lane waits for its
     own turn there."""
@@ -117,14 +119,14 @@ class Lane:
     waiting: FairQueues = field(factory=FairQueues, kw_only=True)
     """The tasks that are ready for this pool, and not claimed yet."""
     by_queue: Counter[str] = field(factory=Counter, init=False)
-    """How many tasks of each queue are claimed, or being claimed, and not back from the workers."""
+    """For each queue: the sum of its tasks in ``outstanding``, over all handlers."""
     _handlers: dict[str, LaneHandlerStats] = field(factory=dict, init=False)
     """What is known of each handler, by its name."""
     keeps_spare: bool = field(default=True, init=False)
     """Whether its last slots are kept for short tasks."""
     held_up_until_ms: int = field(default=0, init=False)
     """Workers have given back tasks that were queued behind slow ones. Until this time (monotonic clock) nothing
-    more is claimed, unless the pool is empty."""
+    more is claimed, unless the pool is empty. A task's end, or a new size of the pool, resets it to 0."""
 
     def held_up(self, now_ms: int) -> None:
         self.held_up_until_ms = now_ms + HELD_UP_MS
@@ -136,15 +138,16 @@ class Lane:
         return stats
 
     def length(self, name: str) -> str:
-        """Returns how tasks of the handler are claimed now: as SHORT, LONG or UNKNOWN."""
+        """Returns how tasks of the handler are claimed now: as SHORT, LONG or UNKNOWN (nearly like LONG)."""
         stats = self.handler(name)
         if stats.length is None:
             stats.length = LONG if stats.stuck else self._learned.length(name)
         return stats.length
 
     def room(self, name: str, rerun: bool, now_ms: int, reserved: int = 0) -> int:
-        """How many tasks of the handler ``name`` may be claimed now. ``rerun``: it has ``on_doubt="rerun"``.
-        ``reserved``: slots that long tasks must not take, because other queues have reserved them."""
+        """How many tasks of the handler ``name`` may be claimed now; 0 or less: none. ``rerun``: it has
+        ``on_doubt="rerun"``. ``reserved``: slots that long tasks must not take, because other queues have reserved
+        them."""
         # A pulled handler has a lane to itself. Its slots are the tasks that outside programs run or ask for, and
         # may be 0.
         if self.name == pulled_lane(name):

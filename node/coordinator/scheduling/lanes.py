@@ -13,11 +13,13 @@ A task that was in a shared process when that crashed may be the cause, so it ru
 Such tasks have the lane APART, because there are few such processes. Otherwise they would take the slots of other
 tasks while they wait for a process.
 
-Tasks for which the node's own pool has no room go to remote workers, if there are any (fleet.py). The rest
-are *crowded*, and are offered to the other nodes (node/coordinator/sharing/offering.py).
+Tasks for which the node's own pool has no room go to remote workers, if there are any (fleet.py). The rest are
+*crowded*, and may be offered to the other nodes (node/coordinator/sharing/offering.py). That excludes pulled tasks,
+those of unknown handlers, and those in APART.
 
 A *guest* is a task that this node has borrowed from another one; its ``epoch`` is GUEST. A *seat* names the remote
-worker that gets a task. Which of the waiting tasks is next: see fair_queues.py.
+worker that gets a task. A queue is also *paused* if no live node serves it. Which of the waiting tasks is next: see
+fair_queues.py.
 """
 
 from __future__ import annotations
@@ -103,15 +105,14 @@ class Lanes:
         """The handlers that were moved to the lane COMPUTING."""
         self.ready: dict[str, int] = {}
         """For each lane: how many of its slots are in processes that have started. The coordinator fills it only on
-        a node without a disk, which claims for no other slots (``_own_room``). A lane without an entry claims for
-        all its slots."""
+        a node without a disk, which claims for no other slots (``_own_room``). All are 0 while that node's database
+        refuses it. A lane without an entry claims for all its slots."""
         self.lack_workers: dict[str, None] = {}
         """An ordered set of the lanes that would claim more if they had more ``ready`` slots. The coordinator takes
         each out, and has a process started for it."""
         self.crowded: dict[Kind, int] = {}
         """The pairs of queue and handler whose ready tasks found no slot when this node last chose what to claim.
-        Other nodes are offered these. Each has the time (monotonic clock) since which this node has claimed none of
-        its tasks."""
+        Each has the time (monotonic clock) since which this node has claimed none of its tasks."""
         self._was_crowded: dict[Kind, int] = {}
         """What ``crowded`` was one choice earlier. A pair that is still crowded keeps its time from here. When one
         of its tasks is claimed, the pair is removed from here, so that its time begins anew."""
@@ -215,7 +216,7 @@ class Lanes:
         return piece.batch.handler if piece.batch.handler in self._ever else UNKNOWN_KIND
 
     def is_slow(self, handler: str) -> bool:
-        """Whether the handler's tasks are known to be long, or wait for programs to pull them."""
+        """Whether the handler's tasks are known to be long, are ``stuck``, or wait for programs to pull them."""
         info = self.handlers.get(handler)
         return info is not None and (info.kind == "pulled" or self._lane_of(handler).length(handler) == LONG)
 
@@ -398,8 +399,8 @@ class Lanes:
         return not served or queue in served or not self._fleet.serves(queue)
 
     def own_takes(self, piece: TaskSlice) -> str:
-        """Returns the digest of the handler's parameter types in this node's own code; "" if this node's own
-        workers must not get the piece."""
+        """Returns the digest of the handler's parameter types in this node's own code; "" if it is unknown, or this
+        node's own workers must not get the piece."""
         info = self.info(piece)
         return info.takes if info is not None and self.is_own(piece) else ""
 
@@ -506,7 +507,7 @@ class Lanes:
         return [piece for lane in self for piece in lane.waiting.take_out(is_meant)]
 
     def by_queue(self) -> dict[str, tuple[int, int]]:
-        """Returns for each queue how many of its tasks wait here, and how many run."""
+        """Returns for each queue how many of its tasks wait here, and how many are claimed or being claimed."""
         waiting = Counter[str]()
         running = Counter(self._fleet.by_queue)
         for lane in self:

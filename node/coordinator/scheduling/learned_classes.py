@@ -1,14 +1,15 @@
 """How the tasks of a handler are classed, learned from how long they run and compute (pure).
 
-**Short or long.** A pool of workers has a *slot* for each task that it can hold. Long tasks never get the last
-slots (lane.py), so short ones need not wait for them. A handler is long if its last tasks took more than LONG_US on
-average, and short if they took less than SHORT_US. A handler that was declared ``length="long"`` is long, whatever
-is measured. One that nobody has measured yet counts as long, but may try one of the last slots.
+**Short or long.** A pool of workers has a *slot* for each task that it can hold. Long tasks usually do not get the
+last slots (lane.py), so short ones need not wait for them. A handler is long if its last tasks took more than
+LONG_US on average, and short if they took less than SHORT_US. A handler that was declared ``length="long"`` is
+long, whatever is measured. One with fewer than SURE_TASKS measured tasks is UNKNOWN: it counts as long, but may try
+one of the last slots.
 
-**I/O or CPU.** A handler on threads is a CPU handler if its tasks need more than CPU_US of processor time each.
-Then they run in other processes than those of I/O handlers, because only one thread of a process at a time can run
-Python code. The share of its run time that a task computes would be a bad measure: while many tasks compute in a
-process, each of them mostly waits for the others.
+**I/O or CPU.** A handler on threads is a CPU handler if its tasks need more than CPU_US of processor time each
+(unless it was declared ``kind="io"``). Its tasks then run in other processes than those of I/O handlers, because
+only one thread of a process at a time can run Python code. The share of its run time that a task computes would be
+a bad measure: while many tasks compute in a process, each of them mostly waits for the others.
 
 Between the thresholds a handler stays what it was, so that it does not change back and forth (hysteresis).
 
@@ -74,9 +75,9 @@ class TaskTimes:
         self.run = Average()
         """From a task's start to its end."""
         self.computed = Average()
-        """The processor time of a task."""
+        """The processor time of a task. Workers measure it only for a sample of the tasks."""
         self.memory_bytes = -1
-        """The most memory that one task has needed; -1: not measured."""
+        """The most memory that one task has needed; -1: not measured. It is only shown to people."""
 
     def length(self, before: str) -> str:
         """Returns SHORT, LONG or UNKNOWN, by the measured times. ``before``: the present class, which stays if the
@@ -101,7 +102,7 @@ class LearnedClasses:
         self.handlers: Mapping[str, HandlerInfo] = {}
         """What the application declares, by the handler's name."""
         self.known: Mapping[str, HandlerClass] = {}
-        """The class of each handler in the ledger."""
+        """The class of each handler in the ledger. A handler has none until a node has proposed one."""
         self._times: dict[str, TaskTimes] = {}
         """What this node has measured of each handler."""
 
@@ -123,8 +124,8 @@ class LearnedClasses:
         return times
 
     def length(self, handler: str) -> str:
-        """Returns SHORT, LONG or UNKNOWN. The ledger decides. Until it knows the handler, this node's own
-        measurements do."""
+        """Returns SHORT, LONG or UNKNOWN. Unless the handler is declared long, the ledger decides. Until it knows
+        the handler, this node's own measurements do."""
         info = self.handlers.get(handler)
         if info is None:
             return SHORT  # no worker knows it, so its tasks are not run

@@ -40,7 +40,8 @@ LOOK_MS_MAX = 500
 """With LOOK_MS_MIN: the bounds of the wait for the next look, after a limit has held tasks back."""
 ANSWER_TIME_FACTOR = 4
 """Under a rate, a claimed task must start soon, or be given back. It gets this multiple of the ledger's answer time
-for that, because a machine that is slow to answer also starts tasks slowly."""
+for that, because a machine that is slow to answer also starts tasks slowly. The waits for loans of tasks between
+nodes grow by the same amount."""
 FADING = 0.9
 """The remembered longest answer time shrinks by this factor with each new answer."""
 CLOCKS_DIFFER_MS = 1_000
@@ -48,7 +49,7 @@ CLOCKS_DIFFER_MS = 1_000
 
 
 def declared_limits(handlers: Mapping[str, HandlerInfo]) -> dict[str, Limit]:
-    """Returns the limits that the application declares, by scope."""
+    """Returns the limits that the application declares, by scope. Those of queues have weights and reservations."""
     found: dict[str, Limit] = {}
     for name, info in handlers.items():
         if info.starts or info.concurrency:
@@ -81,8 +82,8 @@ class LimitGate:
     def __init__(self, ledger: LedgerReads) -> None:
         self._ledger = ledger
         self._asked: dict[tuple[int, Scopes], int] = {}
-        """How many tasks are in claims that the ledger has not answered yet, by lane and scopes. Our replica does
-        not count them against the limits yet, so this node must."""
+        """How many tasks are in claims that the ledger has not answered yet, by lane number and scopes. Our replica
+        does not count them against the limits yet, so this node must."""
         self._wall_ahead_ms = 0
         """How far the wall clock is ahead of the monotonic one."""
         self._unconfirmed: dict[str, PutLimit] = {}
@@ -92,11 +93,11 @@ class LimitGate:
         self._session = 0
         """This node's session at the last ``begin``; 0: none yet."""
         self._now_ms = 0
-        """The time of that call."""
+        """The time of that call (monotonic clock)."""
         self._revision = -1
         """The ledger counts each change of its limits. This was the count when ``_weights`` and ``reserved`` were
         read; -1: never."""
-        self.answer_ms = 0.0  # how long the ledger's slowest recent answers took
+        self.answer_ms = 0.0  # how long the ledger's slowest recent answers to claims took (see FADING)
         self._weights: dict[str, int] = {}
         """For each queue that has settings in the ledger: its weight, by which queues share the workers' time.
         Others have 1."""

@@ -90,8 +90,8 @@ class Overtaking(msgspec.Struct):
     first_ms: int
     """Since when the first task that passed had been ready."""
     credit: float
-    """In slot time. It begins negative, and grows by the slot time of the tasks that pass. From 0 on, the waiting
-    task is owed a turn."""
+    """In slot time. It begins negative. Once the patience is over, it grows by the slot time of the tasks that
+    pass. From 0 on, the waiting task is owed a turn."""
     last: object = None
     """Identifies the tasks that passed last; None: none yet. If a limit refuses these, they come back and pass
     again, but must count only once."""
@@ -120,7 +120,7 @@ class QueueOrder:
         self.is_strict = False
         """Whether levels count between queues. Otherwise the queues share the workers by their weights."""
         self.ranks: Mapping[str, int] = {}
-        """The rank of each queue that a worker has named. Rank 0 goes first."""
+        """The rank of each queue that a worker has named. Rank 0 goes first, and other queues have it, too."""
 
     def follow(self, orders: Iterable[Sequence[str]]) -> None:
         """Follows the orders of all workers (``HandlerInfo.queue_orders``). A queue ranks after those that some

@@ -10,9 +10,10 @@ A borrowed task is a *guest*. It is claimed within LOAN_MS or forgotten, and the
 This node runs a claimed guest and reports its result. All that follows, such as a retry or a doubt, is the job of
 the owner, which has read the task from the log (node/coordinator/lender.py).
 
-A free slot goes to the node's own tasks, unless another node's are more urgent. While a wish waits for its answer,
-the slots for it count as taken. Slots that become free meanwhile are kept for the same offer, and after the answer
-one wish asks for all of them.
+A free slot goes to the node's own tasks, unless another node's are more urgent: by their priority, by their queue's
+turn, or because they have waited OLDER_MS longer. While a wish waits for its answer, the slots for it count as
+taken. Slots that become free meanwhile are kept for the same offer, and after the answer one wish asks for all of
+them.
 """
 
 from __future__ import annotations
@@ -60,10 +61,10 @@ class _Asking:
     session: int
     """This node's session when it asked. If that has changed by the answer, the loan is dropped."""
     asked_ms: int
-    """When it asked (monotonic clock)."""
+    """When it asked (monotonic clock). A loan that comes ASK_MS later is dropped."""
     slots: list[TaskSlice]
-    """Made-up pieces that count as claimed, and so keep slots free for the wanted tasks. If the answer is late,
-    they are given up, and the list is empty."""
+    """Made-up pieces that count as claimed, and so keep slots free for the wanted tasks. If the answer is late
+    (``_late_ms``), they are given up, and the list is empty."""
 
 
 @define(eq=False, slots=False)

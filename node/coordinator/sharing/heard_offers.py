@@ -45,8 +45,8 @@ class HeardOffers:
         self.has_any = False
         """Whether any node offers anything."""
         self.look_ms: int | None = None
-        """The next time at which an offer that the last ``by_kind`` has left out may be asked for. None: it has
-        left out none."""
+        """When to go through the offers again: the last ``by_kind`` has skipped one that may be asked for only
+        then, or the borrower has put off a whole look and set this. None: there is no such time."""
 
     def offers_any(self, session: int) -> bool:
         return session in self._owners and bool(self._owners[session].offers)

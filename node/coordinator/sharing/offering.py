@@ -2,10 +2,10 @@
 
 An *offer* names a *kind* of tasks (a queue and a handler) that is *crowded*: this node's workers have no room for
 them. Another node may then ask for a *loan* of some. A *lane* is one pool of this node's workers, with the tasks
-that wait for it, and the cluster has one *session* for each live node. Offers travel in the node's heartbeats. A
-new offer causes a heartbeat at once. An offer that has ended waits for the next regular heartbeat, unless somebody
-has asked for it in vain. So a cluster in which no task waits sends nothing more than its heartbeats, and neither
-does one in which all nodes have a backlog.
+that wait for it, and the cluster has one *session* for each live node. Offers travel in the node's heartbeats. An
+offer that is new, or has become more urgent, causes a heartbeat at once. An offer that has ended waits for the next
+regular heartbeat, unless the node notices the end when it answers a request for a loan. So a cluster in which no
+task waits sends nothing more than its heartbeats, and neither does one in which all nodes have a backlog.
 """
 
 from __future__ import annotations
@@ -21,13 +21,13 @@ from oncekeeper.node.coordinator.scheduling.lanes import Lanes
 from oncekeeper.node.coordinator.scheduling.learned_classes import LONG, SHORT
 
 LOOK_MS: Final = 20
-"""The offers are computed no more often than this."""
+"""``has_news`` computes the offers no more often than this."""
 SHORT_WAIT_MS: Final = 150
 """Short tasks are offered only if they would wait here for this long. Otherwise their own node runs them sooner
 than a loan could."""
 LENT_US_MIN: Final = 100
 """Tasks that run for less than this cost as much to lend as to run. So they are offered only if this node has
-claimed none of them for a while."""
+claimed none of them for SHORT_WAIT_MS."""
 OFFERS_MAX: Final = 64  # in a heartbeat
 LESS_URGENT_MS: Final = 5 * OLDER_MS
 """If the first waiting task is less urgent by this much than the last heartbeat has said, the offer is outdated:
@@ -41,8 +41,8 @@ class Offering:
         self._numbers = itertools.count(1)
         """Numbers the offers, so that other nodes can tell which are newer."""
         self._told: dict[Kind, int] = {}
-        """What the last heartbeat has offered. Each kind has the time since which its first task is ready, made
-        earlier by a priority. So lower is more urgent."""
+        """What the last heartbeat has offered, or the one that ``has_news`` has just asked for. Each kind has the
+        time since which its first task is ready, made earlier by a priority. So lower is more urgent."""
         self._is_outdated = False
         """Whether a loan has shown that the last heartbeat is outdated, because tasks that it offered are gone.
         Then a new heartbeat is sent."""
