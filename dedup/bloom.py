@@ -143,7 +143,7 @@ class BloomFilter:
     def view(self, grows: bool = True) -> FilterView:
         """Returns a view of the filter as it is now.
 
-        With ``grows=False`` the caller promises to add no more keys."""
+        With ``grows=False`` the caller promises never to add a key again. Then the bits are not copied."""
         header = _SNAPSHOT.pack(self.bits, self.capacity, self._probes, self.added)
         view = FilterView(header, self._bits, grows)
         if grows:

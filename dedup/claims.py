@@ -1,15 +1,16 @@
 """The states of a task that is neither new nor executed, and ``IdIndex``, which lists ids by fence.
 
-The *ledger* is the replicated record of tasks. It has one map from ids to these states (dedup/task_states.py), so
-an id is in at most one state. States are frozen and compared by content: ids that one command moved together share
-one state and are one entry of the map. A *claim* is the right to run a task, held by a *session* (a node's
-registration). A claim's *fence* is its fencing token, and to *settle* is to close a claim with a result. The fence
-of a state is that of the last claim (0: never claimed). It stays when the claim is closed. So the ledger can tell
-whether a settlement repeats the last one, or is about an older claim. A fence is the index of a Raft entry, so it
-also shows if the entry that is being applied has granted the id already.
+The *ledger* is the replicated record of tasks. It maps each id to at most one of these states
+(dedup/task_states.py). States are frozen and compared by content: ids that one command moved together share one
+state and are one entry of the map. A *claim* is the right to run a task, held by a node's *session* or a remote
+worker's *lease* (their registrations). A claim's *fence* is its fencing token, and to *settle* is to close a claim
+with a result. The fence of a state is that of the last claim (0: never claimed). It stays when the claim is closed.
+So the ledger can tell whether a settlement repeats the last one, or is about an older claim. A fence is the index
+of a Raft entry, so it also shows if the entry that is being applied has granted the id already.
 
-``attempt`` counts a task's attempts from 1, and ``at_ms`` is when the task got its state. Times are *ledger time*,
-the clock that all replicas share. A *suspect* is a task in doubt: its claim was lost, and it may have taken effect.
+``attempt`` counts a task's attempts from 1, and from 1 again after a person's retry. ``at_ms`` is when the task got
+its state. Times are *ledger time*, the clock that all replicas share. A *suspect* is a task in doubt: it may or may
+not have taken effect.
 
 ``IdIndex`` finds the ids under a fence without a walk over the whole map. So closing a session takes time for its
 own claims only, not for those of the whole cluster. The index may also list ids that have another fence or state by
@@ -29,7 +30,7 @@ V = TypeVar("V")
 
 
 class OpenClaim(msgspec.Struct, frozen=True, array_like=True, tag="o", gc=False):
-    """A session has claimed the task: it may run it, or is running it."""
+    """A node or remote worker has claimed the task: it may run it, or is running it."""
 
     fence: int
     session: int
@@ -49,8 +50,9 @@ class Waiting(msgspec.Struct, frozen=True, array_like=True, tag="w", gc=False):
     how: str
     """How it came to wait. "retry": an attempt has failed. "released": its holder gave the claim back unstarted.
     "testimony": it was in doubt, and its holder has reported that it never started, or failed. "ruled": it was in
-    doubt, and a check, a policy or a person has said "not executed". "revived": it was dead or cancelled, and a
-    person has retried it. "held": it was new, and a reschedule has delayed it for a moment."""
+    doubt, and a check, a policy, a person or the outside program that ran it has said "not executed". "revived": it
+    was dead or cancelled, and a person's retry or a recovery from a backup lets it run again. "held": it was new,
+    and a reschedule has delayed it for a moment."""
     at_ms: int  # since when it waits
 
 
@@ -63,7 +65,7 @@ class Dead(msgspec.Struct, frozen=True, array_like=True, tag="d", gc=False):
 
 
 class Cancelled(msgspec.Struct, frozen=True, array_like=True, tag="x", gc=False):
-    """The task was cancelled, and may not start."""
+    """The task was cancelled or has expired. It may not start unless a person retries it."""
 
     fence: int
     by: str
@@ -103,9 +105,9 @@ class _Listed(msgspec.Struct, eq=False):
 class IdIndex:
     """An index that lists ids under a number.
 
-    The ledger has one for the claims of each session and one for the suspects of each node, where the number is the
-    fence; one for merged tasks, by ``MergedTask.merge``; and one for waiting ids, where the number is the minute
-    in which the ledger forgets them."""
+    The ledger has one for the claims of each session or lease, and one for the suspects of each node or remote
+    worker, where the number is the fence; one for merged tasks, by ``MergedTask.merge``; and one for waiting ids,
+    where the number is the minute in which the ledger checks whether it may forget them."""
 
     __slots__ = ("_numbers", "count")
 

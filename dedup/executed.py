@@ -1,14 +1,15 @@
-"""The executed set: the ids of all tasks that were executed.
+"""The executed set: the ids of all tasks that count as executed, also by a ruling or because another task ran.
 
 A *range id* is a number, and a *keyed id* (here also: a *key*) is the hash of an idempotency key. A task's id is
 one of the two. Range ids stay in the set for ever, because a *run* of consecutive ones needs next to no memory
-(dedup/ranges.py). Keyed ids stay for a set time, the *retention*. It must be longer than the time in which the task
-could be delivered again: log retention, longest delay and all retries together.
+(dedup/ranges.py). Keyed ids stay for a set time, the *retention*. After that the task looks new, so a node that
+reads so old a task from the log puts it in doubt.
 
 Keyed ids are kept in *generations*, one for each period of *ledger time*, the clock that all replicas share
 (dedup/key_generation.py). A generation takes new keys for a quarter of the retention, and is removed (*retired*) as
-a whole once its newest key is older than the retention. So a key is remembered for at least the retention and at
-most a quarter longer, and there are at most six generations.
+a whole once its newest key is older than the retention. So a key is remembered for at least the retention and,
+unless it is renewed, at most a quarter longer. While the retention stays the same, there are at most six
+generations.
 
 Answers are always exact. The Bloom filters only save the exact look-up of ids that are surely new.
 
@@ -81,7 +82,8 @@ class ExecutedSet:
 
     @property
     def count(self) -> int:
-        """How many ids are in the set: those that were executed, less the retired ones."""
+        """How many ids are in the set: those that were executed, less the retired ones. A renewed key may count
+        twice."""
         return self._ranges.count + self.keyed_count
 
     @property
@@ -277,8 +279,8 @@ class ExecutedView:
         yield _CHECKSUM.pack(checksum)
 
     def free(self) -> None:
-        """Frees the old contents of hash buckets, which the view has kept while the set changed. The caller must
-        ask for no more pieces."""
+        """Frees the old contents of hash buckets, which the view has kept while the set changed. The reading thread
+        calls this when it needs no more pieces."""
         for view in self._generations:
             view.free()
 

@@ -5,11 +5,12 @@ logs store every submit of an idempotency key, and in each log a producer may na
 not its own. Then several records have one id, in any partitions, and they may differ. A *fingerprint* is a checksum
 of a record. The first command that asks to run the task *binds* the id to its record's fingerprint, and a person's
 retry binds it anew. The ledger lets no record with another fingerprint run. So all attempts of a task have the same
-arguments and options.
+arguments, and the same options as far as the fingerprint covers them.
 
-A fingerprint has a checksum of handler and arguments, and then one of the options (oncekeeper/log/fingerprints.py).
-It is kept until its task is executed or forgotten. For an executed task, the checksum of handler and arguments is
-kept a while longer. So people can still be told if a later submit of the id had other arguments.
+A fingerprint is two checksums: that of handler and arguments, and that of the options for time limit, priority,
+``after`` and ``if_fails`` (oncekeeper/log/fingerprints.py). It is kept until its task is executed or forgotten. For
+an executed task, the checksum of handler and arguments is kept for up to two days. So people can still be told if a
+later submit of the id had other arguments.
 """
 
 from __future__ import annotations

@@ -1,10 +1,10 @@
 """What the ledger remembers of claims that were resolved as "not executed" while their holder was silent.
 
 A *claim* is the right to run a task, and the *ledger* is the replicated record of claims. If a claim is lost, its
-task is in doubt (a ``Suspect``). A check, a policy or a person may then say "not executed", and the claim is
-*overruled*. Its *holder*, the node or remote worker that had it, may only have been frozen, and may still report
-that the task has finished (raft/ledger/late_reports.py). Without this record, that report would look like the
-repetition of an old settlement.
+task is in doubt (a ``Suspect``). A check, a policy or a person may then say "not executed". The claim is
+*overruled* if its *holder*, the node or remote worker that had it, was *silent*: it has neither signed off, nor
+reported the doubt itself. Such a holder may only have been frozen, and may still report that the task has finished
+(raft/ledger/late_reports.py). Without this record, that report would look like the repetition of an old settlement.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ class LateEffect(msgspec.Struct, frozen=True, array_like=True):
 
 
 class OverruledClaims:
-    """The overruled claims, by the session or lease that held them."""
+    """The overruled claims, until their holder reports, or the ledger drops them as too old or too many."""
 
     def __init__(self, rows: Iterable[tuple[Ids, Overruled]] = ()) -> None:
         self.by_holder: dict[int, RunMap[Overruled]] = {}

@@ -1,9 +1,9 @@
 """What the ledger remembers of a task's earlier attempts, beyond their number.
 
 The *ledger* is the replicated record of tasks, and *ledger time* is its clock. This record is a task's *past*, and
-nearly all tasks have none. It begins when an attempt is lost with its worker or node, or when a program outside of
-the cluster has fetched (*pulled*) the task and gets more time for it. It ends when the task is executed or
-forgotten.
+nearly all tasks have none. It begins when an attempt is in doubt, as after the loss of its worker or node, or when
+a program outside of the cluster has fetched (*pulled*) the task and gets more time for it. It ends when the task is
+executed or forgotten. A person's retry clears all but ``runs_apart``.
 """
 
 from __future__ import annotations
@@ -18,8 +18,8 @@ PASTS_SINCE: Final = 6
 
 class Past(msgspec.Struct, frozen=True, array_like=True, gc=False):
     lost: int = 0
-    """How many attempts were in doubt, and were then resolved as "not executed". The handler has not failed in
-    them, so they use up no retry."""
+    """How many attempts were in doubt, and were then resolved as "not executed" without a failure of the handler.
+    They use up no retry."""
     runs_apart: bool = False
     """The task ran together with others in a process that died. It may have been the cause, so from now on it gets
     a process of its own."""
@@ -31,8 +31,8 @@ class Past(msgspec.Struct, frozen=True, array_like=True, gc=False):
     gave_up: bool = False
     """At the last failure that ``failed`` counts, the handler said that another try would not help."""
     away_fence: int = 0
-    """The fencing token of the attempt that a program outside of the cluster has pulled; 0: none. That program runs
-    on even if the node that gave it the task is lost."""
+    """The fencing token of the attempt for which ``away_until_ms`` holds; 0: none. A program outside of the cluster
+    has pulled that attempt, and runs on even if the node that gave it the task is lost."""
     away_until_ms: int = 0
     """That program may still be running the task until then (ledger time). If the task is in doubt, the handler's
     policy or check does not resolve it earlier."""

@@ -1,10 +1,10 @@
 """A map from task ids to values, which stores neighbouring ids with an equal value as one entry.
 
-The ledger (the replicated record of tasks) keeps the state of every task that has not ended in such a map. A *range
-id* is a number, and 1,000 consecutive ones are one *run*: it is set, read and removed with a bisection and one
-splice, not with 1,000 steps. A *keyed id* is the hash of an idempotency key. It has no neighbours, so each is an
-entry of its own. ``Ids`` is a batch of both kinds: runs as (start, count), and then keys. A *span* is (how many ids
-in a row, their common value).
+The ledger (the replicated record of tasks) keeps the states of claimed, waiting and doubtful tasks in such a map. A
+*range id* is a number, and 1,000 consecutive ones are one *run*: it is set, read and removed with a bisection and
+one splice, not with 1,000 steps. A *keyed id* is the hash of an idempotency key. It has no neighbours, so each is
+an entry of its own. ``Ids`` is a batch of both kinds: runs as (start, count), and then keys. A *span* is (how many
+ids in a row, their common value).
 
 Range ids are stored in three parallel lists, ascending: the start of each run, its end (exclusive), its value.
 Runs never overlap, none is empty, and two runs that touch have unequal values. So equal content has exactly one

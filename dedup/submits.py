@@ -1,8 +1,8 @@
 """``SubmitTimes``: what the ledger must know of a submit before it lets another task stand for it.
 
 The *ledger* is the replicated record of tasks. With a handler's option ``unique`` or ``debounce``, one task runs in
-place of others that have the same *value*: the same arguments where the option ``per`` says, such as one customer.
-It *stands for* them."""
+place of others that have the same *value*: they agree in the arguments that the option ``per`` names, such as the
+customer. It *stands for* them."""
 
 from __future__ import annotations
 
@@ -23,8 +23,8 @@ class SubmitTimes(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Whether the task had a delay or waited for other tasks (``after``), so that later submits may have overtaken
     it."""
     has_moved: bool = False
-    """Whether the task was appended to the task log again, as by a person's retry. Then its offset does not tell
-    when it was submitted."""
+    """Whether the task was appended to the task log again: by a person's retry, or after its delay. Then its offset
+    does not tell when it was submitted."""
     passes: bool = False
     """Whether this task overtakes an earlier one of its value, which still waits for its time or for other
     tasks."""

@@ -1,15 +1,15 @@
-"""Tasks in doubt (``Suspect``), and the evidence about them. Such a task may have run, but its holder was lost.
+"""Tasks in doubt (``Suspect``), and the evidence about them. Such a task may or may not have taken effect.
 
 A *claim* is the right to run a task, and its *fence* is its fencing token. Its *holder* is the node or remote
-worker that had it, and an *incarnation* is one life of that program, from its start to its end. *Ledger time* is
-the clock that all replicas share. A *range id* is a task's number; a *run* is consecutive ones. Other tasks have
-the hash of a *key* as their id.
+worker that had it, and an *incarnation* is a number that grows when that program starts, or joins again after it
+has lost its registration. *Ledger time* is the clock that all replicas share. A *range id* is a task's number; a
+*run* is consecutive ones. Other tasks have the hash of a *key* as their id.
 
 A suspect stays until evidence closes it: *testimony* (the holder's report from its own records), the handler's
 check (a user's function that looks for the effect) or its policy for doubts, or a person's decision. The
-testimonies "started" and "unknown" close nothing, so they are recorded in the suspect. Any other testimony ("never
-started", "finished", "failed") closes the suspect. Each incarnation of a node can testify only once about an id and
-fence; its later testimonies change nothing.
+testimonies "started", "unknown" and "ran past its deadline" close nothing, so they are recorded in the suspect.
+"Finished" and "failed" close it, and so does "never started" if no testimony was recorded before. Each incarnation
+of a node can testify only once about an id and fence; its later testimonies change nothing.
 """
 
 from __future__ import annotations
@@ -28,24 +28,27 @@ TESTIMONIES_MAX = 8
 
 
 class Suspect(msgspec.Struct, frozen=True, array_like=True, tag="s"):
-    """A claim that was lost with its holder, and the evidence about it. Times are ledger time."""
+    """A claim that has ended without a known result (was *lost*), and the evidence about it. Times are ledger
+    time."""
 
     fence: int
     """With ``attempt``: as in the claim that was lost."""
     session: int
     """The number under which the holder was registered: a node's session, or a remote worker's lease."""
     node: str
-    """With ``incarnation``: the name of the holder, and which of its starts had the claim."""
+    """With ``incarnation``: the name of the holder, and the incarnation that had the claim."""
     incarnation: int
     attempt: int
     why: str
-    """How the claim was lost. "lapsed": the holder went silent. "replaced": it has started anew. "left": it has
-    signed off. "doubt": the holder itself has reported that it does not know the result, as when a worker process
-    dies."""
+    """How the claim was lost. "lapsed": the holder went silent. "replaced": a later incarnation of it has joined.
+    "left": it has signed off, as a recovery from a backup also does with the tasks that it claims. "doubt": the
+    holder itself has reported that it does not know the result, as when a worker process dies or is killed at the
+    time limit, or the task is so old that an earlier run may be forgotten."""
     since_ms: int
     """When the claim became a suspect."""
     testified: tuple[int, ...] = ()
-    """The incarnations of ``node`` that testified "started" or "unknown", in the order in which they did."""
+    """The incarnations of ``node`` whose testimony has closed nothing, in the order in which they gave it. With
+    "doubt", the holder's report is the first."""
     held_by: str = ""
     """Who has decided that only a person may resolve this suspect, such as the handler's policy; empty if nobody
     has."""

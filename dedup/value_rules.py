@@ -79,7 +79,8 @@ class ValueRule(msgspec.Struct, frozen=True, array_like=True, cache_hash=True, d
         return 1 if self.keeps_order else self.concurrency
 
     def is_like(self, other: ValueRule) -> bool:
-        """Whether the rules have the same values and promises, and differ at most in numbers and ``if_dead``."""
+        """Whether the rules have the same values and promises: they agree in ``per``, ``ordered``, ``unique``,
+        and in whether they debounce."""
         kinds = [(rule.per, rule.ordered, rule.unique, bool(rule.debounce_ms)) for rule in (self, other)]
         return kinds[0] == kinds[1]
 
