@@ -2,6 +2,7 @@
 
 Words that all of its files use:
 
+    ledger    the cluster's replicated record of tasks. It grants the *claim*, the right to run a task
     log       the partitions to which tasks are submitted. A task's *offset* is its place in its partition
     store     a table of waiting tasks beside the log. A task that has a *row* there need not be read from the log
     position  the offset of a partition below which no task need be read again

@@ -83,8 +83,8 @@ class Backlog:
     _bodies: BodyRoom
     """Counts the bytes of the heavy tasks in memory."""
     _copies: SecondCopies
-    """Holds tasks that were just read, while the node finds out whether their idempotency key was submitted before.
-    They will soon need room, so they count for their stream already."""
+    """On Kafka, holds tasks that were just read, while the node finds out whether their idempotency key was
+    submitted before. They will soon need room, so they count for their stream already."""
 
     store: Delays | None = field(default=None, init=False)
     """The node's access to the store. Its ``left`` lists the rows that wait there only for room. None while the
@@ -168,7 +168,8 @@ class Backlog:
     # --- tasks in the log -------------------------------------------------------------------------------------
 
     def admit(self, partition: int, pieces: Iterable[TaskSlice]) -> Iterator[TaskSlice]:
-        """Takes tasks that were just read. Yields those that have room, and leaves the others in the log."""
+        """Takes tasks that were just read. Yields those that have room or may not be left, and leaves the others in
+        the log."""
         for piece in self._admitted(partition, pieces):
             if piece.weight:
                 self._bodies.add(piece)
@@ -269,7 +270,8 @@ class Backlog:
         return here, stored
 
     def _would_pass_left(self, piece: TaskSlice) -> bool:
-        """Whether the piece must wait in the store, because older tasks of its stream wait on disk.
+        """Whether this retry or delayed piece must wait in the store, because older tasks of its stream wait on
+        disk.
 
         That does not apply if the piece was just fetched because it is the oldest. Nor if it has waited for other
         tasks (``after``), or under a rule of ``per``: such tasks have queued once already."""
@@ -299,8 +301,9 @@ class Backlog:
         return piece.part(0, room), piece.part(room, piece.count - room)
 
     def _must_go(self, piece: TaskSlice) -> bool:
-        """Whether the tasks are old and only in the log, so that they keep the position from moving. In a paused
-        partition they may stay: no later task runs there, so the ledger has nothing to forget."""
+        """Whether the tasks are old and only in the log, so that they keep the position from moving. In a partition
+        that belongs to a paused queue they may stay: no later task runs there, so the ledger has nothing to
+        forget."""
         is_old = piece.row is None and self._is_old(piece.ready_ms)
         return is_old and not self._partitions.is_paused(piece.partition)
 
@@ -308,7 +311,7 @@ class Backlog:
         return 0 < since_ms < self._old_ms and self._may_store
 
     def take_old(self, now_ms: int, wall_ms: int) -> list[TaskSlice]:
-        """At intervals, takes the old tasks out of the lanes, and returns them for the store."""
+        """Takes the old tasks out of the lanes, and returns them for the store. It looks only every few minutes."""
         if self._old_look_ms is not None and now_ms < self._old_look_ms:
             return []
         kept = self._ledger.settings

@@ -5,10 +5,11 @@ One proposal carries all settlements, rulings and claims that have gathered, and
 proposals are unanswered. So batches are small when the node is idle, and grow under load.
 
 A *claim* asks for the right to run tasks, and a *settlement* tells how their attempt has ended; a *closing* is a
-settlement that the ledger has not answered yet. A *ruling* decides whether a task *in doubt*, whose worker or node
-was lost, took effect. With ``per="customer"``, each customer is a *value* with limits of its own. A task then needs
-a *permit* for its value before its claim. It waits for that in the value's *line*, and an *admit* asks for it. With
-``unique`` or ``debounce``, an admit may instead *merge* the task into another, so that only one of them runs.
+settlement that the ledger has not answered yet. A *ruling* decides whether a task *in doubt*, whose attempt has no
+known result, took effect. With ``per="customer"``, each customer is a *value* with limits of its own. A task then
+needs a *permit* for its value before its claim. It waits for that in the value's *line*, and an *admit* asks for
+it. With ``unique`` or ``debounce``, an admit may instead *merge* the task into another, so that only one of them
+runs.
 
 A *piece* is some neighbouring tasks of one batch, and a *lane* has those that wait for one pool of workers. A
 *guest* is a task that this node has borrowed from another one. A *scope* is a queue or handler that has a limit of
@@ -55,7 +56,8 @@ from oncekeeper.raft.ledger.value_table import EXPIRED, SUBMITS_SINCE
 CLAIMS_MAX = 1_000
 """Claim commands in one proposal. There can be many, because each remote worker needs its own."""
 EXPIRED_MAX = 256
-"""About how many expired tasks one proposal cancels. A whole backlog at once would stall every node."""
+"""About how many tasks one proposal cancels because they have waited longer than their handler's ``expires``. A
+whole backlog at once would stall every node."""
 _Claims = dict[tuple[int, Scopes, bool, int, int | None, int, bool, bool], Claiming]
 """The claims of one proposal, by all that their tasks must have in common (``alike`` in ``_add_to``)."""
 
@@ -457,8 +459,9 @@ class Claimer:
                     self._dispatcher.granted(part, span, past, session, claiming, asked_ms)
                 continue
             self._closed(piece)
-            # LIMITED: a limit allows no more now. UNALLOCATED: the id is a number that the cluster has never given
-            # out. LAPSED: the session or the remote worker's lease has ended.
+            # LIMITED: a limit allows no more now or has just changed, or the task lacks its permit. UNALLOCATED:
+            # the id is a number that the cluster has never given out. LAPSED: the session or the remote worker's
+            # lease has ended.
             if span.outcome is Outcome.LIMITED:
                 self._intake.line_up(piece)
                 continue

@@ -135,7 +135,7 @@ def occasions_of(put: Closing | TaskSlice, fence: int, ledger: m.LedgerReads) ->
 
 def may_wait(kind: str, ledger: m.LedgerReads) -> bool:
     """Whether notices wait for the end of their tasks. With older ledgers, a retry may be no new occasion. A notice
-    that was left out would then have used up the key of a later, real one."""
+    whose handler was not called would then have used up the key of a later, real one."""
     return kind == "dead" and ledger.version >= LOST_FENCES_SINCE
 
 
@@ -207,7 +207,7 @@ def _left_to_runs(piece: TaskSlice, handlers: Mapping[str, HandlerInfo]) -> set[
 
 
 def told_handler(handler: str, told: str, handlers: Mapping[str, HandlerInfo]) -> HandlerInfo | None:
-    """Returns the handler with the name ``told`` in the application of ``handler``, if there is one."""
+    """Returns the handler for notices, such as ON_DEAD (``told``), in the application of ``handler``, if any."""
     app, _, name = handler.rpartition(".")
     if name in (ON_DEAD, ON_HELD, told):  # a notice that fails must not cause the next one
         return None
@@ -243,7 +243,8 @@ class Parking:
         wall_ms: int,
         notices: tuple[TaskBatch, ...] = (),
     ) -> m.Park:
-        """Parks the tasks of ``put``: a claim to settle once they are stored, or tasks that nobody has claimed."""
+        """Parks the tasks of ``put``: a claim to settle once they are stored, or suspects, which have no open
+        claim."""
         piece = put.piece if isinstance(put, Closing) else put
         piece.enter(SliceState.PARKING)
         ticket = next(self._numbers)

@@ -83,8 +83,8 @@ class Dispatcher:
         holder = session if piece.seat is None else piece.seat.lease
         closing = Closing(piece, span.fence, holder, span.detail, self._state.wall_ms)
         if not self._may_start(session, span.fence):
-            # Tell the ledger that it never started. Then the next node can claim it at once, and it is not in
-            # doubt.
+            # The node is stopping, or has lost its lease since. Tell the ledger that it never started. Then the
+            # next node can claim it at once, and it is not in doubt.
             self._closings.append(closing.ended(Result.RELEASED))
         elif (
             info is None
@@ -133,9 +133,10 @@ class Dispatcher:
                 self._dispatch(part, info, asked_ms)
 
     def _may_start(self, session: int, fence: int) -> bool:
-        """Whether tasks may start under this claim. The ledger may have put a claim from before this node's present
-        lease in doubt meanwhile. A fence is the index of the ledger's entry that granted it, so it shows whether
-        the claim is that old."""
+        """Whether tasks may start under this claim. A node's *lease* is the time for which it is sure without a
+        break that its session is live. The ledger may have put a claim from before the present lease in doubt
+        meanwhile. A fence is the index of the ledger's entry that granted it, so it shows whether the claim is that
+        old."""
         return session == self._state.session and fence > self._state.leased_at and not self._state.draining
 
     def _dispatch(self, claim: Closing, info: HandlerInfo, asked_ms: int = 0) -> None:
@@ -174,8 +175,9 @@ class Dispatcher:
     # --- tasks that remote workers have got from other nodes ----------------------------------------------------
 
     def adopt_orphans(self) -> None:
-        """An *orphan* is a task of our partitions that a remote worker has claimed through another node. That node
-        may be gone, and then nobody would settle the claim. So this node asks the worker for the report, too."""
+        """An *orphan* is a task of our partitions whose claim a remote worker holds, and for whose report this node
+        does not wait. The node that made the claim may be gone, or may have given up waiting, and then nobody would
+        settle it. So this node asks the worker for the report."""
         state = self._state
         for orphan in state.orphans.take():
             for piece, claim in divided(orphan, self._ledger.claims(orphan.ids)):
@@ -332,7 +334,7 @@ class Dispatcher:
             self._claimed_ids.leave(closing.piece)
             if closing.number:
                 self._state.effects.append(m.Release(closing.number, closing.number_at, closing.piece.count))
-            else:  # no worker has run it, so ``_ended`` did not count it
+            else:  # no worker has run it, so ``_ended`` has not freed its slots
                 self._lanes.left(closing.piece)
             late = any(span.outcome is not Outcome.SETTLED for _, span in parts)
             if closing.result is not Result.RELEASED:

@@ -1,6 +1,6 @@
 """What this node has begun and not finished: claimed ids, and proposals without an answer (pure).
 
-- ``ClaimedIds``: the ids that this node has claimed or is claiming, until their settlement is answered.
+- ``ClaimedIds``: the ids that this node has claimed or is claiming, until the claim is refused or settled.
 - ``Ticket``: a proposal to the ledger that is not answered yet.
 
 A *claim* is the grant of the *ledger* (the cluster's replicated record of tasks) to run a task, and a *settlement*
@@ -77,7 +77,7 @@ class Claiming(msgspec.Struct):
     queues this pool up for that limit. It is 0 and unused without limits."""
     sort_key: tuple[int, int] = (0, 0)
     """How urgent the first task is: since when it is ready (wall clock, made earlier by a priority), and a number
-    that breaks ties. The lowest is first in that queue."""
+    that breaks ties. The lowest is first among those that wait for the limit. It is unused without limits."""
     lease: int = 0
     """The lease of the remote worker that shall hold the claim; 0: this node holds it, for its own workers."""
     needs_permit: bool = False
@@ -98,8 +98,8 @@ class Claiming(msgspec.Struct):
 
 
 class Ticket(msgspec.Struct):
-    """What one proposal asked of the ledger, in the order of its commands: settlements, rulings, the permits of the
-    tasks that it claims at once, claims, other permits."""
+    """What one proposal asked of the ledger, in the order of its commands: settlements, rulings, the permits of
+    tasks that it claims at once or that are ``unique``, claims, other permits."""
 
     session: int
     """This node's session, its registration in the ledger, when it made the proposal."""

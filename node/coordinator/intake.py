@@ -93,15 +93,15 @@ class Intake:
         self._gate = state.gate  # knows which queues and handlers have a limit of rate or concurrency
         self._backlog = state.backlog  # decides which ready tasks stay in memory
         self._stores_paused = False
-        """Whether the ledger's version lets the tasks of paused queues go to the store."""
+        """Whether the ledger's version lets tasks wait in the store for a paused queue, or for room in memory."""
         self._unsure: list[TaskSlice] = []
         """The pieces that wait for the next Confirm."""
         self._confirming: dict[int, list[TaskSlice]] = {}
         """The pieces of the Confirm that is under way, by its ticket."""
 
     def poll(self) -> None:
-        """Sorts pieces again if their time has come, if they were cancelled, or if they have waited for too
-        long."""
+        """Sorts pieces again if their time has come, if they were cancelled, or if they have waited in a lane for
+        so long (a day) that they must go to the store."""
         now_ms = self._state.now_ms
         for piece in (*self._partitions.due(now_ms), *self._lanes.drop_cancelled(now_ms)):
             self.back(piece)
@@ -338,8 +338,8 @@ class Intake:
                 yield part
 
     def _is_near_retry(self, piece: TaskSlice, span: Span) -> bool:
-        """Whether the tasks are retries that are due soon. The ledger keeps their due time by its own clock. That
-        time is not written to the store, where a wrong wall clock could make them late."""
+        """Whether the tasks are retries that are due within a minute. The ledger keeps their due time by its own
+        clock. That time is not written to the store, where a wrong wall clock could make them late."""
         return not is_far_retry(span.detail) and all(
             self._ledger.describe(each).why == "retry" for each in piece.ids
         )
@@ -388,8 +388,8 @@ class Intake:
     # --- lining up ----------------------------------------------------------------------------------------------
 
     def line_up(self, piece: TaskSlice) -> None:
-        """Queues the piece for a claim, unless it has to wait for other tasks, its queue is paused, or another node
-        must run it."""
+        """Queues the piece for a claim, unless it must wait for other tasks, its value, its paused queue or room in
+        memory, or another node must run it."""
         if piece.epoch == GUEST:
             return
         if not piece.batch.after:
@@ -564,8 +564,8 @@ class Intake:
         return True
 
     def _look_at_dependents(self) -> None:
-        """Sorts dependents again if their awaited task has ended, and stores dependents that have waited for
-        long."""
+        """Sorts dependents again if their awaited task has ended, and stores those that have waited for two
+        seconds, or are too many."""
         for piece in self._dependents.freed.take():
             piece.ready_ms = self._state.wall_ms
             self.back(piece)

@@ -8,7 +8,7 @@ program counts its numbers up, so a joined slice has its tasks in the order of t
 in the order of the log.
 
 Tasks that wait for long are in the *store*, a table beside the log. Rows of one fetch from there are joined in the
-same way, if they have only waited for a paused queue or for room in memory.
+same way, if they have only waited for a paused queue or for room in memory. ``join_admitted`` has rules of its own.
 
 Joining must not change what users see:
 
@@ -16,7 +16,7 @@ Joining must not change what users see:
 - only tasks that were stored at nearly the same time change places;
 - the second copy of a task is not joined, so it stays behind the first one;
 - tasks are not joined if their own times decide what happens to them: delayed ones, those of schedules,
-  dependents, and those of streams for which ``may_join`` says no.
+  those that wait for other tasks, and those for which ``may_join`` says no.
 """
 
 from __future__ import annotations
@@ -53,7 +53,8 @@ class _Group(msgspec.Struct):
     members: dict[TaskId, TaskSlice]
     """Each task as a piece of its own, by id."""
     from_ms: int
-    """With ``until_ms``: a further task may join if it was stored between these times (wall clock)."""
+    """With ``until_ms``: a further task may join if it was stored between these times (wall clock).
+    ``join_admitted`` uses neither."""
     until_ms: int
     weight: int = 0
     """The bytes of those members' bodies that are large enough to count against the node's memory."""

@@ -6,7 +6,8 @@ what has become of it. Nobody reports back. A task cannot run twice, because eit
 the ledger, which grants only one claim.
 
 A *wish* asks for tasks of one queue and handler. A *piece* is some neighbouring tasks of one batch. The outcome
-HELD means that a node or remote worker has claimed them. NEW means that nobody has.
+HELD means that a node or remote worker has claimed them. NEW means that they may be claimed, for a first or a later
+attempt.
 """
 
 from __future__ import annotations

@@ -4,9 +4,9 @@ All other limits of the coordinator count tasks, which is enough while they are 
 tasks have more than LIGHT_BYTES on average. The bytes of heavy batches are counted here, in whatever state their
 tasks are: ready, running, waiting for a retry, or in doubt. A *piece* is some neighbouring tasks of one batch.
 
-As with the number of tasks (node/coordinator/backlog.py), a stream (the tasks of one queue and handler) may take
-only as many bytes as are still unused. Its further tasks stay on disk, in the log or in its *store* of waiting
-tasks, and the node goes on to the tasks of other streams behind them.
+As with the number of tasks (node/coordinator/backlog.py), a stream (the tasks of one queue, handler and priority)
+may take only as many bytes as are still unused. Its further tasks stay on disk, in the log or in its *store* of
+waiting tasks, and the node goes on to the tasks of other streams behind them.
 
 Tasks are added when they come, but not subtracted when they go: tasks leave in many ways, and if the code missed
 one, the sum would grow until the node stops for ever. Instead the node counts again what it has, when the sum is
@@ -86,6 +86,7 @@ class BodyRoom:
         return 2 * self._streams[stream] <= self.free or self._is_left_out(stream, partition)
 
     def _is_left_out(self, stream: StreamName, partition: int) -> bool:
-        """Whether the partition gets one batch beyond the stream's room, because it has none in memory. Otherwise
-        the partitions that are read first could take all of the room."""
+        """Whether the partition gets one batch beyond the stream's room, because it has no heavy one of this stream
+        in memory, and more than a quarter of all bytes is free. Otherwise the partitions that are read first could
+        take all of the room."""
         return (stream, partition) not in self._places and 4 * self.free > self._bytes_max

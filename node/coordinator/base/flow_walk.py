@@ -8,8 +8,9 @@ cluster's replicated record of tasks) has shown the walk that it is executed:
 
 The log has *lists* of each task's children. By the time a task ends, all of them are listed, or are rows of the
 *outbox* (a table in the user's database, from which they will be submitted). So the caller first sees the end in
-the ledger, then waits for the outbox, and then reads the lists. A task without a list has no children. "Executed"
-is final, so a walk forgets such a task and never reads its lists again. A walk that is lost begins anew.
+the ledger, then waits for the outbox, and then reads the lists. A task without a list has no children, unless the
+log shows that its list is missing (``unlisted``). "Executed" is final, so a walk forgets such a task and never
+reads its lists again. A walk is only in memory, so after a restart it begins anew.
 
 With ``unique`` or ``debounce``, a task may be *merged* into another one, its *lead*, which runs in its place. The
 merged task then also has the children of its lead. At first only the ledger records which task is the lead, and
@@ -22,8 +23,8 @@ failed, it may have submitted tasks that did not wait for its success.
 A task in a flow may itself wait for that flow, as may the tasks after it. Such tasks are *inner* ones. They do not
 wait for each other, because none of them could ever start. Dependents outside of the flow do wait for them.
 
-A round stops early when it has found enough open tasks. Only a *full* round looks at all of them, and so finds
-every failure. So the end of one task costs little, however large the flow is.
+A round stops early when it has found STEP_IDS tasks that have not ended. Only a *full* round looks at all of them,
+and so finds every failure. So the end of one task costs little, however large the flow is.
 """
 
 from __future__ import annotations
@@ -61,8 +62,8 @@ class FlowState(NamedTuple):
     failed: Ids = NO_IDS
     """The dead and cancelled tasks, except inner ones."""
     unlisted: TaskId | None = None
-    """A task whose list of children is missing, so that nobody can tell whether the flow is over. None: there is
-    none."""
+    """A task that has children, but whose list of them is missing or unreadable, so that nobody can tell whether
+    the flow is over. None: there is none."""
     inner: Ids = NO_IDS
     """The inner tasks that have not ended."""
     inner_failed: Ids = NO_IDS

@@ -25,7 +25,7 @@ ROWS_MAX = 200_000
 @dataclass(slots=True)
 class LeftStream:
     """The tasks that one stream has left in one partition. From the offset ``first`` on, these are all of its tasks
-    that were read, except delayed ones."""
+    that were read, except those whose message has the option ``per``, which are never left."""
 
     since_ms: int
     """Since when the first of them could run (wall clock), or an earlier time; 0: unknown."""
@@ -96,8 +96,8 @@ class LeftRows:
         """Grows with each row that is taken out. So a row that is left later sorts behind those that have waited
         longer."""
         self._epochs: Mapping[int, int] = {}
-        """The partitions that this node owns and reads. Each has its *epoch*, a number that changes whenever the
-        node gets the partition anew."""
+        """The partitions that this node owns, except those of paused queues. Each has its *epoch*, a number that
+        changes whenever the node gets the partition anew."""
         self._size = 0
         """How many rows there are."""
         self.tasks: Counter[int] = Counter()

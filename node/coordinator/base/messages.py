@@ -67,7 +67,7 @@ class SessionLost(msgspec.Struct, frozen=True):
 
 
 class Assigned(msgspec.Struct, frozen=True):
-    """The partitions that this node owns now, each with its committed position."""
+    """The partitions that this node owns now, each with its committed position. That counts only for new ones."""
 
     positions: Mapping[int, int]
     queues: Mapping[int, str] = msgspec.field(default_factory=dict)
@@ -86,7 +86,8 @@ class WorkersReady(msgspec.Struct, frozen=True):
 
 
 class HandlersKnown(msgspec.Struct, frozen=True):
-    """What the application registers, and how many tasks each kind of pool runs at once."""
+    """What the application registers, and how many tasks each lane runs at once. A lane that ``slots`` does not
+    name keeps its size."""
 
     handlers: Mapping[str, HandlerInfo]
     slots: Mapping[str, int]
@@ -175,8 +176,8 @@ class Forwarded(msgspec.Struct, frozen=True):
 
 
 class WasRead(msgspec.Struct, frozen=True):
-    """The answer to Read. The next read starts at ``next_offset``. ``exhausted``: the partition's end was
-    reached."""
+    """The answer to Read. The next read starts at ``next_offset``. ``exhausted``: the read found so few tasks that
+    it has probably reached the partition's end."""
 
     partition: int
     epoch: int
@@ -224,7 +225,7 @@ class Answers(msgspec.Struct, frozen=True):
 
 
 class Reported(msgspec.Struct, frozen=True):
-    """Workers have told how tasks have ended."""
+    """Workers have told how tasks have ended, that they never started, or what their checks have found."""
 
     reports: tuple[Report, ...]
 
@@ -299,7 +300,8 @@ class ArgumentsFound(msgspec.Struct, frozen=True):
 
 
 class DelaysChanged(msgspec.Struct, frozen=True):
-    """Delayed tasks of these partitions were rescheduled, so the due times in memory may be wrong."""
+    """Delayed tasks of these partitions were rescheduled, or another node has changed their rows. So the due times
+    in memory may be wrong."""
 
     partitions: frozenset[int]
 
@@ -374,7 +376,8 @@ class Dispatch(msgspec.Struct, frozen=True):
     """The remote worker that gets the tasks, and whose lease holds the claim. None: this node's own workers get
     them."""
     is_adopted: bool = False
-    """Whether another node has made the claim. Then the worker is only asked what became of the tasks."""
+    """Whether the remote worker has the claim from earlier, usually through another node. Then it is only asked
+    what became of the tasks."""
 
 
 class StartWorker(msgspec.Struct, frozen=True):
@@ -419,7 +422,8 @@ class Confirm(msgspec.Struct, frozen=True):
 
 
 class Defer(msgspec.Struct, frozen=True):
-    """Store these tasks durably until they are due (``log.delays.defer``). Then the position may pass them."""
+    """Write these tasks to the store, where they wait for a time, other tasks, a permit, their queue's resumption
+    or room in memory. Then the position may pass them. The answer is Deferred."""
 
     ticket: int
     tasks: tuple[Deferral, ...]
@@ -434,8 +438,8 @@ class MoveDelayed(msgspec.Struct, frozen=True):
 
 
 class LookUp(msgspec.Struct, frozen=True):
-    """Ask the store whether it has rows for these tasks. Their message says that they are due, but a reschedule
-    changes only a row. The answer is LookedUp."""
+    """Ask the store whether it has rows for these tasks. They are retries, or their message says that they are due.
+    But a reschedule changes only a row. The answer is LookedUp."""
 
     ticket: int
     read: tuple[Fetched, ...]
@@ -448,8 +452,9 @@ class LookUp(msgspec.Struct, frozen=True):
 
 
 class FindArguments(msgspec.Struct, frozen=True):
-    """A foreign producer has used these numbers as ids, which belong to other tasks. Search the log for those
-    tasks, to compare the arguments (node/coordinator/waiting/later_submits.py). The answer is ArgumentsFound."""
+    """A program that is not Oncekeeper's client has used these numbers as ids, which belong to other tasks. Search
+    the log for those tasks, to compare the arguments (node/coordinator/waiting/later_submits.py). The answer is
+    ArgumentsFound."""
 
     numbers: Ids
     unknown_until_ms: int
@@ -495,7 +500,7 @@ class CheckUnsure(msgspec.Struct, frozen=True):
 
 class Release(msgspec.Struct, frozen=True):
     """A worker's journal records the start and end of each task, as evidence after a crash. It may now forget these
-    tasks of a Work, because the ledger knows how they ended, or they never started."""
+    tasks of a Work, because the ledger has answered their settlement, or they never started."""
 
     number: int
     at: int
@@ -523,8 +528,9 @@ class PartitionView(msgspec.Struct, frozen=True):
     frontier: int
     """The offset up to which the partition was read."""
     waiting: int = 0
-    """With the next three: how many of the tasks that were read or fetched are in each state. ``suspect``: in
-    doubt."""
+    """With the next three: how many of the tasks that were read or fetched are in each state. ``waiting`` includes
+    those that stay on disk for lack of room. ``suspect``: in doubt. ``running``: all the rest, also if they are
+    being claimed or settled."""
     delayed: int = 0
     running: int = 0
     suspect: int = 0

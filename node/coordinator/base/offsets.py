@@ -1,7 +1,8 @@
 """Keeps track of which offsets of a partition are *settled*: their tasks have ended or are stored elsewhere, and
 need not be read again (pure).
 
-Tasks settle out of order. The *position* is the lowest offset that is not settled."""
+Tasks settle out of order. The *position* is the lowest offset that is not settled. Tasks that stay in the log for
+lack of memory count as settled, too, until ``reopen``: partitions.py holds the position back for them."""
 
 from __future__ import annotations
 

@@ -61,7 +61,7 @@ class _Partition:
     left: LeftTasks = field(default_factory=LeftTasks)
     """The tasks that were read, and left in the log for lack of room."""
     reads_again: StreamName | None = None
-    """During a second read: the stream whose left tasks are being read. None if the read continues at
+    """If the present or last read is a second read: the stream whose left tasks it reads. None if it is one at
     ``next_offset``."""
     left_hidden: bool = False
     """Whether the log returned nothing when the left tasks were last read again, as Kafka's does while the node
@@ -93,7 +93,7 @@ class Partitions:
         self._queues: Mapping[int, str] = {}
         """The queue of each partition. Empty if the log mixes the queues in its partitions."""
         self._paused: frozenset[str] = frozenset()
-        """The queues that are paused now."""
+        """The queues that are paused now, or that no live node serves."""
         self.costs = Costs()
         """Flags and sizes in which the kinds of log differ. Only other parts of the coordinator read them: to learn
         how large a body may be, whether the store needs a copy of each task, and whether an id may come twice."""
@@ -159,8 +159,8 @@ class Partitions:
         return partition is not None and partition.epoch == epoch
 
     def settled(self, piece: TaskSlice) -> None:
-        """Lets the position pass these tasks. Call it when they are executed, dead or cancelled, or are on disk
-        elsewhere."""
+        """Lets the position pass these tasks. Call it when they have ended, are merged into another task or skipped
+        as repeats, or are on disk elsewhere."""
         piece.enter(SliceState.PASSED)
         if self.is_ours(piece):
             offsets = self._owned[piece.partition].offsets
@@ -168,7 +168,7 @@ class Partitions:
                 offsets.settle(first, count)
 
     def is_in_hand(self, number: int, offset: int) -> bool:
-        """Whether the task was read and is not settled, so that this node has it in memory."""
+        """Whether the task was read and is neither settled nor left, so that this node has it in memory."""
         partition = self._owned[number]
         return offset < partition.next_offset and not partition.offsets.has(offset)
 
@@ -213,11 +213,11 @@ class Partitions:
     def wait(self, piece: TaskSlice, until_ms: int, why: Outcome | None, value: bytes = b"") -> None:
         """Lets the piece wait in memory until ``until_ms`` (monotonic clock).
 
-        ``why`` is the ledger's answer about the tasks. HELD: a node already has their *claim*, the sole right to
-        run them. EARLY: the ledger gives that right only later, because of a retry's delay or a reschedule (the
-        command ``Hold`` leads to EARLY, not to HELD). NEW: they wait for their due time, a debounce or a limit of
-        their value. None: only another node can run them. ``value``: the key of their value, if ``take_freed`` may
-        end the wait early."""
+        ``why`` names the reason by an answer of the ledger. HELD: a node or remote worker may have their *claim*,
+        the sole right to run them, or our request for it was refused as a whole. EARLY: the ledger gives that right
+        only later, because of a retry's delay or a reschedule (the command ``Hold`` leads to EARLY, not to HELD).
+        NEW: they wait for their due time, a debounce or a limit of their value. None: only another node can run
+        them. ``value``: the key of their value, if ``take_freed`` may end the wait early."""
         piece.enter(_WAITING.get(why, SliceState.TIMED))
         if self.is_ours(piece):
             self._waiting.add(piece, until_ms, why, value)
@@ -356,7 +356,7 @@ class Partitions:
         else:
             # ``event.exhausted`` is a guess: the read returned few tasks. But a read also stops before a batch that
             # would exceed its size, which is likely with ``reads_little``. After any other wrong guess, the rest is
-            # read when ``more`` is called, at the node's next tick at the latest.
+            # read when ``more`` is called, which the node does at least once a second.
             partition.exhausted = event.exhausted and not (has_grown or partition.reads_little)
             partition.next_offset = event.next_offset
         return True

@@ -19,7 +19,8 @@ from oncekeeper.worker.messages import HandlerInfo
 RESTORED: Final = "its run is older than a restore of the cluster, so it may have run before"
 """The error of such a step's first attempt."""
 ASK_A_PERSON: Final = "its run was restored, and nobody had run `oncekeeper workflow trust` before this step"
-"""The ledger keeps this reason, so it must stay true when a person trusts the runs afterwards."""
+"""Why such a step waits for a person. The ledger keeps this text, so it must stay true when a person trusts the
+runs afterwards."""
 
 
 def restored_steps(

@@ -15,7 +15,7 @@ class ValueSettings(msgspec.Struct, frozen=True):
 
     tasks_max: int = 65_536
     """Tasks in memory in all lines. Beyond this, each line keeps one task, and a blocked line none."""
-    line_tasks: int = 256  # tasks of one line in memory
+    line_tasks: int = 256  # tasks of one line in memory; a 16th of it from half of ``tasks_max`` on
     ready_max: int = 4_096
     """Lines of one handler and partition that wait in memory to ask for a permit."""
     admitted_max: int = 512  # tasks of one handler and partition that have a permit, and were not claimed yet
@@ -32,15 +32,16 @@ class ValueSettings(msgspec.Struct, frozen=True):
     overflow_copies: int = 128
     """Tasks of overflows that go to the store in one step, if the store needs a copy of each, as on Kafka."""
     overflows_bytes_max: int = 256 << 20
-    """The memory of all overflows. Beyond this, they go to the store as fast as it takes them."""
+    """The memory of all overflows on Kafka; other logs get a 32nd of it. Beyond this, they go to the store as fast
+    as it takes them."""
 
 
 class CoordinatorSettings(msgspec.Struct, frozen=True):
     """Limits of a node's work. A full queue pauses the step before it: too many ready tasks pause reading.
 
     A node *claims* a task to get the ledger's grant to run it, and *settles* the claim with the result. A task is
-    *in doubt* if its *holder*, the node or remote worker with the claim, was lost in between. A *container* is a
-    node without a disk."""
+    *in doubt* if its *holder*, the node or remote worker with the claim, was lost in between, or does not know the
+    result. A *container* is a node without a disk."""
 
     node: str
     """This node's name."""
@@ -62,13 +63,13 @@ class CoordinatorSettings(msgspec.Struct, frozen=True):
     # wait for the next claim, until this long after the last claim. A busy node claims about every WAIT_MS_MAX of
     # node/effects/wake_pacer.py.
     next_claim_ms: int = 40
-    ready_max: int = 65_536  # tasks read and not claimed; beyond, reading pauses
+    ready_max: int = 65_536  # tasks in memory that wait for a worker; further ones stay on disk (backlog.py)
     bodies_bytes_max: int = 512 << 20  # of all large tasks in memory (node/coordinator/base/body_room.py)
     read_max: int = 8_192  # tasks of one read
     window_max: int = 500_000
-    """Tasks of one partition that were read, and have neither ended nor been stored elsewhere. Beyond this, reading
-    that partition pauses."""
-    held_look_ms: int = 100  # how often to look again at tasks that another node has claimed
+    """Tasks of one partition that were read, and are in memory only: they have not ended, and were not stored
+    elsewhere. Beyond this, no new tasks of that partition are read."""
+    held_look_ms: int = 100  # how often to look again at tasks that others hold, or after a refused claim
     testimony_wait_ms: int = 1_500  # how long a task in doubt waits for a report of its former holder
     check_wait_ms: int = 300_000
     """How long a handler's check is asked again if it cannot tell whether a task in doubt took effect. Then a
@@ -77,7 +78,7 @@ class CoordinatorSettings(msgspec.Struct, frozen=True):
     """How long a task may usually run on after its holder's lease has ended."""
     grace_ms_max: int = 0
     """The longest such time. A task gets it only if no other node would run the task meanwhile (graces.py)."""
-    began_alone: bool = False  # whether the cluster had no other node when this one started
+    began_alone: bool = False  # whether the cluster had no other node at the start; False in a container
     lost_attempts_max: int = 20
     """How many attempts of a task may be lost with their worker or node, beyond the handler's retries. Then the
     task becomes a dead letter."""

@@ -36,7 +36,8 @@ from oncekeeper.worker.messages import (
 
 @dataclass(slots=True)
 class Closing:
-    """A claim that is being settled: its tasks, how they ended, and what goes to the history."""
+    """A claim that is being settled, or that is about to go to a worker: its tasks, how they ended, and what goes
+    to the history."""
 
     piece: TaskSlice
     fence: int
@@ -69,7 +70,8 @@ class Closing:
     """With RETRY: how long the tasks wait for their next attempt. With DOUBT: how long an outside program may still
     run them. Before ``ended`` is called, it has what the worker has reported; 0: no wish."""
     culprit: Culprit = Culprit.ITSELF
-    """If the worker was lost: what may have caused that. These tasks, any task in their process, or the node."""
+    """If the worker was lost: what may have caused that. These tasks, any task in their process, a later task
+    there, or the node."""
     ran_on: bool = False
     """Whether the tasks still ran long after their deadline, because their machine was frozen."""
     doubt: Lost = Lost.STARTED
@@ -93,8 +95,8 @@ class Closing:
         return replace(self, piece=self.piece.part(at, count), results=results, number_at=self.number_at + at)
 
     def for_history(self, node: str, late: bool) -> list[Attempt]:
-        """Returns the rows for the history. ``late``: the ledger refused the settlement, because the claim was lost
-        by then."""
+        """Returns the rows for the history. ``late``: the ledger has not answered SETTLED, as when the claim or its
+        holder's session had ended by then."""
         batch = self.piece.batch
         ending = Ending.LAPSED if late else _ENDINGS[self.result]
         cause = None

@@ -2,7 +2,7 @@
 
 A batch of 1,000 tasks is one slice while all of them are in the same state; otherwise it is split. So the
 coordinator's work grows with the number of slices, not of tasks, and it touches a body only when a worker gets it.
-Tasks that were submitted one by one are joined into slices (node/coordinator/joined_tasks.py).
+Single submits, and tasks that got permits together, are joined into slices (node/coordinator/joined_tasks.py).
 
 The parts of the coordinator hand slices to each other. Each part that takes a slice calls ``enter`` with the state
 that it stands for, and ``MOVES`` has the transitions that are allowed. In the code a single slice is a ``piece``,
@@ -139,18 +139,20 @@ class TaskSlice(msgspec.Struct, eq=False):
     state: SliceState = SliceState.SORTING
     """What this node does with the tasks now. Only ``enter`` changes it."""
     ready_ms: int = 0
-    """Since when the tasks could run (wall clock); 0: unknown."""
+    """Since when the tasks could run (wall clock): when they were stored or due, or when the tasks that they waited
+    for ended. 0: unknown."""
     weight: int = 0
     """The bytes of the whole batch, because the piece keeps all of it in memory. 0 if its tasks are small: those
     are bounded by their number."""
     sort_key: tuple[int, int] | None = None
     """Orders the tasks that wait for a claim, the lowest first: a time that is earlier for urgent tasks, and a
-    number that breaks ties (scheduling/urgency.py). The piece keeps it until it runs. None: it has not waited for a
-    claim yet."""
+    number that breaks ties (scheduling/urgency.py). The piece keeps it until it has run. None: it gets a new one
+    when it next waits for a claim."""
     is_sure: bool = False
-    """Whether the node may believe that the tasks, or those that they wait for, are dead or cancelled. A lagging
-    replica of the ledger may show that although somebody has retried them since. So this is True only once our
-    replica was confirmed to be up to date. It is reset whenever the node decides anew where the piece waits."""
+    """Whether the node may believe that the tasks, or those that they wait for, are dead or cancelled, and that
+    their permit under ``per`` is the present one. A lagging replica of the ledger may show either although somebody
+    has retried them since. So this is True only once our replica was confirmed to be up to date. It is reset
+    whenever the node decides anew where the piece waits."""
     is_apart: bool = False
     """Whether each task needs a process of its own, because it may have killed a shared one. It is set before the
     piece waits for a claim."""
@@ -160,7 +162,8 @@ class TaskSlice(msgspec.Struct, eq=False):
     """A cache of ``ids``."""
     is_chained: bool = False
     """Whether the tasks wait (``batch.after``) for exactly the batch that stands before them in their partition.
-    Then this node runs those, too."""
+    Then this node will probably run those, too, and need not hear quickly of what ends elsewhere. A part of the
+    piece has False."""
     _fingerprints: Sequence[bytes] = ()
     """A cache of ``fingerprints``."""
 
@@ -199,7 +202,7 @@ class TaskSlice(msgspec.Struct, eq=False):
 
     @property
     def keys(self) -> Sequence[str]:
-        """The idempotency key of each task; empty if none has one."""
+        """The idempotency key of each task. If none has one, the result is empty, or has only empty texts."""
         return self.batch.keys[self.at : self.at + self.count]
 
     def places(self) -> Sequence[tuple[int, int]]:
@@ -275,7 +278,7 @@ class TaskSlice(msgspec.Struct, eq=False):
 
 
 class JoinedSlice(TaskSlice, kw_only=True):
-    """Two or more tasks that were submitted one by one.
+    """Two or more tasks that were submitted one by one, or got their permits under ``per`` together.
 
     ``batch`` has their ids, bodies and common options, and is never written anywhere. The offsets are in no order
     and may have gaps; ``offset`` is the lowest. Code that stores a task, or names its place, takes ``unjoined``. A
@@ -342,7 +345,8 @@ class JoinedSlice(TaskSlice, kw_only=True):
 
 def is_delayed(batch: TaskBatch) -> bool:
     """Whether the tasks have a due time that still counts. With ``when_due="enqueue"``, a task is appended to the
-    log again when it is due. That copy is marked ENQUEUED, and does not wait again."""
+    log again when it is due. That copy is marked ENQUEUED, and does not wait again. So is the copy of a due task
+    that is parked, or moved to another node."""
     return bool(batch.due_ms) and batch.then != ENQUEUED
 
 

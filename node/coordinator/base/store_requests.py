@@ -1,10 +1,10 @@
 """The messages with which the coordinator gets waiting tasks back from the log's store (pure).
 
-The store is a table beside the log. Its *rows*, each for some neighbouring tasks, are sorted by their due time. The
-tasks that wait for the cluster's *permit* to run under the limits of one value of ``per``, such as one customer,
-are its *line*. Such a line's rows have a short hash of the value in place of a due time. A *sweep* goes through a
-range of such hashes, to find the lines that are not in memory. A *reservation* keeps the place of an ordered task
-in its line, while the task waits for a time or for other tasks.
+The store is a table beside the log. Its *rows*, each for some neighbouring tasks, are sorted by their due time
+(wall clock). The tasks that wait for the cluster's *permit* to run under the limits of one value of ``per``, such
+as one customer, are its *line*. Such a line's rows have a short hash of the value in place of a due time. A *sweep*
+goes through a range of such hashes, to find the lines that are not in memory. A *reservation* keeps the place of an
+ordered task in its line, while the task waits for a time or for other tasks.
 
 ``epoch`` is the number of this node's ownership of the partition. An answer for an earlier one is ignored.
 """

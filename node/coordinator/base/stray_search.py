@@ -1,4 +1,4 @@
-"""Reads the waiting tasks of some handlers from all partitions, page by page (pure).
+"""Reads the waiting tasks of some handlers from all partitions, page by page. Only ``step`` does I/O.
 
 This finds *strays*. Tasks that must run in order, such as those of one customer, normally share a partition. A
 stray was submitted without knowing that, so it may stand in any partition. Tasks that wait for long may have moved
@@ -36,7 +36,7 @@ class StraySearch(msgspec.Struct, frozen=True):
     """What is left to read; None before the first step."""
 
     def step(self, log: TaskLog) -> StraysSearched:
-        """Raises LogUnusable."""
+        """Reads the log, so the node calls it, and never the coordinator. Raises LogUnusable."""
         if self.cursors is None:
             return StraysSearched(self._planned(log))
         cursor: PageCursor[list[Entry]] | None = self.cursors[0]

@@ -1,4 +1,4 @@
-"""The pieces (groups of neighbouring tasks) that wait in memory until a time (pure).
+"""The pieces (groups of neighbouring tasks) that wait in memory until a time of the monotonic clock (pure).
 
 Some wait for a limit of their *value*, which is what a handler's option ``per`` names, such as one customer. Their
 wait ends early when that value has room again (``take_of``)."""
