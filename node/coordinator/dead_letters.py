@@ -9,7 +9,8 @@ cluster's replicated record of tasks) to run it; a ``Closing`` is such a claim. 
 
 A dead letter's notice is stored before the ledger hears of the failure, so that no crash can lose it. But after
 such a crash the task may still end well. So the notice waits for the task's end (``after``), and its handler is not
-called if the task was executed or cancelled. Where that could hide a real dead letter, it is called anyway.
+called if the task was executed or cancelled. It is called anyway with older ledgers (``may_wait``), or if it has
+``unique`` or ``debounce``: there, not calling it could hide a real dead letter.
 """
 
 from __future__ import annotations
