@@ -5,9 +5,10 @@
 
 A *holder* is the registration of a node (*session*) or of a remote worker (*lease*) in the *ledger*, the replicated
 record of tasks. It holds the *claims* to run tasks, and must be renewed before its ``expires_ms``, by the ledger's
-own clock. An absent holder gets no claims and owns no partitions. But its tasks may still run, for a time that each
-claim carries: its *grace*. Only after that time does the claim become a *suspect*, a task in doubt. Before version
-7 no claim has a grace, so nobody is ever absent.
+own clock. The leader usually finds a silent node earlier, and proposes ``Lapse``. An absent holder gets no claims
+and owns no partitions. But its tasks may still run, for a time that each claim carries: its *grace*. After that
+time, or when the holder is closed, the claim becomes a *suspect*, a task in doubt. Before version 7 no claim has a
+grace, so nobody is ever absent.
 """
 
 from __future__ import annotations
@@ -82,7 +83,8 @@ def abandon(state: LedgerState, command: Abandon) -> Done | Gone:
 
 
 def close(state: LedgerState, holder: Holder, why: str) -> None:
-    """Closes a holder that runs nothing any more. Its open claims become suspects."""
+    """Closes a holder that runs nothing any more. Its open claims become suspects. ``why``: "left", "lapsed" or
+    "replaced", as in ``SessionClosed``."""
     if state.absent.pop(holder.session, None) is None:
         _unlist(state, holder)
     closed = SessionClosed if isinstance(holder, Session) else LeaseClosed

@@ -24,9 +24,9 @@ A claim may be granted only in part. The limit of a queue or handler (a *scope*)
 ``per``), and a task lacks the *permit* for that (``state.values``, raft/ledger/values.py).
 
 The *fence* (fencing token) of a claim is the index of the ledger's entry that granted it. One entry never grants an
-id twice: if the same entry freed the id, the claim gets EARLY. So the fences of an id strictly grow. A settle
-closes only the claim whose fence and session it names. If that claim has become a suspect meanwhile, the settle
-counts as *testimony*, its holder's report of what happened (raft/ledger/suspects.py).
+id twice: if it has granted and freed the id, the next claim gets EARLY. So the fences of an id strictly grow. A
+settle closes only the claim whose fence and session it names. If that claim has become a suspect meanwhile, the
+settle counts as *testimony*, its holder's report of what happened (raft/ledger/suspects.py).
 
 Old entries must replay as they did, so later rules ask for the ledger's version. Version 2 brought the limits.
 """
@@ -153,7 +153,8 @@ class _Budget:
     left: int
     """How many more ids the limits allow."""
     wait_ms: int
-    """If they allow none: after how long the node should ask again. 0: when another task has ended."""
+    """If they allow none: how long until their rates allow a start. 0: running tasks, or sessions that have waited
+    longer, are in the way."""
     granted: int = 0
     """How many ids were granted under limits. It stays 0 for a claim without scopes."""
     refused: int = 0
@@ -209,7 +210,7 @@ def _grant_within(
 
 
 def _claim_parts(state: LedgerState, command: Claim, budget: _Budget, spans: list[Span]) -> None:
-    """The task log may have several submits of one id, with different arguments, and only one of them may run. So a
+    """Answers for each id. The task log may have several submits of one id, and only one of them may run. So a
     claim names a checksum (*fingerprint*) of each task. The first claim *binds* the id to its fingerprint, and a
     claim with another one is answered STALE."""
     if command.attempt <= 1 and bind_all_new(state, command.ids, command.fingerprints):  # the usual case
@@ -379,8 +380,8 @@ def _doubt(state: LedgerState, settlement: Settlement, ids: Ids, count: int, cla
         attempt=claim.attempt,
         why="doubt",
         since_ms=state.now_ms,
-        # The DOUBT is the testimony of this start (*incarnation*) of the holder. Each start may testify once, and a
-        # later one may learn more from what the workers have left on disk.
+        # The DOUBT is the testimony of the holder's present *incarnation*, which lasts until it registers anew.
+        # Each may testify once, and a later one may learn more from what the workers have left on disk.
         testified=(session.incarnation,),
     )
     state.move(ids, count, claim, suspect)

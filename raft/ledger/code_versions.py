@@ -1,4 +1,4 @@
-"""Which of the application's versions is the newer one, and which node runs which. Version 8.
+"""Which of the application's versions is the newer one, and which node runs which. Ledger version 8.
 
 A version (a *code*) is known by a digest. One that the *ledger*, the cluster's replicated state, sees for the first
 time is the newest, and gets the highest *rank*. It keeps its rank when its last node or remote worker has gone. So
@@ -18,7 +18,7 @@ from oncekeeper.raft.ledger.state import LedgerState
 RANKS_SINCE: Final = 8
 """The first version of the ledger's rules that keeps ranks."""
 RANKS_MAX: Final = 256
-"""So many versions are remembered after their nodes and workers have gone."""
+"""The ranks of so many versions, the newest, are remembered after their nodes and workers have gone."""
 VERSION_BYTES: Final = 16  # of a version's digest
 CODE_BYTES_MAX: Final = 1 << 20  # of a version's encoded list of handlers
 

@@ -1,4 +1,4 @@
-"""The ledger's byte formats: proposals, as they are sent and stored in the journal, and the header of a snapshot.
+"""The ledger's byte formats: proposals, as they are sent and stored in Raft's log, and the header of a snapshot.
 
 The *ledger* is the cluster's replicated state machine, and a *proposal* is a batch of commands for it: one Raft
 entry. A proposal is one version byte and then MessagePack, which is decoded straight into the types of
@@ -91,7 +91,7 @@ def open_snapshot(stored: bytes | memoryview | ByteReader) -> tuple[int, ByteRea
 def _size_and_checksum(version: int, pieces: Iterable[bytes]) -> tuple[int, int]:
     """Returns the size and the CRC32C of the body. From version 2 on the checksum covers the version too."""
     size = checksum = 0
-    for piece in pieces:  # in pieces, because no other thread can run during a call
+    for piece in pieces:  # in pieces, because each call of ``extend`` holds the GIL
         size += len(piece)
         checksum = google_crc32c.extend(checksum, piece)
     return size, checksum if version == 1 else google_crc32c.extend(checksum, bytes((version,)))

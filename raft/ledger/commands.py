@@ -10,20 +10,20 @@ These fields mean the same wherever they occur:
 
     ids          the tasks that it is about
     session      the number of a node's session, or of a remote worker's lease
-    node         the name of that node or worker; ``incarnation`` tells its starts apart
+    node         the name of that node or worker; ``incarnation`` grows each time that it registers anew
     fence        the index of the entry that granted a claim; it names that claim
     by, reason   who has asked for it, and why, in words for people
     now_ms       in an answer: the ledger's time, which only ``Advance`` moves
 
 A *claim* is the right to run a task, and its *holder* is the session or lease that has it. To *settle* is to close
-a claim with a result. A *suspect* is a task in doubt, because its holder was lost. *Testimony* is that holder's
-report from its own records, and a *resolution* (``Rule``) is anybody else's decision. A holder that has gone silent
-is *absent* while its tasks may still run, and *lapses* after that. A handler's option ``per`` names some arguments,
-a task's *value*, such as one customer. Such a task needs a *permit* under the value's limits or order. With
-``unique`` or ``debounce``, tasks of a value are *merged*: one runs, and *stands for* the others. A *parked* message
-is stored apart, for a person's retry. A *range id* is a number; other ids are hashes of idempotency keys. A
-*firing* is one time at which a schedule submits its task. A *recovery* rebuilds the ledger after its last changes
-were lost.
+a claim with a result. A *suspect* is a task in doubt, because its holder was lost, or does not know the result.
+*Testimony* is that holder's report from its own records, and a *resolution* (``Rule``) is anybody else's decision.
+A holder *lapses* if it goes silent. While its tasks may still run it is only *absent*, and can come back. A
+handler's option ``per`` names some arguments, a task's *value*, such as one customer. Such a task needs a *permit*
+under the value's limits or order. With ``unique`` or ``debounce``, tasks of a value are *merged*: one runs, and
+*stands for* the others. A *parked* message is stored apart, for a person's retry. A *range id* is a number; other
+ids are hashes of idempotency keys. A *firing* is one time at which a schedule submits its task. A *recovery*
+rebuilds the ledger after its last changes were lost.
 
 "Version N" says from which version of the ledger's rules on a command or field counts.
 """
@@ -47,24 +47,27 @@ class Outcome(IntEnum):
     """The answer about one id. The numbers are part of the stored format: never change them."""
 
     GRANTED = 1  # fence = the claim's fence; detail = the attempt to run, from 1
-    EXECUTED = 2  # it was executed, and never will be again
-    HELD = 3  # a live session has claimed it; detail = that session
+    EXECUTED = 2  # it, or the task that stood for it, was executed
+    HELD = 3
+    """A session or lease has claimed it, even an absent one; detail = its number. With detail = 0, ``Admit`` says
+    that a debounced task must wait until a newer one has stopped."""
     SUSPECT = 4  # fence = the lost claim's fence
-    CANCELLED = 5
+    CANCELLED = 5  # also a dead letter that was closed
     DEAD = 6  # it is a dead letter
     STALE = 7
     """The claim names an attempt other than the next; detail = the next attempt. Or the id belongs to another
     submit (``Claim.fingerprints``); detail = 0."""
     EARLY = 8
-    """The task is not due, or this same entry has granted it before; detail = ms of ledger time to wait."""
+    """The task is not due, or this same entry has granted it before; detail = ms to wait."""
     UNALLOCATED = 9  # a range id that no client was given (AllocateIds)
-    LAPSED = 10  # the session is not live; if the command was a settle, it was taken as testimony
-    FENCED = 11  # a settle, testimony or resolution names another fence than the ledger has
+    LAPSED = 10  # to a Claim: the holder is not live. To a Settle: it is closed, so this counts as testimony
+    FENCED = 11  # the command is about another claim than the ledger has, or contradicts an earlier report
     SETTLED = 12  # the command was accepted, and did what it asks for
     NEW = 13  # never claimed (answers of reads only), or the id has no state that the command could change
-    BUSY = 14  # a cancel or revive came while a claim is open or a suspect is unresolved
-    # A limit allows no more now; detail = ms of ledger time to wait, 0: until another task has ended.
+    BUSY = 14  # a Cancel, Revive, Close or Hold came while the task is claimed or is a suspect
     LIMITED = 15
+    """A limit allows no more now, the task lacks a permit, or ``Claim.revision`` is outdated. detail = ms of ledger
+    time to wait; 0: until other tasks have made room."""
     MERGED = 16  # it never runs, and ends with the task that stands for it. Version 6
 
 
@@ -74,7 +77,7 @@ class Result(IntEnum):
     DONE = 1
     RETRY = 2  # another attempt is allowed after delay_ms of ledger time
     DEAD = 3  # given up: the task becomes a dead letter
-    DOUBT = 4  # the node does not know the result, because its worker died in the task: it becomes a suspect
+    DOUBT = 4  # the result is unknown, as after a worker's death or a timeout: the task becomes a suspect
     RELEASED = 5  # never started: the task may be claimed again, and the attempt does not count
 
 
@@ -86,7 +89,7 @@ class Fact(IntEnum):
     STARTED = 2
     FINISHED = 3
     FAILED = 4  # the handler raised an exception, which means that the task did not take effect
-    GAVE_UP = 5  # as FAILED, and the handler said that another try would not help. Version 6
+    GAVE_UP = 5  # as FAILED, and a retry is useless: the handler said so, or the task is invalid. Version 6
     UNKNOWN = 6  # the journal is lost or proves nothing, so the task may have started. Version 6
     # As STARTED, and it still ran long after its deadline, because its machine was frozen. Version 8
     RAN_ON = 7
@@ -122,11 +125,12 @@ class Span(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Join(msgspec.Struct, frozen=True, array_like=True, tag="J"):
-    """Opens a session for this incarnation of a node, and closes the session of an older incarnation."""
+    """Opens a session for this incarnation of a node, and closes the session of an older incarnation. If this
+    incarnation has a live or absent session, that one is renewed instead."""
 
     node: str
-    incarnation: int  # grows with every start of the node
-    timeout_ms: int  # the session lapses after this much ledger time without a heartbeat
+    incarnation: int  # grows with each start of the node, and when it joins anew after losing its session
+    timeout_ms: int  # the session lapses after so long without a heartbeat, by ``Lapse`` or by ledger time
     consumes: bool = True  # whether the node takes part in the ownership of partitions
     http: str = ""  # the address of its HTTP API, for the other nodes
     speaks: int = 1
@@ -135,7 +139,7 @@ class Join(msgspec.Struct, frozen=True, array_like=True, tag="J"):
 
 
 class Heartbeat(msgspec.Struct, frozen=True, array_like=True, tag="H"):
-    """Renews a session."""
+    """Renews a session. An absent one becomes live again."""
 
     session: int
     speaks: int = 1
@@ -173,7 +177,7 @@ class Enlist(msgspec.Struct, frozen=True, array_like=True, tag="EN"):
     host: str = ""
     """With ``release``: its machine's name and its release of Oncekeeper, for people."""
     release: str = ""
-    source: str = ""  # a digest of its application's source, for people
+    source: str = ""  # a digest of its application's source; with ``code`` it names the application's version
     resumes: bool = False
     """Whether the worker has kept its tasks running while its lease was absent, and can go on under that lease.
     Version 7."""
@@ -186,7 +190,8 @@ class Keep(msgspec.Struct, frozen=True, array_like=True, tag="KP"):
 
 
 class Lapse(msgspec.Struct, frozen=True, array_like=True, tag="Z"):
-    """Ends the session of a node that was silent for its timeout. Version 5.
+    """The leader has found a node silent for its timeout. Its session becomes absent, or closes if none of its
+    tasks may still run. Version 5.
 
     ``expires_ms`` is what the node's last heartbeat has set, as far as the proposer knows. If the ledger has taken
     another heartbeat since, the session goes on."""
@@ -252,7 +257,7 @@ class Claim(msgspec.Struct, frozen=True, array_like=True, tag="C"):
     scopes: tuple[str, ...] = ()  # the limits that apply, such as "queue:mail" (raft/ledger/limits.py)
     revision: int = 0
     """The index of the last entry that changed a limit, as far as the node knew. If there is a later one,
-    ``scopes`` may be wrong, and the claim is answered LIMITED. Version 2."""
+    ``scopes`` may be wrong, and the claim is answered LIMITED. -1, from a recovery, always fits. Version 2."""
     start_within_ms: int = 0
     """How long after proposing this the node may still start the tasks. A rate counts their starts for that much
     longer. Version 2."""
@@ -290,10 +295,11 @@ class Admit(msgspec.Struct, frozen=True, array_like=True, tag="AD"):
     partition: int
     offsets: tuple[int, ...]
     """With ``partition``: where each task stands in the task log."""
-    times_ms: tuple[int, ...] = ()  # only with debounce: when each task was submitted (wall clock)
+    times_ms: tuple[int, ...] = ()
+    """Only with debounce: when each task was submitted, or became ready if that was later (wall clock)."""
     parents: tuple[TaskId, ...] = ()
-    """For each task, the task whose handler has submitted it, or 0. Empty if none has a parent. A task is not
-    merged into its own parent. Version 7."""
+    """For each task, the task whose handler has submitted it, or 0. Empty if none has a parent, or the rule is not
+    ``unique="unfinished"``. A task is not merged into its own parent. Version 7."""
     queue: str = ""
     """The tasks' queue; only with ``unique="waiting"``. They are not merged into a task that waits in a paused
     queue, unless theirs is paused, too. Version 7."""
@@ -379,7 +385,8 @@ class Testify(msgspec.Struct, frozen=True, array_like=True, tag="T"):
     """Reports what a node's work journals say about suspects.
 
     A node can only testify about its own claims, of this incarnation or an earlier one. Each incarnation can
-    testify once about an id and fence: a different testimony later is answered FENCED.
+    testify once about an id and fence: a different testimony later is answered FENCED. A remote worker's report is
+    sent under its lease's incarnation plus 1, because a settlement as DOUBT may have used up the lease's own.
     """
 
     node: str
@@ -430,10 +437,10 @@ class Extend(msgspec.Struct, frozen=True, array_like=True, tag="Y"):
 
 
 class Cancel(msgspec.Struct, frozen=True, array_like=True, tag="X"):
-    """Cancels tasks that have not started. SETTLED means that the task will never start.
+    """Cancels tasks that have not started, or wait for a retry. SETTLED means that the task is cancelled.
 
-    With ``running`` (version 2), claimed tasks are answered BUSY, but their holder stops them, and they will not
-    run again, however they end.
+    With ``running`` (version 2), claimed tasks are answered BUSY, but their holder stops them, and they get no
+    further attempt. Only if one is then held for a person (``Verdict.HELD``) does that person decide.
     """
 
     ids: Ids
@@ -468,7 +475,8 @@ class Revive(msgspec.Struct, frozen=True, array_like=True, tag="V"):
 
 
 class Close(msgspec.Struct, frozen=True, array_like=True, tag="CL"):
-    """Closes dead letters for good. SETTLED means that the task is closed, now or before. Version 6.
+    """Closes dead letters: only ``Revive.reopens`` lets them run again. SETTLED means that the task is closed, now
+    or before. Version 6.
 
     ``forgotten``: the proposer has seen that these tasks are dead letters, although the ledger has forgotten them.
     """
@@ -608,7 +616,7 @@ class Declare(msgspec.Struct, frozen=True, array_like=True, tag="DC"):
     """Says which version of which application a node runs (raft/ledger/code_versions.py). Version 8."""
 
     node: str
-    app: str
+    app: str  # a digest of the names of its applications
     code: bytes  # a digest of the version; empty: the node has no application
     handlers: bytes  # the encoded list of its handlers; the ledger only stores it
 
@@ -698,7 +706,7 @@ class Joined(msgspec.Struct, frozen=True, array_like=True, tag="j"):
 
 
 class Renewed(msgspec.Struct, frozen=True, array_like=True, tag="h"):
-    """The session is live, and was renewed."""
+    """The session is live, and was renewed. To a ``Lapse``: another heartbeat came first."""
 
     now_ms: int
 
@@ -721,7 +729,7 @@ class Allocated(msgspec.Struct, frozen=True, array_like=True, tag="i"):
 
 
 class Answered(msgspec.Struct, frozen=True, array_like=True, tag="c"):
-    """The answer to every command about ids. The counts of the spans add up to the command's number of ids."""
+    """An outcome for each id of the command. The counts of the spans add up to the command's number of ids."""
 
     spans: tuple[Span, ...]
 
@@ -731,7 +739,7 @@ class Done(msgspec.Struct, frozen=True, array_like=True, tag="d"):
 
 
 class Stale(msgspec.Struct, frozen=True, array_like=True, tag="f"):
-    """The schedule did not fire, or was not changed.
+    """The schedule did not fire, or was not changed or moved, because the proposer's view of it is outdated.
 
     It has fired for this or a later time already, or it was deleted, paused or changed meanwhile."""
 
@@ -759,7 +767,8 @@ class SessionClosed(msgspec.Struct, frozen=True, array_like=True, tag="sc"):
     node: str
     incarnation: int
     why: str
-    """"left": by ``Leave``. "lapsed": it was silent. "replaced": a newer incarnation has joined."""
+    """"left": by ``Leave``. "lapsed": it was silent, also if a person has then closed it (``Abandon``). "replaced":
+    a newer incarnation has joined."""
 
 
 class LeaseOpened(SessionOpened, frozen=True, array_like=True, tag="lo"):
@@ -816,7 +825,8 @@ class Freed(msgspec.Struct, frozen=True, array_like=True, tag="fr"):
 
 
 class Deleted(msgspec.Struct, frozen=True, array_like=True, tag="de"):
-    """These tasks were cancelled before they started, or while they ran."""
+    """These tasks are cancelled now: by ``Cancel``, by their expiry, or because the task that stood for them has
+    failed. For a task that was cancelled while it ran, this comes when its attempt is over."""
 
     ids: Ids
     by: str
@@ -842,7 +852,7 @@ class QueueChanged(msgspec.Struct, frozen=True, array_like=True, tag="qc"):
 
 
 class LimitChanged(msgspec.Struct, frozen=True, array_like=True, tag="li"):
-    """The limit of this queue or handler was changed, or a task under it has ended while a session waits for
+    """The limit of this queue or handler was changed, or a claim under it has closed while a session waits for
     room."""
 
     scope: str
@@ -876,7 +886,7 @@ class MergeEnded(msgspec.Struct, frozen=True, array_like=True, tag="me"):
 
 
 class ScheduleChanged(msgspec.Struct, frozen=True, array_like=True, tag="sh"):
-    """The schedule was created, changed, deleted, paused or resumed, or it fired."""
+    """The schedule was created, changed, deleted, paused, resumed or moved, or a ``Fire`` was accepted."""
 
     name: str
 
@@ -898,4 +908,4 @@ class Effects(msgspec.Struct, frozen=True):
     """One for each command of ``proposal``, in their order."""
     events: tuple[Event, ...]
     """What the commands have changed. Only the proposer waits for the answers, but all nodes act on these."""
-    repeated: bool = False  # the token was applied before: these are the first answers, and nothing changed
+    repeated: bool = False  # the token is known, and nothing changed: the first answers, or else Rejected

@@ -2,7 +2,8 @@
 
 The task log may have several submits of one id, with different arguments, and only the first may run. A
 *fingerprint* is a checksum of a submit. The first command that asks the *ledger* (the replicated record of tasks)
-to let an id run *binds* the id to its fingerprint. A command with another fingerprint may not go on."""
+to let an id run *binds* the id to its fingerprint, even if a limit then refuses it. A command with another
+fingerprint may not go on. Only a retry of a dead or cancelled task binds the id anew."""
 
 from __future__ import annotations
 
@@ -27,7 +28,7 @@ def check_fingerprints(state: LedgerState, fingerprints: tuple[bytes, ...] | Non
 def bind(
     state: LedgerState, ids: Ids, fingerprints: tuple[bytes, ...] | None
 ) -> Iterable[tuple[Ids, int, bool]]:
-    """Binds the ids that could be claimed. Returns all in parts: (ids, count, whether they may go on).
+    """Binds the unbound ids that are new or waiting. Returns all in parts: (ids, count, whether they may go on).
 
     ``fingerprints``: one for each id. Empty: the node has computed none, so only ids that are not bound may go on.
     None: this task log has only one submit of each id, so all may."""
@@ -75,7 +76,7 @@ def parked_submits(state: LedgerState, command: Revive, count: int) -> dict[Task
 
 def bind_revived(state: LedgerState, ids: Ids, parked: Mapping[TaskId, tuple[bytes, int]]) -> None:
     """When a person retries a task, the message that was stored (*parked*) for that is appended to the log again.
-    So its fingerprint replaces any earlier one."""
+    So its fingerprint replaces any earlier one. If its due time lies ahead, the ledger notes that, too."""
     for task_id in ids if parked else ():
         fingerprint, due_ms = parked[task_id]
         state.firsts.bind(task_id, fingerprint)

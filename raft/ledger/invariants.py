@@ -2,10 +2,11 @@
 
 In production, the functions in raft/ledger/state.py check only the ids that they change.
 
-The *ledger* is the replicated record of tasks. An id's *value* is its state there, and its *home* is the index that
-lists it. A *claim* is the right to run a task, and its *fence* is the index of the Raft entry that granted it. Its
-holder is the *session* of a node or the *lease* of a remote worker. A *suspect* is a task in doubt.
-``state.values`` is something else: the *permits* that limit or order the tasks of one customer or the like.
+The *ledger* is the replicated record of tasks. An id's *value* is its state there, and its *home* is the
+``IdIndex`` that lists it, such as its holder's claims. A *claim* is the right to run a task, and its *fence* is the
+index of the Raft entry that granted it. Its holder is the *session* of a node or the *lease* of a remote worker. A
+*suspect* is a task in doubt. ``state.values`` is something else: the *permits* that limit or order the tasks of one
+customer or the like.
 """
 
 from __future__ import annotations

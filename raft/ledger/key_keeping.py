@@ -6,8 +6,8 @@ replicated state, and the longest one counts: one node with a wrong setting make
 that has told nothing has the default.
 
 A longer time applies at once. A shorter one is approached slowly. A task may wait for an executed one, whose key
-must not be forgotten meanwhile. The leader renews such a key, but only when half of the time in force has passed
-(raft/ledger/renewal.py). A sudden step could forget the key before that.
+must not be forgotten meanwhile. The leader renews such a key, but only when half of the time in force
+(``keyed_retention_ms``) has passed (raft/ledger/renewal.py). A sudden step could forget the key before that.
 """
 
 from __future__ import annotations

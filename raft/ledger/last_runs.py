@@ -5,10 +5,10 @@ replicated record of tasks. With a debounce, only a value's newest task shall ru
 *permit* to run after a newer one was executed: it had a delay, it waited for other tasks, or a person has retried
 it. It must not run then, because its arguments would replace the newer ones.
 
-The ledger cannot remember all values. It remembers those for which such a task is *expected*, because one has
-failed and may be retried, or was overtaken while it waited, and those that have run most recently. The latter are
-for a task that was cancelled before it had a permit: a person may retry it, but the ledger has never seen its
-value.
+The ledger cannot remember all values. It remembers those for which such a task is *expected*: one with a permit has
+failed or was cancelled, and may be retried, or one was overtaken while it waited. It also remembers those that have
+run most recently. The latter are for a task that was cancelled before it had a permit: a person may retry it, but
+the ledger has never seen its value.
 """
 
 from __future__ import annotations

@@ -45,8 +45,8 @@ ENTRIES_MAX: Final = 65_536
 """How many overruled claims are kept; consecutive ids count as one. The holders of most are dead, and never
 report."""
 _SILENT = ("lapsed", "replaced")
-"""The reasons for a doubt (``Suspect.why``) after which the holder may still run the task: it went silent, or
-another start of it has taken its name."""
+"""The reasons for a doubt (``Suspect.why``) after which the holder may still run the task: it went silent, or a
+newer incarnation has joined under its name."""
 
 
 def overrule(state: LedgerState, ids: Ids, suspect: Suspect, may_repeat: bool) -> None:
@@ -93,8 +93,8 @@ def dismiss(state: LedgerState, command: Dismiss) -> Answered:
 
 
 def retire_late(state: LedgerState) -> None:
-    """Forgets old overruled claims and dismissed effects. If there are too many claims, those of tasks that may be
-    repeated go first, and then the oldest."""
+    """Forgets overruled claims and dismissed effects after ``closed_retention_ms``. If there are too many claims,
+    those of tasks that may be repeated go first, and then the oldest."""
     before_ms = state.now_ms - state.settings.closed_retention_ms
     for ids, effect in list(state.late_effects.items()):
         if effect.dismissed_by and effect.at_ms < before_ms:

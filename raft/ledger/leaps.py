@@ -2,8 +2,8 @@
 
 A schedule's *last time* is the one up to which it has fired, or left its firings out. It only grows, so that no
 time fires twice. But after a clock was far ahead, that would stop the schedule. So the leader may move the last
-time (node/leader/schedule_clock.py decides where to). A move back begins a new *era* of the schedule, whose tasks
-have other ids: the times that have fired too early fire again when they come.
+time (node/leader/schedule_clock.py decides where to). A move back to before a time that has fired begins a new
+*era* of the schedule, whose tasks have other ids: the times that have fired too early fire again when they come.
 
 The *ledger* (the cluster's replicated state) remembers the last leaps of each schedule, each with the time of the
 ledger's own clock, which does not leap with the wall clock. From these the leader can compute what the wall clock
@@ -36,7 +36,8 @@ def clock_of(state: LedgerState, name: str) -> ScheduleClock:
 
 
 def note_gap(state: LedgerState, name: str, last_ms: int, at_ms: int) -> None:
-    """Notes that all times between these two were missed. The clock may have leapt, or the cluster was down."""
+    """Notes that all times between these two were missed, if they are more than STEP_MS_MAX apart. The clock may
+    have leapt, or the cluster was down."""
     if state.version >= LEAPS_SINCE and at_ms - last_ms > STEP_MS_MAX:
         _note(state, name, Leap(last_ms, state.now_ms, at_ms), clock_of(state, name).era)
 

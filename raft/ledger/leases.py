@@ -8,7 +8,7 @@ numbered from LEASES_FROM, so a holder's number tells whether it is a lease or a
 
 A worker's *incarnation* grows with each lease that it loses. Its *code* is the list of handlers that it declares,
 known by a digest, and a newer code has a higher *rank*. The answer ``Gone`` tells a worker that the lease it asks
-for has ended.
+for has ended, or that its incarnation is outdated.
 """
 
 from __future__ import annotations
@@ -38,7 +38,8 @@ FEW_QUEUES_MAX = 64
 
 
 def enlist(state: LedgerState, command: Enlist) -> Joined | Gone:
-    """Gives a remote worker a lease, or renews the one that ``command.continues`` names."""
+    """Gives a remote worker a lease, or renews the one that it has. An absent lease becomes live again only with
+    ``command.resumes``."""
     check_name("name", command.name)
     if isinstance(absent := absent_named(state, command.name), WorkerLease):
         if command.incarnation < absent.incarnation or command.continues not in (0, absent.session):

@@ -3,8 +3,8 @@
 The ledger records which tasks are *claimed* (a node may run them), and how tasks have ended. Each node has a
 *replica* of it. Commands come in *proposals*, each of which is one *entry* of the replicated log (not of the task
 log). A claim's *fence* is a number that tells it from the task's earlier claims. A node holds claims under its
-*session*, a registration that ends without heartbeats. A program *speaks* the versions of the ledger's rules that
-it knows.
+*session*, a registration that ends if its heartbeats stop. A program *speaks* the versions of the ledger's rules
+that it knows.
 
 ``effects = ledger.apply(index, payload)``. Replicas that apply the same entries have the same state and give the
 same answers; ``digest`` compares them. The ledger has no clock, no I/O and no randomness: its time moves only by
@@ -17,9 +17,8 @@ the node must stop. A node whose program is too old for this ledger must stop to
 raises nothing else.
 
 ``apply`` first looks up the *token* of a proposal: its proposer's id and its sequence number. A known token gets
-its first answers again, and changes nothing. So it is safe to repeat a proposal (raft/ledger/tokens.py). The rules
-are in the modules claims, sessions, suspects, schedules and queues beside this one; the state, and the functions
-that change it, are in state.py.
+its first answers again, and changes nothing. So it is safe to repeat a proposal (raft/ledger/tokens.py). ``_RULES``
+names the function for each command. The state, and the functions that change it, are in state.py.
 """
 
 from __future__ import annotations
@@ -131,7 +130,8 @@ _RULES: Final[Mapping[type, Callable[[LedgerState, Any], Answer]]] = {
 }
 
 _UNREADABLE = Proposal(0, 0, ())
-"""Stands in the result of ``apply`` for an entry that could not be decoded."""
+"""Stands in the result of ``apply`` for an entry that could not be decoded, or has a command of a later version
+than the ledger's."""
 
 
 class Ledger(ScheduleReads):
@@ -218,16 +218,17 @@ class Ledger(ScheduleReads):
     def freeze(self) -> Iterator[bytes]:
         """Returns a snapshot of the state as it is now, in pieces. Equal states give equal bytes.
 
-        The call itself only copies references. Making the pieces takes time in proportion to the whole state, so
-        another thread may do that while entries are applied."""
+        The call itself does not encode the largest tables yet (raft/ledger/snapshot.py). Making the pieces takes
+        time in proportion to the whole state, so another thread may do that while entries are applied."""
         return freeze(self._state).sealed()
 
     def load(self, data: bytes | memoryview | ByteReader) -> Callable[[], None]:
         """Reads a snapshot, and returns a function that replaces the ledger's state by it.
 
-        Another thread may do the reading, because it does not change the ledger. The returned function is fast. It
-        also replaces the ledger's version and settings. Raises CodecError if the bytes are no snapshot of this
-        cluster, NewerLedger if this program does not know their version.
+        Another thread may do the reading, because it does not change the ledger. The returned function is fast, and
+        is for the thread that applies entries. It also replaces the ledger's version and settings. Raises
+        CodecError if the bytes are no snapshot of this cluster, NewerLedger if this program does not know their
+        version.
         """
         version, body = open_snapshot(data)
         if version > self._state.speaks:
@@ -258,7 +259,8 @@ class Ledger(ScheduleReads):
         return self.digest_later()()
 
     def digest_later(self) -> Callable[[], bytes]:
-        """Returns a function that computes the digest of the state as it is now. Any thread may call it."""
+        """Returns a function that computes the digest of the state as it is now. Any thread may call it, but only
+        once."""
         frozen = freeze(self._state)
 
         def digest() -> bytes:

@@ -89,7 +89,8 @@ class LimitQueue:
         self.tickets = [ticket for ticket in self.tickets if ticket.waiter != waiter]
 
     def tick(self, now_ms: int, sessions: Container[int], wait_ms: Callable[[Scopes], int]) -> None:
-        """Ends the tickets that were not renewed. ``wait_ms``: how long it takes until the rates allow a start.
+        """Ends the tickets that were not renewed, or whose session is not among the live ``sessions``. ``wait_ms``:
+        how long it takes until the rates allow a start.
 
         That time may have become shorter, for example because a person has raised the rate. Then the ticket ends
         earlier, too. Otherwise a session that has no such tasks any more could hold up the others for a day.

@@ -8,9 +8,9 @@ A limit belongs to a *scope*, ``queue:NAME`` or ``handler:NAME``. The ledger doe
 of an id, so a claim names the scopes whose limits hold for its ids. It also names the last change of the limits
 that its node knew (``revision``). A claim that was made under older limits is answered LIMITED as a whole.
 
-**Never more than N run.** The ledger counts the open claims of a scope. A claim closes when its task has ended, or
-some time (its *grace*) after its node has gone silent. A node that cannot reach the ledger kills the task before
-then. So every running task is counted.
+**Never more than N run.** The ledger counts the open claims of a scope. A claim closes when its attempt has ended,
+when its session is closed, or some time (its *grace*) after its node has gone silent. A node that cannot reach the
+ledger kills the task before then. So every running task is counted.
 
 **Never more than N start in any window of W.** The ledger keeps the grants of the last W, and grants no more than N
 in that time (a sliding window log). Two things could make the tasks start closer together than their grants:
@@ -104,7 +104,7 @@ class Grants(msgspec.Struct, frozen=True, array_like=True):
     steps: int = 0
     """How many steps of ledger time have passed since the grant, up to 2. The window begins after the second,
     because both may contain time from before the grant."""
-    within_ms: int = 0  # the claim's ``start_within_ms``
+    within_ms: int = 0  # the claim's ``start_within_ms``; if a slice's grants are kept as one, the longest
 
     def remembered_ms(self, limit: Limit) -> int:
         return limit.window_ms + self.within_ms
@@ -114,7 +114,7 @@ class Usage(msgspec.Struct, array_like=True):
     """What is used of a scope's limit now."""
 
     running: int = 0
-    """How many open claims count for the scope."""
+    """How many claimed tasks count for the scope."""
     grants: list[Grants] = []
     """The starts that still count for its rate, the oldest first."""
     waiting: dict[int, int] = {}

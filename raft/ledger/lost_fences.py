@@ -1,12 +1,12 @@
 """The fence of each task's first claim that was lost or given back. A part of the ledger's state from version 8 on.
 
-The *ledger* is the replicated record of tasks. A *claim* is the right to run a task, and its *fence* is its fencing
-token. A *notice* is a task that tells the application's hook ``on_dead`` of a dead letter. A node stores the notice
-before it reports the task to the ledger as dead. If the node dies in between, the task is claimed again under a new
-fence, and may fail again, which makes a second notice. So a notice's idempotency key has the fence of the task's
-first lost claim, and only without one that of the present claim (node/coordinator/dead_letters.py). Then both
-notices have the same key, and the application is told once. A person's retry removes the fence from this table,
-because the application must hear of the next failure.
+The *ledger* is the replicated record of tasks. A *claim* is the right to run a task, and its *fence* is its number.
+A claim is *lost* when its task is put in doubt. A *notice* is a task that tells the application's hook ``on_dead``
+of a dead letter. A node stores the notice before it reports the task to the ledger as dead. If the node dies in
+between, the task is claimed again under a new fence, and may fail again, which makes a second notice. So a notice's
+idempotency key has the fence of the task's first lost claim, and only without one that of the present claim
+(node/coordinator/dead_letters.py). Then both notices have the same key, and the application is told once. A
+person's retry removes the fence from this table, because the application must hear of the next failure.
 """
 
 from __future__ import annotations

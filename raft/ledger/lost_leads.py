@@ -37,8 +37,8 @@ class LostLeads:
         self._values: RunMap[bytes] = RunMap()
         """The key of each merged task's value."""
         self.noted_ms = row.noted_ms
-        """When a recovery has last added something, by the ledger's own clock. The whole table is forgotten some
-        time after that."""
+        """When a recovery has last added something, by the ledger's own clock. The whole table is forgotten before
+        the ledger could forget that a lead has ended (retention.py)."""
         for each in row.merges:
             self.add(each)
 

@@ -1,4 +1,4 @@
-"""Commands for id ranges, queues and handler classes, and for cancelling, closing, reviving and holding tasks.
+"""Commands for id ranges, queues, limits and handler classes, and to cancel, close, revive and hold tasks.
 
 The *ledger* is the replicated record of tasks. To *revive* is a person's retry of a dead or cancelled task. To
 *close* a dead letter is to give it up for good. To *hold* a task is to delay its start while it is rescheduled. An
@@ -80,7 +80,8 @@ def start_ids(state: LedgerState, command: StartIds) -> Done:
 
 
 def cancel(state: LedgerState, command: Cancel) -> Answered:
-    """Cancels the tasks among ``ids`` that never started or wait for a retry. They will never start."""
+    """Cancels the tasks among ``ids`` that never started or wait for a retry. Only a revive lets them start. With
+    ``running`` or ``after_attempt``, it also denies running tasks a further attempt."""
     state.check_ids("ids", command.ids)
     check_text("by", command.by)
     state.check_room("ids", command.ids)
@@ -176,7 +177,7 @@ def revive(state: LedgerState, command: Revive) -> Answered:
         elif isinstance(value, OpenClaim | Suspect):
             put(spans, count, Outcome.BUSY)
         else:
-            # Answer SETTLED if the same command was applied before. Any other waiting task is left as it is.
+            # A waiting task stays as it is. Answer SETTLED if this or another revive has made it wait.
             put(spans, count, Outcome.SETTLED if value.how == "revived" else Outcome.NEW)
     return Answered(tuple(spans))
 
@@ -224,7 +225,7 @@ def close(state: LedgerState, command: Close) -> Answered:
 
 
 def hold(state: LedgerState, command: Hold) -> Answered:
-    """Delays the tasks among ``ids`` that have not started or wait for a retry. ``hold_ms=0`` ends the delay.
+    """Delays the tasks among ``ids`` that have not started or wait for a retry. ``hold_ms=0`` ends any delay.
 
     A reschedule holds a task, writes its new time to the task log, and ends the hold. ``due_ms`` is that time (wall
     clock), or 0 for none."""

@@ -2,8 +2,8 @@
 
     claim        the right to run a task. Its *fence* is its fencing token
     holder       the *session* of a node, or the *lease* of a remote worker, that has a claim
-    incarnation  one run of a node or remote worker
-    suspect      a task whose claim was lost, and that may have taken effect. It is *held* if a person must decide
+    incarnation  a number that grows each time that a node or remote worker registers anew
+    suspect      a task that may or may not have taken effect. It is *held* if a person must decide
     ledger time  the ledger's own clock
     span         one answer for some neighbouring ids
     container    a node without a disk, whose ledger is in a database
@@ -76,27 +76,28 @@ class TaskState(msgspec.Struct, frozen=True):
     due_ms: int = 0
     """From when a waiting task may be claimed."""
     since_ms: int = 0
-    """Since when the task is in this state."""
+    """Since when a suspect, waiting, dead or cancelled task is in this state. For the last two, the time is set
+    anew while other tasks wait for them (raft/ledger/renewal.py)."""
     why: str = ""
     """Why the id is in this state.
 
-    Suspect: its holder went silent ("lapsed"), started anew ("replaced"), signed off ("left"), or reported that it
-    does not know the result ("doubt").
+    Suspect: its holder went silent ("lapsed"), registered anew ("replaced"), signed off ("left"), or reported that
+    it does not know the result ("doubt").
 
     Waiting: an attempt failed ("retry"), its claim was given back ("released"), a doubt was ended by the holder's
-    report ("testimony") or by another decision ("ruled"), a person retried it ("revived"), or a reschedule delayed
-    it ("held").
+    report ("testimony") or by another decision ("ruled"), it was retried after its end ("revived"), or a reschedule
+    delayed it before its first claim ("held").
 
-    Cancelled: "closed" if it was a dead letter that a person has given up for good."""
+    Cancelled: "closed" if it was a dead letter that was given up, by a person, its workflow or a recovery."""
     by: str = ""
-    """Who cancelled the task."""
+    """Who cancelled the task, or what did, such as "its expiry"."""
     testified: tuple[int, ...] = ()
     """The incarnations of ``node`` that have reported that the task was started, or may have been."""
     held_by: str = ""
     """With ``held_reason``: who ruled that a person must decide about the suspect, and why."""
     held_reason: str = ""
     reason: str = ""
-    """Why a person has closed the dead letter."""
+    """Why the dead letter was closed."""
     into: TaskId | None = None
     """The task that stands for a merged one."""
 
@@ -129,7 +130,8 @@ class LedgerReads:
 
     @property
     def heard(self) -> Mapping[int, Heartbeat]:
-        """The last heartbeat of each live session, if one was applied since this program started."""
+        """The last heartbeat of each live session; a Join counts as one. Snapshots lack them, so after a snapshot
+        was loaded, a session is missing until its next heartbeat."""
         return MappingProxyType(self._state.heard)
 
     @property
@@ -198,8 +200,8 @@ class LedgerReads:
     def served_queues(self) -> dict[str, frozenset[str]]:
         """Returns the queues whose tasks each live node takes; an empty set: those of all queues.
 
-        Nodes that take no tasks are left out. Only heartbeats name the queues, and no snapshot has them. So after a
-        start of this program, a node counts as one that serves all queues until one of its heartbeats is
+        Nodes that take no tasks are left out. Only joins and heartbeats name the queues, and no snapshot has them.
+        So after a snapshot was loaded, a node counts as one that serves all queues until one of its heartbeats is
         applied."""
         heard = self._state.heard
         return {
@@ -225,12 +227,14 @@ class LedgerReads:
 
     @property
     def was_ever_joined(self) -> bool:
+        """Whether any node has ever joined this ledger."""
         return bool(self._state.nodes)
 
     def classify(self, ids: Ids) -> tuple[Span, ...]:
         """Returns what a Claim of a new session would answer, and changes nothing.
 
-        The outcome is NEW for ids that such a claim would be granted."""
+        The outcome is NEW for ids that are new, or waiting and due. A real claim may still be refused: by a limit,
+        for lack of a permit, as another submit of the id, or because of a reschedule's wall-clock time."""
         spans: list[Span] = []
         for part, count, value in cut(ids, self._state.states.spans(ids)):
             if value is None:
@@ -322,7 +326,8 @@ class LedgerReads:
         return self._state.lost_fences.get(task_id)
 
     def retries(self, ids: Ids) -> list[tuple[int, bool]]:
-        """Returns (count, whether they wait for a retry) for the ids in their order."""
+        """Returns (count, whether they wait because their holder has settled them as RETRY) for the ids in their
+        order. ``retried`` also finds those that wait again for other reasons."""
         if not self._state.count_by_state[Waiting]:
             return [(len(ids), False)]
         spans = self._state.states.spans(ids)

@@ -1,4 +1,5 @@
-"""Forgets ids that were executed or have failed so long ago that no task log can deliver them again.
+"""Forgets ids that ended so long ago that no task log can deliver them again: executed idempotency keys, and
+*failed* (dead or cancelled) tasks. Executed ids that are numbers are never forgotten.
 
 The *ledger* is the replicated record of tasks, and *ledger time* is its clock, which the command ``Advance`` moves.
 A task that was claimed (allowed to run) before and waits again has not ended: its queue may be paused for months.
@@ -59,7 +60,8 @@ def _retire_lost_leads(state: LedgerState) -> None:
 
 def _retire_waiting(state: LedgerState, step: int) -> None:
     """Goes through the waiting tasks whose retention ended before this step. From version 6 on, a task that has
-    been claimed gets a new retention. The others are forgotten, and so count as new tasks again."""
+    been claimed gets a new retention. The others are forgotten unless they have a permit, and so count as new tasks
+    again."""
     for expired in state.retiring.numbers():
         if expired >= step:
             return

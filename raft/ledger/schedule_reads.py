@@ -25,7 +25,8 @@ class ScheduleReads(LedgerReads):
         return self._state.code_of.get(node)
 
     def running_codes(self, asking: str) -> set[NodeCode]:
-        """Returns the codes of the nodes that have a session, and that of the node which asks."""
+        """Returns the codes of the nodes that have a session, even a silent one, and that of the node which
+        asks."""
         state = self._state
         nodes = running_nodes(state) | {asking}
         return {state.node_codes[code] for node, code in state.code_of.items() if node in nodes}

@@ -3,9 +3,10 @@
 A *firing* is one time at which a schedule submits its task, and is identified by (schedule, time). The *ledger* is
 the cluster's replicated state, and the *task log* has the submitted tasks. The leader's command ``Fire`` decides a
 firing, once: it stores the firing together with its task, and moves the schedule's *last time* forward, up to which
-nothing fires again. That time goes back only if the wall clock has jumped (raft/ledger/leaps.py). Then any leader
-may append that task to the task log, under an id that is computed from (schedule, time), and report ``Launched``.
-So another leader can repeat each step, and the task still runs once:
+nothing fires again. That time goes back to before a firing only if the wall clock has jumped, which begins a new
+*era* (raft/ledger/leaps.py). After ``Fire``, any leader may append the task to the task log, under an id that is
+computed from (schedule, time, era), and report ``Launched``. So another leader can repeat each step, and the task
+still runs once:
 
 - a leader that dies before ``Fire`` is decided has changed nothing;
 - a leader that dies after it leaves the firing in the ledger, where the next leader finds it;
@@ -17,9 +18,9 @@ The ledger does not decide when a firing is due, because it has no wall clock an
 does decide whether a firing is left out because the last one's task has not ended (the option ``overlap``,
 raft/ledger/overlaps.py).
 
-From version 8 on, a change or deletion may *set a schedule aside*, because the code that declares it may come back.
-If it is put again within ``ASIDE_MS``, it goes on where it was, and its option ``catch_up`` decides which of the
-missed times still fire.
+From version 8 on, a deletion or a change of its times may *set a schedule aside*, because the code that declares it
+may come back. If it is put again within ``ASIDE_MS``, it goes on where it was, and its option ``catch_up`` decides
+which of the missed times still fire.
 
 The answer ``Stale`` means that a command rests on an outdated view of the schedule, and has changed nothing.
 """

@@ -1,13 +1,14 @@
 """Sessions and the ledger's clock.
 
 A *session* is a node's registration in the *ledger*, the replicated record of tasks. Its heartbeats renew it, and
-it *lapses* without them. A silent session is *absent* first, while its tasks may still run, and a heartbeat makes
-it live again. When it closes, those tasks are in doubt. An *incarnation* is one run of a node. *Ledger time* moves
-only by ``Advance``, in which the timekeeper (the leader) reports how much monotonic time has passed. One
-``Advance`` adds a limited time at most. The first ``Advance`` of a new timekeeper adds nothing, because the time
-that it measured may overlap with time that its predecessor has added already. If ledger time ran too fast, a
-session could lapse before its node has stopped working. If it runs a little slow, a session only lapses later.
-raft/ledger/standstills.py makes up for long times without a timekeeper.
+it *lapses* without them. If its tasks may still run, a silent session is *absent* first, and a heartbeat makes it
+live again (raft/ledger/absences.py). When it closes, its claimed tasks are in doubt. A node's *incarnation* grows
+with each start, and each time that it joins anew because it has lost its session. *Ledger time* moves only by
+``Advance``, in which the timekeeper (the leader) reports how much monotonic time has passed. One ``Advance`` adds a
+limited time at most. The first ``Advance`` of a new timekeeper adds nothing, because the time that it measured may
+overlap with time that its predecessor has added already. If ledger time ran too fast, a session could lapse before
+its node has stopped working. If it runs a little slow, a session only lapses later. raft/ledger/standstills.py
+makes up for long times without a timekeeper.
 
 So ledger time ends a session up to two seconds late, and later still if the leader has died. From version 5 on,
 the leader does not wait for that: it measures by itself how long a node has been silent, and proposes ``Lapse``
@@ -74,8 +75,8 @@ def join(state: LedgerState, command: Join) -> Joined:
     if live is not None and state.sessions[live].incarnation < command.incarnation:
         close(state, state.sessions[live], "replaced")
         live = None
-    # A repeated Join keeps its session. A new session gets the index of this Raft entry as its number, if that is
-    # free.
+    # A repeated Join keeps its session. A new session gets the index of this Raft entry as its number, if no
+    # earlier Join of this entry has taken it.
     number = live if live is not None else max(state.index, state.last_session + 1)
     session = Session(
         session=number,

@@ -15,22 +15,22 @@ class LedgerSettings(msgspec.Struct, frozen=True, array_like=True):
     The defaults are those of ledger version 1 and never change, because old journals are replayed under them.
     A new value, or a new field (at the end), comes with a new version: see raft/ledger/versions.py.
 
-    When a limit is reached, commands that would add more are answered ``Rejected``, with the setting's name.
-    Commands that remove something or close a claim are always accepted.
+    When a limit is reached, commands that could add more are answered ``Rejected``, with the setting's name. That
+    includes a cancel, but not the closing of a claim. Of nodes and proposers, the oldest are forgotten instead.
     """
 
     command_ids_max: int = 1_048_576
     """How many ids one command may name."""
     commands_max: int = 4096  # in one proposal
-    session_claims_max: int = 4_194_304  # open claims of one session, in ids
+    session_claims_max: int = 4_194_304  # open claims of one session or lease, in ids
     entries_max: int = 8_388_608
     """How many entries the map of task states may have. A run of consecutive ids in the same state is one entry,
     and so is each keyed id. From version 7 on, failed tasks do not count."""
     sessions_max: int = 1024
     """How many sessions may be live."""
     nodes_max: int = 4096
-    """Of how many nodes the last start is remembered, so that an older process of a node cannot join again. The
-    earliest to join is forgotten first."""
+    """Of how many nodes the last join is remembered, so that an older process of a node cannot join again. Of those
+    without a session, the earliest to join is forgotten first."""
     range_ids_max: int = 1_048_576
     """How many range ids a client may reserve with one command."""
     queues_max: int = 4096
@@ -45,12 +45,14 @@ class LedgerSettings(msgspec.Struct, frozen=True, array_like=True):
     """With ``session_timeout_ms_max``: the timeouts that a session or lease may ask for."""
     session_timeout_ms_max: int = 600_000
     advance_ms_max: int = 1000
-    """The most time that one command (``Advance``) can add to the ledger's clock."""
+    """The most time that one command (``Advance``) can add to the ledger's clock, except when that catches up after
+    a standstill (raft/ledger/standstills.py)."""
     retry_delay_ms_max: int = 400 * 86_400_000
     """The longest delay of a retry. It also bounds other waits, such as the time for which a silent node's tasks
     may run on."""
-    keyed_retention_ms: int = 35 * 86_400_000  # how long executed keyed ids are remembered
-    closed_retention_ms: int = 35 * 86_400_000  # the same for dead and cancelled ids
+    keyed_retention_ms: int = 35 * 86_400_000
+    """How long executed keyed ids are remembered. The nodes can change it (raft/ledger/key_keeping.py)."""
+    closed_retention_ms: int = 35 * 86_400_000  # how long dead and cancelled ids are remembered
     tokens_per_proposer: int = 256
     """A node that gets no answer sends its proposal again, and must then get the first answer. The ledger remembers
     the answers to so many of each proposer's last proposals."""

@@ -11,8 +11,8 @@ The ledger's rules have versions. A field that a later version adds must be at t
 digests of older versions stay as they are.
 
 ``freeze`` runs on the event loop. It takes only shallow copies or views (which keep the old content of what changes
-later) of the tables that grow with the number of tasks. Another thread makes their bytes piece by piece, while
-entries are applied.
+later) of the six large tables in ``FrozenState``. Another thread makes their bytes piece by piece, while entries
+are applied. All other tables, also the permits, are encoded at once.
 
     from version 7 on   tag | length | the row (``_Body``, as MessagePack) | failed tasks | executed set
     before              the row, with the failed tasks and the executed set in it
@@ -82,7 +82,7 @@ class _Body(msgspec.Struct, frozen=True, array_like=True):
     next_id: int  # the lowest number that no client has got as a task's id
     last_session: int  # the number of the newest session
     sessions: tuple[Session, ...]  # the registrations of the live nodes
-    nodes: tuple[tuple[str, NodeSeen], ...]  # the last start of each node that has joined, by name
+    nodes: tuple[tuple[str, NodeSeen], ...]  # the last join of each node, by name
     queues: tuple[tuple[str, QueueSetting], ...]  # whether each is paused, by name
     classes: tuple[tuple[str, HandlerClass], ...]  # by handler: whether its tasks compute, and are long
     schedules: tuple[tuple[str, Schedule], ...]
@@ -90,7 +90,8 @@ class _Body(msgspec.Struct, frozen=True, array_like=True):
     """The answers to each node's recent batches of commands, so that a repeated batch changes nothing
     (``LedgerState.tokens``)."""
     values: tuple[TaskValue, ...]
-    """The distinct states in the map from ids to states, in the order of their first ids."""
+    """The distinct states in the map from ids to states, in the order of their first ids. From version 7 on, this
+    and the next two fields lack the failed (dead and cancelled) tasks, which follow the row."""
     runs: tuple[tuple[int, int, int], ...]
     """The map's runs, ascending: (start, count, position in ``values``)."""
     keyed: tuple[tuple[tuple[bytes, ...], int], ...]
@@ -132,14 +133,14 @@ class _Body(msgspec.Struct, frozen=True, array_like=True):
     steering: SteeringRow = SteeringRow()  # keeps late commands from undoing a cancel or reschedule
     node_codes: tuple[tuple[bytes, NodeCode], ...] = ()  # the versions of nodes' applications, by digest
     code_of: tuple[tuple[str, bytes], ...] = ()  # the digest that each node runs, by the node's name
-    ranks: tuple[tuple[bytes, int], ...] = ()  # the order in which those versions first ran
+    ranks: tuple[tuple[bytes, int], ...] = ()  # the order in which nodes' and workers' versions first ran
     schedule_clocks: tuple[tuple[str, ScheduleClock], ...] = ()  # how each followed jumps of the wall clock
     set_aside: tuple[tuple[str, SetAside], ...] = ()  # schedules whose code has gone, and may come back
     declared_index: int = 0  # the last entry in which the application's schedules were changed
     database_ms: int = 0  # only for nodes without disks: the database's clock when ``now_ms`` last moved
     worked_ms: int = 0  # only for these: the wall clock then, or at a later claim or settlement
     firsts: FirstSubmitsRow = FirstSubmitsRow()  # a checksum of each id's first submit
-    lost_fences: tuple[tuple[Ids, int], ...] = ()  # the fencing token of each task's first lost attempt
+    lost_fences: tuple[tuple[Ids, int], ...] = ()  # each task's first claim that was lost or given back
     run_doubt: RunDoubt = RunDoubt()  # which runs of workflows a restore has put in doubt
 
 
