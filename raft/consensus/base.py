@@ -66,7 +66,8 @@ class ReplicaLinks(Protocol):
 class Host(Protocol):
     """The engine's owner.
 
-    The engine calls these methods in the middle of its work, so they must not call it back."""
+    The engine calls these methods in the middle of its work, so they must not call it back, except for
+    ``Engine.want_news``."""
 
     def wake(self) -> None:
         """Asks the host to call ``Engine.step`` soon. Once is enough, even after several calls."""
@@ -81,7 +82,7 @@ class Host(Protocol):
     def applied(self, index: int, term: int, command: bytes, result: object) -> None: ...
 
     def members_changed(self) -> None:
-        """Reports that another list of members is committed (``Engine.members_at``)."""
+        """Reports that a list of members was applied, or a snapshot installed (``Engine.members_at``)."""
 
     def restored(self, index: int, term: int) -> None:
         """Reports that a leader's snapshot up to this index has replaced the state machine's state."""
@@ -115,7 +116,8 @@ class SnapshotFiles(Protocol):
         """Writes and syncs a snapshot, in a thread. The event loop must call the returned function."""
 
     def reader(self) -> SnapshotSource | None:
-        """Checks the current snapshot, in a thread. The event loop then reads it in pieces."""
+        """Opens and checks the current snapshot, in a thread; None if there is none. The event loop then reads it
+        in pieces."""
 
 
 @dataclass(frozen=True)
@@ -131,7 +133,8 @@ class Timings:
     these."""
     election_ms_max: int = 900
     fallback_ms: int = 1000
-    """A leader steps down when it had no answers from a majority for this long."""
+    """A leader steps down when it had no answers from a majority for this long, or when its own sync hangs for
+    longer while the others could go on without it."""
     hurry_ms_min: int = 30
     """The shortest wait for a pre-vote when the link to the leader breaks. That shows sooner than a timeout that
     the leader may be dead."""
@@ -175,7 +178,8 @@ class Limits:
     """When the journal is shortened, and how much may wait."""
 
     compact_entries: int = 100_000
-    """With ``compact_bytes``: a snapshot is written when this much was applied since the last one."""
+    """With ``compact_bytes``: a snapshot is written when so much of either was applied since the last one. After a
+    large snapshot, both limits are multiplied (raft/consensus/snapshot_transfer.py)."""
     compact_bytes: int = 64 * 1024 * 1024
     kept_entries: int = 10_000
     """How many entries before a snapshot stay in the journal.
@@ -184,8 +188,9 @@ class Limits:
     uncommitted_entries: int = 200_000
     """With ``uncommitted_bytes``: a leader appends no more while this much waits for a majority."""
     uncommitted_bytes: int = 128 * 1024 * 1024
+    """It also bounds the bytes that wait for a sync: beyond it, a replica blocks until the disk has them."""
     transfer_compactions: int = 8
-    """While we send a snapshot to a peer, the journal keeps the entries after it, for up to this many compactions.
+    """While we send a snapshot to a peer, the journal keeps the entries after it for so many further snapshots.
 
     Otherwise a peer whose transfer takes longer than the time between two snapshots would need the next one too,
     and so on for ever."""
@@ -249,7 +254,7 @@ class EngineBase(LibraryCore):
         """Whether this replica has once applied all that a leader of its present term had committed. It stays True
         after that."""
         self.sync_s = 0.0
-        """How long a sync takes at present, if the disk is slow; otherwise 0."""
+        """How long a sync takes at present (the median of the last three), if the disk is slow; otherwise 0."""
         self.election_deadline = float("inf")
         """When this replica asks for pre-votes, unless it hears from a leader before."""
         self._leader_heard_at = float("-inf")
@@ -259,8 +264,8 @@ class EngineBase(LibraryCore):
         self._prevote_term = 0
         """The term for which we are collecting pre-votes; 0 if we are not."""
         self._prevoted = False
-        """Whether we may become a candidate in the next step: a majority has agreed, or the leader has asked us to
-        take over."""
+        """Whether we may become a candidate in the next step: a majority has agreed, we are the only voter, or the
+        leader has asked us to take over."""
         self._hurries = 0
         """How many more times we ask for pre-votes at short intervals, after the link to the leader broke."""
         self._beat_due = False
@@ -278,10 +283,10 @@ class EngineBase(LibraryCore):
 
     @property
     def votes(self) -> bool:
-        """Whether this replica may vote. An observer never votes.
+        """Whether this replica is a full voter, and so may become a candidate or commit an entry by itself.
 
-        A voter that lost its journal (RaftJournal.rejoining) does not vote until it has caught up, because it has
-        forgotten votes and entries on which others rely."""
+        An observer is not. Nor is a voter that ``learns``, because it has forgotten votes and entries on which
+        others rely. Both may still give a vote in some cases (``Elections.gives_vote``)."""
         return not self.observer and not self.learns
 
     @property
@@ -320,8 +325,8 @@ class EngineBase(LibraryCore):
             return
         if self.log.newborn:
             # We found our directory empty (we are *newborn*), and now see that there were elections before. So our
-            # disk may have been replaced, and we may have lost votes and entries. Give no vote until we have caught
-            # up.
+            # disk may have been replaced, and we may have lost votes and entries. From now on we count as a voter
+            # that ``learns``.
             self.log.begin_rejoining()
         if self.is_leader:
             self.restart_election_timer()

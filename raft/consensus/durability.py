@@ -1,8 +1,8 @@
 """Syncs the journal (the Raft log on disk, with term and vote), and knows how much of it is durable.
 
 A quick disk is synced on the event loop, because a thread would cost more than the wait. After one slow sync, a
-thread does the syncs until the disk is quick again. The replica then goes on sending and answering heartbeats, and
-all entries that arrive during one sync share the next one.
+thread does the syncs until three in a row were quick. The replica then goes on sending and answering heartbeats,
+and all entries that arrive during one sync share the next one.
 
 So the journal in memory may be ahead of the disk. Two rules keep that from mattering:
 
@@ -51,8 +51,8 @@ class Durability(EngineBase):
         return self._syncing_index is None and max(self._took_s) < SLOW_SYNC_S
 
     def _sync(self) -> None:
-        """Makes the journal durable, at once if the disk is quick. Otherwise a thread does it, and then wakes the
-        engine."""
+        """Makes the journal durable, at once if the disk is quick. Otherwise a thread does it, and the engine is
+        woken afterwards. If a thread syncs already, a later step must call this again."""
         if self._syncing_index is not None:
             # A thread syncs already. ``unsealed_bytes`` are the changes that have come since it began.
             if self.log.unsealed_bytes > self.limits.uncommitted_bytes:
@@ -114,6 +114,7 @@ class Durability(EngineBase):
         self._unsynced_votes += 1
 
     def send(self, node: Node, message: Message) -> bool:
+        """A message that must wait for the term or the vote counts as sent, although it may never arrive."""
         if self._unsynced_votes:
             self._held.append((node.id, message))
             return True

@@ -2,7 +2,7 @@
 
 With small entries, the cost of an entry is that of its messages and syncs. Without economy every follower gets each
 entry, syncs it, answers, and gets a second message with the commit index. But only the *proposer*, the node that
-has asked for the entry, waits for the commit. So in economy:
+has asked for the entry, waits for the commit. Here a *follower* is always a voter. In economy:
 
 - An entry goes at once only to its proposer, and to as many other followers ("helpers") as a majority needs. If
   their answers are late, all followers get the entry, and another follower becomes a helper.
@@ -13,9 +13,10 @@ has asked for the entry, waits for the commit. So in economy:
   (raft/consensus/replication.py has the argument).
 
 This module decides only when a message is sent, so it cannot make Raft unsafe. But a replica that has proposed
-nothing may learn of a commit up to three rounds later. So there is economy only while all voters say that they can
-wait (``patient``). A node stops saying so when some code on that node waits for another node's entries, and that
-ends the economy at once. Older releases do not know economy, and never say that they are patient.
+nothing may learn of a commit up to three rounds later. So there is economy only while all connected voters say that
+they can wait (``patient``), and no snapshot is being sent. A node stops saying so when some code on it waits for
+another node's entries, or it has lost its Raft log. That ends the economy at once. Older releases do not know
+economy, and never say that they are patient.
 """
 
 from __future__ import annotations
@@ -67,7 +68,7 @@ class Economy:
     seconds."""
 
     def beat(self, last: int, are_patient: bool) -> None:
-        """Decides at each heartbeat whether there is economy until the next one."""
+        """Decides at each heartbeat whether there is economy until the next one. ``last``: the log's last index."""
         self.is_on = are_patient and last - self._index_at_beat >= self._timings.steady_entries
         self._index_at_beat = last
         self._round_at = self._late_at = inf

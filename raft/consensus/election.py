@@ -91,7 +91,8 @@ class Elections(Replication):
         self._hands_over_until = 0.0
         """When the leader gives up the handover, and appends entries again."""
         self._reads_until = 0.0
-        """After this process stood still, answers may wait unread. So a leader does not resign before this time."""
+        """After this process stood still, messages may wait unread. So before this time a leader does not resign,
+        and a follower's election timer does not run out."""
         self._overtaken_at = float("-inf")
         """When we first saw, during our present sync, that a majority without us has stored a later entry. A time
         before ``_sync_began`` is from an earlier sync."""
@@ -300,6 +301,7 @@ class Elections(Replication):
         self.send(leader, ForwardedCommands(self.term, [self._proof]))
 
     def _rejoined(self) -> None:
+        """Call it when our proof was applied. From then on our votes and acknowledgements count again."""
         if not self.log.rejoining:
             return
         self.log.finish_rejoining()

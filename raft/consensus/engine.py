@@ -13,8 +13,8 @@ other layers (raft/consensus/base.py).
 
 The *host* is the object that owns the engine and its event loop (raft/replica.py). It calls ``receive``,
 ``connected`` and ``disconnected`` when these things happen, ``step`` soon after the engine has called
-``Host.wake``, and ``step`` again at the time ``deadline``. No call waits, except for a quick disk
-(raft/consensus/durability.py).
+``Host.wake``, and ``step`` again at the time ``deadline``. A call waits for the disk only if that is quick, if too
+much waits for a sync (raft/consensus/durability.py), or to install or read a snapshot.
 
 All that came in between two steps is appended, synced and sent together. A step does this, in order:
 
@@ -212,7 +212,8 @@ class Engine(Elections):
 
     @property
     def has_quorum(self) -> bool:
-        """Whether this node leads, or has heard from a leader lately. A leader without a majority steps down."""
+        """Whether this node leads, or has heard from a leader within ``election_ms_max``. A leader without a
+        majority steps down."""
         if self.is_leader:
             return True
         return (
@@ -284,7 +285,7 @@ class Engine(Elections):
     def _checkCommandsToApply(self) -> None:
         """Appends or forwards the host's commands; a leader also appends those that peers have forwarded.
 
-        PySyncObj's tick calls this."""
+        Each step calls this, through ``tick``."""
         if self.is_handing_over:
             return
         if self.is_leader:
@@ -399,7 +400,7 @@ class Engine(Elections):
                     f"the state machine failed on the entry at index {index}: {error!r}"
                 ) from error
         if kind == MEMBERS:
-            return True  # a refused list has become a no-op, whose result is None
+            return True  # tells its proposer that it was accepted: a refused list is a no-op, with None
         if kind != NO_OP:
             # No leader appends such an entry, so its first byte must have been damaged. All replicas ignore it. If
             # they stopped instead, every node would stop again at each start, for ever. If only this replica's copy

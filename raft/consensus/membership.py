@@ -21,9 +21,10 @@ A leader appends a list only if all of this holds:
   have the node's wish to get a vote. So a list with two voters and no such wish proves that there is no third voter
   yet, however many observers there are (``is_pair``).
 
-**Who may vote.** Only a candidate's own list decides whose votes it counts. A replica votes for every candidate
-whose log is complete enough, whatever the replica's own list says, because that list may be older than the
-candidate's (section 4.1). For the same reason it follows a leader that it does not know.
+**Who may vote.** Only a candidate's own list decides whose votes it counts. A replica that has not lost its journal
+(its Raft log on disk) votes for every candidate whose log is complete enough, whatever the replica's own list says,
+because that list may be older than the candidate's (section 4.1). For the same reason it follows a leader that it
+does not know.
 
 **A removed node** cannot disturb the others: they refuse its links, and while there is a leader they give it no
 pre-vote. Observers get only committed entries. So a node that is losing its vote never has a longer log than the

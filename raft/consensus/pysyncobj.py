@@ -129,7 +129,7 @@ class EntryLog(Protocol):
     """The size of the changes that no sync has begun to write. ``seal`` makes a batch of them, and ``write_sealed``
     makes that batch durable, in any thread."""
 
-    # Whether the node has lost an earlier journal, and must not vote until it has caught up.
+    # Whether the node has lost an earlier journal, and has not proved yet that this one is complete (election.py).
     @property
     def rejoining(self) -> bool: ...
     def add(self, command: bytes, idx: int, term: int) -> None: ...

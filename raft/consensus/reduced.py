@@ -1,5 +1,5 @@
-"""Removes members from the list in a stopped replica's *store* (its Raft log and snapshot). This is for a cluster
-whose other nodes are lost, and that is recovered on one machine.
+"""Writes a new list of the cluster's members into a stopped replica's *store* (its Raft log and snapshot). This is
+for a cluster whose other nodes are lost, and that is recovered on one machine, or from one node's store.
 
 The members that left cannot be asked, and most of the old voters may be among them. So this breaks the rule that
 only one vote changes at a time (raft/consensus/membership.py). It is safe only if the removed nodes never run
@@ -31,11 +31,10 @@ def last_entry(store: Path, cluster_id: str) -> tuple[int, int]:
 
 
 def keep_only(store: Path, cluster_id: str, kept: Members, configured: Members, voter: str = "") -> int:
-    """Writes a list that has only these members, at these addresses, all with a vote. Returns the index of its
-    entry.
+    """Writes a list that has only these members, at these addresses. Returns the index of its entry.
 
     ``configured``: the list that counts if the store has none. ``voter``: only this member votes, and the others
-    get their votes when they have caught up. Raises like ``open_store``."""
+    get their votes when they have caught up; "": all vote. Raises like ``open_store``."""
     journal, snapshots = open_store(store, cluster_id, has_peers=False)
     try:
         entries = journal[:]

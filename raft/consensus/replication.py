@@ -63,7 +63,7 @@ class Flags(NamedTuple):
     """What an append says besides its entries."""
 
     beat: bool
-    """It is a heartbeat, which the receiver must answer."""
+    """The receiver must answer: it is a heartbeat, or a leader in economy asks for an acknowledgement."""
     stored: bool = False
     """The leader has synced the entries, so the receiver may commit them by itself."""
     storing: bool = False
@@ -205,7 +205,7 @@ class Replication(SnapshotTransfer):
         return index
 
     def _answer_leader(self) -> None:
-        """Syncs, and then acknowledges the entries that are durable.
+        """Syncs, commits what we may commit by ourselves, and acknowledges the entries that are durable.
 
         PySyncObj acknowledges without a sync, so a power loss could take entries that the leader has committed."""
         self._sync()
@@ -382,6 +382,8 @@ class Replication(SnapshotTransfer):
         self._economy.sync_s = min(self._took_s)
 
     def _feed(self, node: Node, flags: Flags, shared: Shared) -> None:
+        """Sends a peer the entries that it lacks, or a snapshot. Without entries it sends an empty append, if a
+        heartbeat is due or a voter must learn of a commit."""
         following = self._SyncObj__raftNextIndex
         votes = node in self._SyncObj__otherNodes
         last = self.last_index

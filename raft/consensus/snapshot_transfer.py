@@ -129,8 +129,8 @@ class SnapshotTransfer(Memberships):
         self._outgoing: dict[Node, Outgoing] = {}
         """As a leader: the transfer to each peer that needs a snapshot."""
         self._is_learning: dict[Node, bool] = {}
-        """As a leader: whether each peer's last answer said that it has lost its journal, and has not caught up
-        since. Such a peer is not given a vote."""
+        """As a leader: whether each peer's last answer said that it has lost its journal, and has not proved yet
+        that the new one is complete (election.py). Such a peer is not made a voter or the next leader."""
         self._learners: dict[Node, int] = {}
         """As a leader: the peers whose acknowledgements do not count towards a commit, because they have lost their
         journal. For each, up to which index its log equals ours. With only two voters this stays empty: nothing
@@ -141,7 +141,7 @@ class SnapshotTransfer(Memberships):
         self._storing = False
         """Whether a thread is writing a snapshot, our own or a received one."""
         self._compact_not_before = float("-inf")
-        """After a snapshot could not be written: when we may try again."""
+        """After a snapshot could not be written: when we may begin one of our own again."""
         self._applied_bytes = 0
         """The size of the commands that were applied since the last snapshot. The engine adds to it as it applies
         them."""
@@ -192,7 +192,7 @@ class SnapshotTransfer(Memberships):
     # --- our own snapshots --------------------------------------------------------------------------------------
 
     def _SyncObj__tryLogCompaction(self) -> None:
-        # PySyncObj calls this at the end of every tick.
+        # Each step of the engine calls this, through ``tick``.
         entries = self.applied_index - self.snapshot_index
         limits = self.limits
         if (
@@ -214,7 +214,7 @@ class SnapshotTransfer(Memberships):
         )
 
     def _until_stopped(self, pieces: Iterable[bytes]) -> Iterator[bytes]:
-        """Yields the pieces and notes their size, but raises when the replica stops.
+        """Yields the pieces to the writing thread and notes their size, but raises when the replica stops.
 
         Otherwise a stopping node would have to wait until a gigabyte is written."""
         size = 0
@@ -227,7 +227,7 @@ class SnapshotTransfer(Memberships):
 
     def _store(self, index: int, write: Callable[[], Install], then: Callable[[int], None]) -> None:
         """Calls ``write`` in a thread. That returns a function which makes the written file the current snapshot.
-        Calls this function on the event loop, and then calls ``then(index)``."""
+        Calls this function on the event loop, and then ``then(index)``, unless the current snapshot is as new."""
         self._storing = True
 
         def done(install: Install | None, error: BaseException | None) -> None:

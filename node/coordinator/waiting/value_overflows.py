@@ -20,8 +20,8 @@ from oncekeeper.node.coordinator.waiting.delays import DEFERRING_MAX, Delays
 from oncekeeper.node.coordinator.waiting.value_lines import ValueLines
 
 STEP_MS = 100
-"""The time between two writes. A write for each batch would keep the log so busy that the submits of all other
-values would have to wait."""
+"""The time between two writes, unless the overflows take too much memory. A write for each batch would keep the log
+so busy that the submits of all other values would have to wait."""
 WITHOUT_COPIES = 32
 """Only Kafka's store copies each task. The others are quick, so overflows need less memory there:
 ``overflows_bytes_max`` is divided by this."""
@@ -32,11 +32,11 @@ class ValueOverflows:
     _settings: ValueSettings
     _partitions: Partitions  # knows whether the log's store needs copies
     _lines: ValueLines
-    """All lines in memory. Its ``overflows`` lists those that have one."""
+    """All lines in memory. Its ``overflows`` lists those that have an overflow, in the order of their turns."""
     _store: Delays  # writes to the store, and says whether that keeps up
 
     _step_ms = 0
-    """When the next write may begin (monotonic clock)."""
+    """When the next step of writes may begin (monotonic clock). Too much memory starts writes at once."""
     _writing: TaskSlice | None = None
     """The tasks that were sent to the store last; None before the first. The next step waits until they are
     written."""

@@ -26,8 +26,9 @@ _offset_of = attrgetter("offset")
 
 
 def load_lines(store: WaitReads, load: LoadLines) -> LinesLoaded:
-    """Answers a LoadLines. In the offsets that say how far a line was read, ALL means that it has no further
-    row."""
+    """Answers a LoadLines: reads the next tasks of its lines, their reservations, and one step of its sweep. It
+    also looks by id for the ``holders``: tasks that have a permit to run, but are not in memory. In the offsets
+    that say how far a line was read, ALL means that it has no further row."""
     firsts, swept, sweep_from = _sweep(store, load, *load.sweep) if load.sweep else ([], {}, None)
     ends = {each.short_hash: ALL for each in load.lines}
     stored = store.lines(load.partition, [*(ends | swept)])
@@ -75,8 +76,8 @@ def _sweep(
     for each hash the offset up to which these are all its tasks, and the hash with which to go on (None: the sweep
     is over)."""
     page = _rows(store, load.partition, (first, 0), last, load.rows_max + 1)
-    # A full page may end within a line. Rows are sorted by number first, so that line may have rows with earlier
-    # offsets under its odd number. Therefore it counts as read only up to offset 0.
+    # A full page may end within a line. Rows are sorted by their even or odd number first, so that line may have
+    # rows with earlier offsets under its odd number. Therefore it counts as read only up to offset 0.
     cut = page[-1].line if len(page) > load.rows_max else None
     rows = []
     ends = {}
@@ -92,6 +93,7 @@ def _sweep(
 
 
 def _of_line(store: WaitReads, partition: int, wanted: LineWanted) -> tuple[list[WaitRow], int]:
+    """Returns a line's rows from the wanted offset on, and the offset up to which it has no others."""
     short_hash = wanted.short_hash
     offset = wanted.offset
     limit = wanted.tasks_max + 1
