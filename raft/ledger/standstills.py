@@ -6,7 +6,7 @@ time* moves only by the leader's command ``Advance``. Retries, rates, debounces 
 count in it. So the first ``Advance`` after a standstill adds the time that has passed. Three rules keep that from
 ending anything early:
 
-- Only time counts on which the database's clock and the containers' clocks agree.
+- The time is measured by the database's clock and by the containers' wall clocks, and the shorter one counts.
 - It counts from the last command that granted a task (a *claim*) or ended an attempt (a *settlement*). After an
   outage these may come before the ``Advance``, and the delays that they begin must not be cut short.
 - The deadlines of nodes and remote workers (*holders*) move with the clock, and so does the memory of proposals. A
@@ -33,12 +33,12 @@ STANDSTILLS_SINCE: Final = 8
 STANDSTILL_MS: Final = 5_000
 """Only a longer gap between two ``Advance`` commands is a standstill. A change of the leader takes less."""
 RETURN_MS_MAX: Final = 60_000
-"""After an outage of the database, other containers may come back later than the first. Their deadlines move by the
-outage's length once more, but by this at most."""
+"""After an outage of the database, other containers may come back later than the first. So all holders get as much
+extra time as the outage lasted, but this much at most."""
 RETENTION_PARTS: Final = 4
-"""The ledger remembers for a time how tasks have ended. One standstill counts for at most that time divided by this
-number. Other tasks may wait for ended ones, and the leader must be able to renew their memory before it is
-forgotten (node/leader/memory_renewer.py)."""
+"""The ledger remembers for a time, the *retention*, how tasks have ended. One standstill counts for at most the
+retention divided by this number. Other tasks may wait for ended ones, and the leader must be able to renew their
+memory before it is forgotten (node/leader/memory_renewer.py)."""
 
 
 def note_work(state: LedgerState) -> None:
@@ -60,7 +60,8 @@ def catch_up(state: LedgerState, command: Advance) -> None:
     if away_ms <= STANDSTILL_MS:
         return
     leap_ms = _leap_ms(state, passed_ms)
-    # If the proposer has a session from before the standstill, containers were running, and the database was away.
+    # If the proposer (``timekeeper``) is still registered from before the standstill, containers were running, and
+    # the database was away.
     has_outlived = command.timekeeper in state.session_of or absent_named(state, command.timekeeper)
     _prolong_holders(state, leap_ms + (min(away_ms, RETURN_MS_MAX) if has_outlived else 0))
     for _ in range(2):  # a rate's window begins at the second step after a start

@@ -103,8 +103,9 @@ class LedgerCorrupt(Exception):
 class Counts(msgspec.Struct, frozen=True):
     """How many ids are in each state.
 
-    ``suspect`` includes the ``held`` ones, about which a person must decide. ``retrying`` ids may be claimed again,
-    now or later."""
+    ``suspect`` includes the ``held`` ones, about which a person must decide. ``cancelled`` includes the dead
+    letters that were closed. ``retrying`` are all ids in the state Waiting, also those that were given back
+    unstarted or rescheduled."""
 
     executed: int
     claimed: int
@@ -114,7 +115,8 @@ class Counts(msgspec.Struct, frozen=True):
     cancelled: int
     retrying: int
     allocated: int
-    """How many range ids were given to clients, whether they were used or not."""
+    """How many range ids were given to clients, used or not, or were skipped because a lost ledger may have given
+    them out."""
     merged: int = 0
     """How many tasks wait for the end of another one that runs in their place."""
     spared: int = 0  # those of ``executed`` that were merged, and never ran
@@ -124,7 +126,8 @@ class LedgerState:
     """The whole state of one ``Ledger``, which alone may change it."""
 
     FORGET_STEP_MS = 60_000
-    """Ids whose retention is over are forgotten once in such a step of ledger time.
+    """An id's *retention* is the time for which the ledger remembers it. Its end is noticed only when ledger time
+    reaches the next multiple of this (retention.py).
 
     This is a rule of the ledger, so only simulations may change it."""
 
@@ -138,12 +141,12 @@ class LedgerState:
 
         No rule may depend on it, because it differs between replicas."""
         self.heard: dict[int, Heartbeat] = {}
-        """The last heartbeat of each session since this program started.
+        """The last heartbeat of each live session, by its number. A Join counts as one.
 
         No rule may depend on it, because a replica that started from a snapshot knows fewer heartbeats."""
         self.clocks: dict[int, int] = {}
-        """The wall clock of each session's node at its last heartbeat, so that the leader can notice a clock that
-        has jumped. No rule may depend on it either."""
+        """The wall clock of each live session's node at its last heartbeat, so that the leader can notice a clock
+        that has jumped. No rule may depend on it either."""
         self.wall_ms = 0
         """The proposer's wall clock, in the proposal that is being applied."""
         self.settings = settings
@@ -168,8 +171,8 @@ class LedgerState:
         self.session_of: dict[str, int] = {}
         """The number of each node's live session, by the node's name."""
         self.nodes: dict[str, NodeSeen] = {}
-        """The last start (*incarnation*) of each node that has joined, by name, so that an older process of the
-        node cannot join again."""
+        """The last *incarnation* with which each node has joined, by name, so that an older process of the node
+        cannot join again. That number grows with each start, and each time that the node has lost its session."""
         self.leases: dict[int, WorkerLease] = {}
         """The live leases of remote workers, by number."""
         self.lease_of: dict[str, int] = {}
@@ -180,15 +183,14 @@ class LedgerState:
         self.leases_given = 0
         """How many leases there have ever been."""
         self.codes: dict[bytes, WorkerCode] = {}
-        """The lists of handlers that remote workers have declared, by the digest of each. There is one for each
-        version of their application."""
+        """The lists of handlers that remote workers have declared, by the digest of each (worker_codes.py)."""
         self.node_codes: dict[bytes, NodeCode] = {}
-        """The versions of applications that nodes have declared, by digest."""
+        """The versions of applications that nodes run, and the newest of each application, by digest."""
         self.code_of: dict[str, bytes] = {}
         """The digest that each node has declared last, by the node's name."""
         self.ranks: dict[bytes, int] = {}
-        """For each version of the application, by its digest: a number that grows in the order in which nodes and
-        remote workers first ran them. The highest is the newest."""
+        """For each version of the application, by a digest of handlers and source: a number that grows in the order
+        in which nodes and remote workers first ran them. The highest is the newest."""
         self.states = TaskStates()
         """The state of each task that is neither new nor executed."""
         self.steering = Steering()
@@ -197,10 +199,10 @@ class LedgerState:
         self.run_doubt = RunDoubt()
         """Which runs of workflows may have gone further before a restore than their histories say."""
         self.firsts = FirstSubmits()
-        """A checksum of each id's first submit, so that a later submit of the id with other arguments cannot
-        run."""
+        """A checksum of each id's first submit, so that a later submit of the id with other arguments or options
+        cannot run."""
         self.executed = ExecutedSet(bloom_seed, settings.keyed_retention_ms)
-        """The ids of the executed tasks."""
+        """The ids of the executed tasks. Keys are forgotten after their retention, range ids never."""
         self.key_keeping = KeyKeeping()
         """For how long the nodes want executed keys to be remembered."""
         self.open: dict[int, IdIndex] = {}
@@ -225,8 +227,8 @@ class LedgerState:
         """The tasks that never run, because another one, their *lead*, runs in their place (``unique``,
         ``debounce``). They are listed under a number in the lead's permit (``Permit.merge``)."""
         self.stopped: RunMap[str] = RunMap()
-        """The running and suspect tasks that were cancelled, and by whom. A change that would let such a task run
-        again makes it cancelled instead."""
+        """The tasks that were cancelled while they ran, and by whom. They stay here while they are in doubt, unless
+        a person must decide. A change that would let such a task run again makes it cancelled instead."""
         self.pasts: RunMap[Past] = RunMap()
         """What is known of a task's earlier attempts, such as how many were lost in crashes. Few tasks have
         this."""
@@ -246,13 +248,13 @@ class LedgerState:
         """The tasks that schedules have decided to submit, and that may not be in the task log yet, by schedule and
         time."""
         self.overlaps: dict[str, Overlap] = {}
-        """For each schedule, by its name: its last task, and whether the next is left out while that one has not
+        """For each schedule, by its name: its last task, and whether it skips its due times until that one has
         ended."""
         self.schedule_clocks: dict[str, ScheduleClock] = {}
         """How each schedule has followed a wall clock that leapt, by the schedule's name."""
         self.set_aside: dict[str, SetAside] = {}
-        """Schedules as they were before the code that declares them went away, in case it comes back in a rollback.
-        By name."""
+        """Schedules as they were before they were deleted or got other times, because the code that declares them
+        stopped running. It may come back in a rollback. By name."""
         self.declared_index = 0
         """The index of the last entry in which the leader changed the schedules that the code declares. A change
         from a leader that has not seen this entry is refused."""
@@ -266,7 +268,7 @@ class LedgerState:
         self.events: list[Event] = []  # events of the proposal that is being applied
         self.retiring = IdIndex()
         """The ids in the state Waiting, by the number of the step of ``FORGET_STEP_MS`` in which their retention
-        ends."""
+        ends. Then those that were never claimed are forgotten (retention.py)."""
         self.count_by_state: dict[type[TaskValue], int] = {
             OpenClaim: 0,
             Suspect: 0,
@@ -350,7 +352,8 @@ class LedgerState:
                 self.events.append(Deleted(part, by))
 
     def amend(self, ids: Ids, count: int, old: Suspect, new: Suspect) -> None:
-        """Changes the evidence about suspects, or who holds them for a person. The fence stays the same."""
+        """Changes the evidence about suspects, or notes that a person must decide them (``held_by``). The fence
+        stays the same."""
         self.states.unended.set(ids, new)
         self.suspects_version += 1
         self.held += count * (bool(new.held_by) - bool(old.held_by))
@@ -427,7 +430,7 @@ class LedgerState:
             raise LedgerCorrupt(f"{count} ids leave {old}, which holds fewer")
 
     def _uncharge(self, ids: Ids, old: TaskValue) -> None:
-        """Gives the places of a closed claim back to the limits of its queue and handler."""
+        """If these ids were claimed, they no longer count as running for the limits of their queue and handler."""
         if self.limits.charged and type(old) is OpenClaim:
             self.events += map(LimitChanged, self.limits.release(ids))
 
@@ -547,7 +550,7 @@ class LedgerState:
         return total
 
     def check_room(self, field: str, ids: Ids) -> None:
-        """Raises BadInput if the ledger might have too many entries with ``ids``."""
+        """Raises BadInput if ``entries`` might pass the setting ``entries_max`` when these ids get a value."""
         entries = self.entries + len(ids.runs) + len(ids.keys)
         if entries > self.settings.entries_max:
             reject(f"{field}: the ledger would hold {entries} entries, more than entries_max="

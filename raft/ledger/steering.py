@@ -52,7 +52,7 @@ class Steering:
     def __init__(self, row: SteeringRow | None = None) -> None:
         row = row or SteeringRow()
         self.revived_ms = row.revived_ms
-        """The ledger time at which a dead or cancelled task was last retried; -1: never."""
+        """The ledger time of the last retry of any dead or cancelled task; -1: there was none."""
         self.cancels = _map_of(row.cancels)
         """For tasks that were cancelled while the ledger's clock still showed ``revived_ms``: the index of the
         entry that did it. The clock cannot tell whether such a cancel came before or after a retry."""
@@ -60,7 +60,7 @@ class Steering:
         """For waiting tasks that were rescheduled, or retried with a due time: the time before which no copy of
         them may start (wall clock)."""
         self.last_attempts = _map_of(row.last_attempts)
-        """For some tasks that run or are in doubt: who has cancelled their further attempts."""
+        """For tasks that run or are in doubt, and whose further attempts were cancelled: who has done that."""
 
     def row(self) -> SteeringRow:
         return SteeringRow(
@@ -71,7 +71,8 @@ class Steering:
         )
 
     def changed(self, ids: Ids, old: TaskValue, new: TaskValue, index: int, now_ms: int) -> None:
-        """Call it when ids that had a state in the ledger get another one."""
+        """Call it when ids that had a state in the ledger get another one. Their notes stay only if they go on
+        waiting, or go on running or being in doubt. ``index`` is that of the entry being applied."""
         stays_waiting = isinstance(old, Waiting) and isinstance(new, Waiting)
         stays_at_work = isinstance(old, OpenClaim | Suspect) and isinstance(new, OpenClaim | Suspect)
         if not (stays_waiting or stays_at_work):
@@ -89,14 +90,15 @@ class Steering:
 
     def reschedule(self, ids: Ids, due_ms: int, is_stored: bool) -> None:
         """Notes the new time of these tasks. A reschedule takes several steps, and its node may die after any of
-        them. Until the task log has the new time (``is_stored``), either time may turn out to hold. So the ledger
-        keeps the earlier one, which holds back no task for too long."""
+        them. Until the task log has the new time (``is_stored``), either time may turn out to hold. So until then
+        the new time only replaces a later one, and no task is held back for too long."""
         for part, _, former_ms in cut(ids, self.due_times.spans(ids)):
             if is_stored or (former_ms is not None and due_ms < former_ms):
                 self.due_times.set(part, due_ms)
 
     def early(self, ids: Ids, count: int, wall_ms: int) -> Iterable[tuple[Ids, int, int]]:
-        """Returns the ids in parts, each with its count and by how many milliseconds a claim would be early."""
+        """Returns the ids in parts, each with its count and by how many milliseconds a claim would be early.
+        ``wall_ms``: the claiming node's clock; with 0, nothing is early."""
         if not (self.due_times and wall_ms):
             return ((ids, count, 0),)
         parts = cut(ids, self.due_times.spans(ids))

@@ -1,26 +1,27 @@
 """Tasks in doubt (``Suspect``): how a claim becomes one, what evidence counts, and what resolves it.
 
 The *ledger* is the replicated record of tasks. A claim is the right to run a task, and its *fence* is a number that
-tells it from the task's other claims. Its *holder* is a node or a remote worker; an *incarnation* is one run of
-that program, and a *session* is its registration in the ledger. If the holder is lost, the task may or may not have
-taken effect. A holder that has only gone silent first gets a *grace*, a time in which its tasks may still finish.
-Two things end the doubt:
+tells it from the task's other claims. Its *holder* is a node or a remote worker; a *session* is its registration in
+the ledger. Its *incarnation* grows with each start, and each time that it has lost its session. If the holder or
+its worker process is lost, the task may or may not have taken effect. A holder that has only gone silent first gets
+a *grace*, a time in which its tasks may still finish. Two things end the doubt:
 
 - *testimony* (the command ``Testify``): the holder reports what its own records say of the attempt;
 - a *resolution* (the command ``Rule``): the handler's check (a function that looks for the effect) or its policy
-  for doubts, or a person, gives a ``Verdict``.
+  for doubts, a person, or a recovery from a backup gives a ``Verdict``.
 
 So no task runs again merely because of a timeout.
 
-    claimed --its session closes, or its grace is over--> suspect
+    claimed --its session closes, its grace is over, or its holder reports a doubt--> suspect
     suspect --testimony: finished--> executed        suspect --resolution: executed-->     executed
             --testimony: never started--> waiting            --resolution: not executed--> waiting (next attempt)
             --testimony: failed--> waiting (next)            --resolution: held-->         suspect, for a person
             --testimony: started, unknown--> suspect
 
-Only the holder can testify, in the incarnation that had the claim or a later one. Each incarnation can testify once
-about a suspect; a different testimony later is refused. If the holder settles its claim (reports the attempt's
-result in the usual way) when it is a suspect already, that counts as the testimony of the claim's incarnation.
+Only the holder can testify (a remote worker through a node), in the incarnation that had the claim or a later one.
+Each incarnation can testify once about a suspect; a different testimony later is refused. If the holder settles its
+claim (reports the attempt's result in the usual way) when it is a suspect already, that counts as the testimony of
+the claim's incarnation.
 
 A claim that is resolved as "not executed" while its holder is silent is *overruled*. The holder may yet report that
 the task went on. Then the ledger stops the next attempt, or notes a possible second effect (late_reports.py).
@@ -103,7 +104,8 @@ def suspect_claim(
     state: LedgerState, holder: Session | WorkerLease, ids: Ids, claim: OpenClaim, why: str
 ) -> None:
     """Turns an open claim into a suspect. Call it only when the holder has ended, or the claim's grace is over: a
-    holder that cannot reach the ledger kills its tasks before then. ``why``: how the holder was lost."""
+    holder that cannot reach the ledger kills its tasks before then, unless its machine is frozen. ``why``: how the
+    holder was lost."""
     suspect = Suspect(
         claim.fence, holder.session, holder.node, holder.incarnation, claim.attempt, why, state.now_ms
     )
@@ -112,7 +114,8 @@ def suspect_claim(
 
 
 def open_claims(state: LedgerState, session: int) -> list[tuple[Ids, OpenClaim]]:
-    """Returns the claims of a session, by fence and attempt. The ids are sorted too, so that all replicas agree."""
+    """Returns the claims of a node's or remote worker's session, by fence and attempt. The ids are sorted too, so
+    that all replicas agree."""
     held = state.open.get(session)
     if held is None:
         return []

@@ -2,7 +2,8 @@
 
 A *proposal* is a batch of commands for the *ledger*, the cluster's replicated state machine. *Ledger time* is its
 own clock. Each *proposer* has a random id, and numbers its proposals (*sequence*). The size of answers is counted
-in *spans*, each of which is the outcome for some neighbouring ids.
+in *spans*, each of which is the outcome for some neighbouring ids. Each proposal, and each answer without spans,
+counts as one more.
 
 A node that got no answer proposes the same again. It must then get the first answers, and the commands must not
 take effect twice. The memory is limited: it holds the last sequences of each proposer, a number of proposers, and a
@@ -11,8 +12,8 @@ So a proposer must not run so far ahead that an unanswered sequence is forgotten
 takes a new random id at each start, because its sequences begin at 1 again.
 
 A proposer that was idle for an hour of ledger time is forgotten, and so is the least recently used one if there are
-too many. The ledger would take its next proposal for that of a new proposer, and apply it. So nobody may repeat a
-proposal that is an hour old.
+too many proposers or spans. The ledger would take its next proposal for that of a new proposer, and apply it. So
+nobody may repeat a proposal that is an hour old.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ _FORGOTTEN = ": older answers are forgotten"
 
 
 def is_forgotten(effects: Effects) -> bool:
-    """Whether the proposal was applied or refused before, but its answers are forgotten."""
+    """Whether the proposal was refused because its sequence is too old. It may have been applied before."""
     first = effects.answers[0] if effects.repeated and effects.answers else None
     return isinstance(first, Rejected) and first.reason.endswith(_FORGOTTEN)
 
@@ -47,7 +48,7 @@ class _Proposer(msgspec.Struct, eq=False):
     floor: int
     """A sequence up to this one is refused unless ``window`` has it, because its answers may be forgotten."""
     used_ms: int = 0
-    """The ledger time of its last proposal."""
+    """The ledger time of its last new proposal. ``Tokens.prolong`` moves it on."""
     spans: int = 0
     """The size of the answers in ``window``."""
     window: dict[int, tuple[Answer, ...]] = {}
@@ -77,7 +78,8 @@ class Tokens:
         return self._spans
 
     def recall(self, proposer: int, sequence: int, commands: int) -> tuple[Answer, ...] | None:
-        """Returns the first answers to this token, refusals if they are forgotten, or None if the token is new."""
+        """Returns the first answers to this token, or None if the token is new. Returns refusals if the answers are
+        forgotten, or if the first proposal did not have so many ``commands``."""
         known = self._proposers.get(proposer)
         if known is None:
             return None

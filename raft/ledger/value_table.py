@@ -9,7 +9,7 @@ The ledger knows nothing of the tasks that wait for a permit, so its memory does
 ledger after its last changes were lost. *The log* is the task log, not Raft's.
 
     the rule has       the task keeps its permit until
-    only limits        its attempt has ended; a retry needs a new permit
+    only limits        its attempt has ended or is in doubt; a retry needs a new permit
     ordered            it is executed or cancelled; a dead letter keeps it if ``if_dead`` is "wait"
     unique, debounce   it has ended, because the tasks that were merged into it end with it
 
@@ -39,22 +39,24 @@ from oncekeeper.raft.ledger.recent_starts import RecentStarts, StartGroup
 VALUES_SINCE = 6
 """The first version of the ledger that has permits."""
 IN_TURNS_SINCE = 7
-"""A value may have several permits although its tasks must not overlap: after a recovery, after a running task was
-cancelled, or when a handler has submitted the next task of its own value. From this version of the ledger on, only
-the task with the first permit can be claimed."""
+"""The tasks of a value *take turns* if its rule is ordered, a debounce or ``unique="unfinished"``. Such a value may
+still have several permits, for example after a recovery, after a running task was cancelled, or when a handler has
+submitted the next task of its own value. From this version of the ledger on, only the task with the first permit
+can be claimed."""
 SUBMITS_SINCE = 8
 """From this version on, the ledger has the tables of ``AddedRow``. One of them says when each unique or debounced
 task with a permit was submitted, and from when its time until expiry counts."""
 UNCLAIMED_MAX = 32
-"""How many tasks of one value may have a permit and wait for a worker. Otherwise one value could fill a node's
-whole list of tasks that wait for workers."""
+"""How many tasks of one value may have a permit and wait for a worker, if its rule does not merge. Otherwise one
+value could fill a node's whole list of tasks that wait for workers."""
 PERMITS_MAX = 1_048_576
 """How many permits all values together may have."""
 STARTS_MAX = 8_388_608
 """How many recent starts the ledger remembers for the rates of all values. Beyond that, values with a rate get no
 permit."""
 RUNNING_LOOK_MS = 50
-"""When a node should look again whether a task may be claimed, if other tasks of its value are in the way."""
+"""After how long a node should look again whether a task may be claimed, if other tasks of its value are in the
+way."""
 RATE_LOOK_MS_MAX = 600_000
 """If the value's rate is used up, a node looks again after a tenth of the mean time between two starts, but after
 this time at the latest."""
@@ -65,8 +67,8 @@ FOR_EVER = -1
 """The key in ``ValueTable.spared`` for tasks whose id is a number (a *range id*). The ledger never forgets that
 these were executed."""
 LEAD_FAILED = "the failure of task "
-"""A merged task is cancelled if its lead fails. People see this text and the lead's id in place of the name of who
-has cancelled it."""
+"""A merged task is cancelled if its lead dies or is cancelled. People see this text and the lead's id in place of
+the name of who has cancelled it."""
 EXPIRED = "its expiry"  # shown to people in place of the name of who cancelled the task
 _where = attrgetter("partition", "handler")
 
@@ -119,7 +121,7 @@ class _Value(msgspec.Struct, gc=False):
     """What is known of one value that has permits."""
 
     permits: dict[TaskId, Permit] = {}
-    """Its permits. If its tasks must not overlap, only the first one may be claimed."""
+    """Its permits. If its tasks take turns (see IN_TURNS_SINCE), only the first one may be claimed."""
     running: int = 0
     """How many of these tasks are claimed."""
     open: Permit | None = None
@@ -156,9 +158,9 @@ class ValueTable:
         self.leads: dict[int, Permit] = {}
         """The permits into whose tasks others were merged, by ``Permit.merge``."""
         self.queues: dict[TaskId, str] = {}
-        """With ``unique="waiting"``, new tasks are merged into one that has not started (``is_open``). But if its
-        queue is paused and theirs is not, they must run themselves. So raft/ledger/values.py notes here the queue
-        of each such open task. Without an entry, the queues count as equal. From version 7 on."""
+        """With ``unique`` or ``debounce``, new tasks are merged into the open one (``is_open``). But if its queue
+        is paused and theirs is not, they must run themselves. So raft/ledger/values.py notes here the queue of each
+        open task. Without an entry, the queues count as equal. From version 7 on."""
         self.submits = dict(added.submits)
         """When each task with a permit was submitted and from when its expiry counts, if its rule merges. From
         version 8 on."""
@@ -184,14 +186,14 @@ class ValueTable:
         self.ended: RunMap[TaskId] = RunMap()
         """A task may wait for another and for all that its handler submits. If that other task was merged, the
         handler ran only for its lead. So this has the lead of each merged task that has ended, until the cluster's
-        leader has copied the entry to the log."""
+        leader has stored that in the task log."""
         for ids, lead in row.ended:
             self.ended.set(ids, lead)
         self.starts = RecentStarts(row.starts)
         """The starts that still count for the rates of values."""
         self.freed: list[bytes] = []
-        """The keys of the values that may have got a free permit in the Raft entry that is being applied. The
-        ledger names them in an event, so that the nodes look at their waiting tasks again."""
+        """The keys of the values that may have got room for another permit in the Raft entry that is being applied.
+        The ledger names them in an event, so that the nodes look at their waiting tasks again."""
         self.add(row.permits)
 
     def row(self) -> ValuesRow:
@@ -237,8 +239,9 @@ class ValueTable:
 
     def free(self, key: bytes, rule: ValueRule, ending: int = 0) -> int:
         """Returns how many more tasks of the value may get a permit, once ``ending`` of its running ones have given
-        theirs up. With a rule that merges, the answer is 1, and the limits are checked only at the claim. Otherwise
-        a value at its limit would have no waiting task with a permit, into which new ones can be merged."""
+        theirs up. With a rule that merges, the answer is 1 unless the table is full, and the limits are checked
+        only at the claim. Otherwise a value at its limit would have no waiting task with a permit, into which new
+        ones can be merged."""
         if len(self.permits) >= PERMITS_MAX or (rule.starts and self.starts.total >= STARTS_MAX):
             return 0
         if rule.merges:
@@ -263,8 +266,9 @@ class ValueTable:
         return has_room and self._values.keys().isdisjoint(keys) and len(set(keys)) == len(keys)
 
     def wait_ms(self, permit: Permit, granted: int = 0, version: int = IN_TURNS_SINCE) -> int:
-        """Returns 0 if the limits of its value let this task be claimed now, else when to look again. ``granted``:
-        how many other tasks of the value are about to be claimed. ``version``: that of the ledger's rules."""
+        """Returns 0 if the rule of its value lets this task be claimed now, else after how long to look again.
+        ``granted``: how many other tasks of the value are about to be claimed. ``version``: that of the ledger's
+        rules."""
         rule = permit.rule
         if rule.starts and self.starts.of(permit.key) + granted >= rule.starts:
             return min(max(rule.window_ms // rule.starts // 10, RUNNING_LOOK_MS), RATE_LOOK_MS_MAX)
@@ -272,8 +276,8 @@ class ValueTable:
         if not (value.running or granted) and len(value.permits) == 1:
             return 0
         is_full = 0 < rule.at_once <= value.running + granted
-        # Only the value's first permit may be claimed. Otherwise the retry of a debounced task could follow a later
-        # task's run, and undo it with older arguments.
+        # If tasks take turns, only the value's first permit may be claimed. Otherwise the retry of a debounced task
+        # could follow a later task's run, and undo it with older arguments.
         if rule.debounce_ms or (rule.takes_turns and version >= IN_TURNS_SINCE):
             is_full |= next(iter(value.permits)) != permit.id
         return RUNNING_LOOK_MS if is_full else 0
@@ -414,6 +418,7 @@ class ValueTable:
                 self.starts.take_back(permit.key, permit.rule.window_ms, fence)
 
     def tick(self, now_ms: int) -> None:
+        """Call it at each step of ledger time. Drops the starts that no longer count for a rate."""
         self.freed += self.starts.tick(now_ms)
 
     def changed(self, ids: Ids, new: object) -> list[Permit]:

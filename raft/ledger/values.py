@@ -8,24 +8,26 @@ while it has a *permit* for its value. ``state.values`` has the permits (raft/le
 ``unique`` or ``debounce``, tasks are *merged*: one of them, the *lead*, runs and *stands for* the others. A
 *suspect* is a task of which nobody knows yet whether it took effect.
 
-``Admit`` answers for each task SETTLED (it has a permit), LIMITED (no permit is free), MERGED, or else the state
-that the task is in. The other commands here keep the table up to date: ``ChangeRule``, ``Expire``, ``ForgetLeads``,
+``Admit`` answers for each task SETTLED (it has a permit), LIMITED (no permit is free), MERGED, STALE (another
+submit of its id has asked first), or else the state that the task is in. A late debounced task may also get HELD:
+ask again. The other commands here keep the table up to date: ``ChangeRule``, ``Expire``, ``ForgetLeads``,
 ``NoteLostMerges`` and ``NoteStrays``. Old Raft entries must replay as they did, so later rules ask for the ledger's
 version: IN_TURNS_SINCE brought ``Admit.queue`` and ``Admit.parents``, and SUBMITS_SINCE ``Admit.submits``.
 
-**Exclusion and limits.** A value has only as many permits as its rule allows. The exceptions are a dead letter and
-a suspect that waits for a person. They are stored outside of the partitions, so no node would ask for them a second
-time. Therefore they get a permit even if none is free.
+**Exclusion and limits.** A value has only as many permits as its rule allows, with two exceptions. With a rule that
+merges, the limits are checked only at the claim. And a *dead letter* (a task that has failed for good) or a suspect
+that waits for a person gets a permit even if none is free. These are stored outside of the task log's partitions,
+so no node would ask for them a second time.
 
-**Order.** The ledger does not check whose turn it is. All tasks of a value stand in one partition, and each owner
-of that partition asks for them in the order of the log. An ordered task keeps its permit until it has ended, so the
-next one cannot overtake it. After a recovery from a backup, suspects and dead letters may lack their permits. Nodes
-ask for these, too, so that the later tasks wait again.
+**Order.** The ledger does not check whose turn it is. All tasks of a value stand in one partition (but see
+``note_strays``), and each owner of that partition asks for them in the order of the log. An ordered task keeps its
+permit until it has ended, so the next one cannot overtake it. After a recovery from a backup, suspects and dead
+letters may lack their permits. Nodes ask for these, too, so that the later tasks wait again.
 
 **No submit is swallowed.** A new task is merged only into the *open* task of its value, the one that still takes
 such tasks. A task stops being open with its first claim, so its run begins after all submits that it stands for.
-``unique="unfinished"`` is the exception that a user asks for: such a task is open until it has ended, is told to
-stop, or its own handler submits the next task of the value.
+``unique="unfinished"`` is the exception that a user asks for: such a task is open until it has ended, is cancelled
+while it runs, or its own handler submits the next task of the value.
 
 **No submit expires early.** A task *expires*, and is cancelled, if it has not started within its handler's
 ``expires``. A task that stands for others expires only when the last of them would. With ``unique``, an open task
@@ -122,7 +124,8 @@ def _holds_back(rule: ValueRule, outcome: Outcome) -> bool:
 
 
 def change_rule(state: LedgerState, command: ChangeRule) -> Done:
-    """After a deploy: gives these tasks' permits the new rule, if it differs only in numbers and ``if_dead``."""
+    """After a deploy: gives these tasks' permits the new rule, if it differs only in numbers and ``if_dead``.
+    Running tasks keep the old one. With ``if_dead="run"``, an ordered dead letter loses its permit."""
     state.check_ids("ids", command.ids)
     rule = _checked(command.rule)
     for permit in list(state.values.of(command.ids)):
@@ -172,8 +175,8 @@ def note_lost_merges(state: LedgerState, command: NoteLostMerges) -> Done:
 
 
 def note_strays(state: LedgerState, command: NoteStrays) -> Done:
-    """Notes until when nodes must search all partitions for *strays*: ordered tasks that stand in any partition,
-    and not in that of their value, because their submitter did not know the rule."""
+    """Notes until when nodes must search all partitions for *strays*: ordered or debounced tasks that stand in any
+    partition, and not in that of their value, because their submitter did not know the rule."""
     check_text("order", command.order)
     check_number("ms", command.ms, 0, state.settings.retry_delay_ms_max)
     until_ms = state.values.strays_until_ms
@@ -211,7 +214,7 @@ def _checked(rule: ValueRule) -> ValueRule:
 
 def _bound_standings(state: LedgerState, command: Admit) -> Iterator[tuple[Ids, int, Outcome, int, int]]:
     """Like ``_standings``, but the outcome is STALE for a task that must not run: the task log has several submits
-    of its id with different arguments, and another of them has asked first (fingerprints.py)."""
+    of its id with different arguments or options, and another of them has asked first (fingerprints.py)."""
     for ids, count, may_go_on in bind(state, command.ids, command.fingerprints):
         yield from _standings(state, ids) if may_go_on else [(ids, count, Outcome.STALE, 0, 0)]
 
@@ -247,7 +250,8 @@ def _give_permits(state: LedgerState, command: Admit, ids: Ids, at: int) -> list
 
 
 def _admit_one(state: LedgerState, command: Admit, task_id: TaskId, at: int) -> Outcome:
-    """Gives a permit to the command's task with the index ``at``, or merges it. SETTLED: it has a permit."""
+    """Gives a permit to the command's task with the index ``at``, or merges it. SETTLED: it has a permit. LIMITED:
+    none is free. For the other outcomes, see ``_merge_into_newer`` and ``_merge``."""
     values = state.values
     rule = command.rule
     if task_id in values.permits:

@@ -17,8 +17,8 @@ apply other rules than the rest of the cluster.
 
 1. To change a rule, test ``state.version >= N``, and keep the old rule in the other branch. Never let a rule depend
    on what the program supports (``state.speaks``, ``state.heard``).
-2. To add a command, add it to raft/ledger/commands.py and ``_RULES``, and to ``NEW_COMMANDS`` with its version.
-   Nodes may propose it only when ``ledger.version >= N``.
+2. To add a command, add it to raft/ledger/commands.py, to ``_RULES`` in ledger.py, and to ``NEW_COMMANDS`` with its
+   version. Nodes may propose it only when ``ledger.version >= N``.
 3. To add a field to a command, add it at the end, with a default that means the old behaviour. Older programs
    ignore it, so only rules from version N on may read it.
 4. To change a default of ``LedgerSettings``, leave the default as it is, and put the new value into
@@ -27,8 +27,8 @@ apply other rules than the rest of the cluster.
    ``_FIELDS`` of raft/ledger/snapshot.py from version N on.
 6. You cannot add a field to the parts of the state (``Session``, ``Suspect``, …). Add a table to the state instead,
    as in 5.
-7. Test both versions with ``Driver`` and ``driver.raise_version(N)``. tests/unit/raft/test_old_journal.py must pass
-   unchanged.
+7. Test both versions with ``Driver.raise_version(N)`` (tests/support/ledger_driver.py).
+   tests/unit/raft/test_old_journal.py must pass unchanged.
 """
 
 from __future__ import annotations
@@ -89,12 +89,12 @@ programs that know only version 2 would count other majorities (raft/messages.py
    Dead letters can be given up for good (*closed*).
    Tasks need *permits* under the limits or the order of one customer or the like (raft/ledger/values.py).
    Remote workers have leases (raft/ledger/leases.py).
-   A schedule can leave out a time while its last task has not ended (raft/ledger/overlaps.py).
+   A schedule can skip a due time while its last task has not ended (raft/ledger/overlaps.py).
 7  Failed tasks do not count for the ledger's size limit (``FAILED_APART_SINCE``).
    The nodes choose for how long idempotency keys are remembered (raft/ledger/key_keeping.py).
    A running task outlasts a pause of its node or remote worker (raft/ledger/absences.py).
    A schedule fires only if the leader knows its last time (raft/ledger/schedules.py).
-   If a customer's tasks must not overlap, only the one with the first permit may run (``IN_TURNS_SINCE``).
+   If a customer's tasks take turns, only the one with the first permit may run (``IN_TURNS_SINCE``).
    With ``unique``, a task that was cancelled while it ran, or has submitted a new one, does not replace that one.
    A permit can get new limits after a deploy (raft/ledger/values.py).
    A late retry does not undo a later cancel (``SEEN_ENDS_SINCE``).
@@ -105,7 +105,7 @@ programs that know only version 2 would count other majorities (raft/messages.py
    A recovery from a backup can name the tasks that may have run in place of others (raft/ledger/lost_leads.py).
    A recovery can put the runs of workflows in doubt (raft/ledger/run_doubts.py).
    Nodes tell each other of ordered tasks that a client may have put into the wrong partition.
-   A late retry, or a late copy of a task, undoes no cancel and no reschedule (raft/ledger/steering.py).
+   A late retry, or a task that is appended again, undoes no cancel or reschedule (raft/ledger/steering.py).
    The ledger knows which of the application's versions is the newer (raft/ledger/code_versions.py).
    Schedules follow a wall clock that has jumped (raft/ledger/leaps.py).
    An id is bound to the arguments and options of its first submit (dedup/first_submits.py).

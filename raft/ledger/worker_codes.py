@@ -1,9 +1,9 @@
 """The handlers that remote workers have declared.
 
-Each version of the workers' application (a "code") has a list of handlers. The *ledger*, the cluster's replicated
-state, keeps these lists for the nodes that have no application of their own. A code's *scope* is the queues whose
-handlers its worker may declare; empty: all. The last code stays when its workers have gone, so that a cluster
-without workers still takes tasks and fires schedules.
+A *code* is the list of handlers of one version of the workers' application, known by its digest. The *ledger*, the
+cluster's replicated state, keeps these lists for the nodes that have no application of their own. A code's *scope*
+is the queues whose handlers its worker may declare; empty: all. The last code stays when its workers have gone, so
+that a cluster without workers still takes tasks and fires schedules.
 """
 
 from __future__ import annotations
@@ -18,8 +18,8 @@ CODES_MAX = 64
 
 
 def new_code(state: LedgerState, command: Enlist) -> WorkerCode:
-    """Returns the record for a code that the ledger does not have. Its rank is the number of leases given so far,
-    the new one included, so a later code has a higher rank."""
+    """Returns the record for a code that the ledger does not have. Its rank grows with each new worker. From
+    version 8 of the ledger on, the caller replaces that rank (code_versions.py)."""
     check_number("the length of handlers", len(command.handlers), 1, CODE_BYTES_MAX)
     if len({lease.code for lease in state.leases.values()}) >= CODES_MAX:
         reject(f"code: the live workers run {CODES_MAX} different versions, as many as there may be")
@@ -28,7 +28,8 @@ def new_code(state: LedgerState, command: Enlist) -> WorkerCode:
 
 def forget_codes(state: LedgerState) -> None:
     """Forgets each code without a worker, the oldest first, if the scope of another code includes its own. So each
-    queue keeps a code. Above CODES_MAX, such codes are forgotten in any case."""
+    queue keeps a code. While there are more than CODES_MAX, codes without a worker are forgotten whatever their
+    scope."""
     used = {lease.code for lease in state.all_leases()}
     for digest in sorted(state.codes.keys() - used, key=lambda each: (state.codes[each].rank, each)):
         scope = set(state.codes[digest].scope)
