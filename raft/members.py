@@ -4,7 +4,8 @@ A list of members is an entry of the Raft log (raft/messages.py, MEMBERS), and a
 into force is decided in raft/consensus/membership.py. A cluster whose members were never changed has no such entry:
 there the list in the nodes' configuration counts.
 
-Of two nodes, the one that was added later dials, because the other one may not know it yet.
+Of two nodes, the one that was added later *dials* (opens their connection), because the other one may not know it
+yet.
 
 A name that was removed is never used again. The removed node may still run somewhere, and give votes under that
 name.
@@ -144,8 +145,9 @@ def why_not(old: Members, new: Members, leader: str) -> str:
         return f"{', '.join(sorted(changed))} would get or lose a vote at once: only one may in one step"
     asked = {member.name for member in old.all if member.votes or member.wish == GET_VOTE}
     if unasked := set(new.voters) - asked:
-        # So a list without such a wish proves that no further node has a vote yet. A cluster of two voters relies
-        # on that to know that it has only two.
+        # So a list without such a wish proves that no further node has a vote yet. A cluster of two voters must
+        # know that, because only there may a node vote that has lost its Raft log (``is_pair`` in
+        # raft/consensus/membership.py).
         return f"{', '.join(unasked)} cannot vote yet: the list before must say that it shall"
     if leader not in new.voters:
         return f"{leader} leads, so it must keep its vote: another node must lead first"
@@ -162,7 +164,9 @@ def next_step(
 ) -> Step:
     """Returns the leader's next step towards what the members' ``wish`` fields ask for.
 
-    ``can_vote``: whether a node has caught up. ``is_gone``: whether a node without a vote has ended its work."""
+    None: there is nothing to do now. ``can_vote``: whether a node has caught up: it answers, and has nearly all
+    entries. ``is_gone``: whether a node without a vote has ended its work, and so has no live session in the
+    ledger."""
     for member in members.all:
         if member.wish in (GET_VOTE, OBSERVE) and not member.votes and can_vote(member.name):
             votes = member.wish == GET_VOTE

@@ -90,7 +90,7 @@ class AppendEntries(msgspec.Struct, frozen=True, array_like=True, tag="a"):
     """The leader has synced these entries, and is a majority together with the receiver. So the receiver may count
     them as committed once it has synced them, and need not answer."""
     storing: bool = False
-    """The leader is syncing these entries, and will say ``stored`` next. It needs no answer."""
+    """The leader is syncing these entries, and will say ``stored`` next. So a voter need not answer."""
 
 
 class AppendReply(msgspec.Struct, frozen=True, array_like=True, tag="r"):
@@ -105,8 +105,8 @@ class AppendReply(msgspec.Struct, frozen=True, array_like=True, tag="r"):
     next_index: Index
     learning: bool = False
     patient: bool = False
-    """The sender need not learn of other nodes' entries at once. So the leader may hold back messages
-    (``AppendEntries.saves``)."""
+    """The sender need not learn of other nodes' entries at once. While all voters say so, the leader may hold back
+    messages (``AppendEntries.saves``)."""
 
 
 class SnapshotChunk(msgspec.Struct, frozen=True, array_like=True, tag="s"):
@@ -161,7 +161,8 @@ class PreVote(msgspec.Struct, frozen=True, array_like=True, tag="P"):
 
 
 class StaleTerm(msgspec.Struct, frozen=True, array_like=True, tag="o"):
-    """Answer to a message of an old term. ``term`` is the present one."""
+    """Answer to a message of an old term, or to a PreVoteRequest for a term that has begun already. ``term`` is the
+    present one."""
 
     term: Index
 
@@ -169,7 +170,7 @@ class StaleTerm(msgspec.Struct, frozen=True, array_like=True, tag="o"):
 class TakeOver(msgspec.Struct, frozen=True, array_like=True, tag="t"):
     """The leader of this term asks the receiver to lead now (Ongaro, dissertation, section 3.10: TimeoutNow).
 
-    Only sent in clusters whose ledger has version 3, because older programs do not know it."""
+    Only sent in clusters whose ledger has version 3 or later, because older programs do not know it."""
 
     term: Index
 
@@ -250,7 +251,7 @@ def _check(message: Message) -> None:
 class FrameReader:
     """Divides a byte stream into the bodies of frames.
 
-    When ``next`` returns None, less than one frame is stored."""
+    Call ``next`` after each ``feed`` until it returns None. Then less than one frame is stored."""
 
     def __init__(self, frame_bytes_max: int) -> None:
         self.frame_bytes_max = frame_bytes_max
@@ -296,7 +297,7 @@ MEMBERS: Final = 2
 """First byte of a command with a new list of members (raft/members.py).
 
 Programs that do not know this kind would ignore it, and count other majorities. So it is only proposed when the
-ledger has version 3, which stops these programs (raft/ledger/versions.py)."""
+ledger has version 3 or later, which stops these programs (raft/ledger/versions.py)."""
 VERSION: Final = 3
 """First byte of a command that raises the state machine's version.
 
@@ -304,6 +305,7 @@ Older programs that know no versions stop when they meet this kind. That is inte
 the command, and apply other rules than the rest of the cluster."""
 KINDS: Final = frozenset((PAYLOAD, NO_OP, MEMBERS, VERSION))
 FOR_THE_MACHINE: Final = frozenset((PAYLOAD, VERSION))
+"""The kinds whose payload the ledger applies."""
 TOKEN_END: Final = 17
 """Where the payload begins in a command: behind one byte of kind and 16 bytes of token."""
 

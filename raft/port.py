@@ -1,5 +1,6 @@
 """What a node needs of the replica of its *ledger*, the replicated record of tasks. Raft implements this interface
-(raft/replica.py), and so does a list of commands in a database (raft/stored/replica.py)."""
+(raft/replica.py), and so does a list of commands in a database (raft/stored/replica.py, and guest.py beside it for
+the command line). Use it only on the event loop that has called ``start``."""
 
 from __future__ import annotations
 
@@ -20,7 +21,7 @@ class ReplicaPort(Protocol):
     async def propose(self, payload: bytes, *, timeout_ms: int = 5000, kind: int = PAYLOAD) -> Outcome: ...
 
     async def barrier(self, timeout_ms: int = 5000) -> bool:
-        """Waits until all that any node had acknowledged before this call is applied here. Returns False if that
+        """Waits until all entries that were committed before this call are applied here. Returns False if that
         takes too long."""
 
     def want_news(self) -> None:
@@ -29,8 +30,8 @@ class ReplicaPort(Protocol):
 
     @property
     def saves(self) -> bool:
-        """Whether the cluster holds back messages, because entries come steadily and no node waits for those of
-        others (raft/consensus/economy.py). The node may then delay its own proposals, too."""
+        """Whether the cluster holds back messages, because entries come steadily and no voter waits for those of
+        other nodes (raft/consensus/economy.py). The node may then delay its own proposals, too."""
 
     @property
     def members(self) -> tuple[int, Members]:

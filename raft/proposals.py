@@ -2,7 +2,8 @@
 
 A *proposal* is a command that this node wants in the Raft log. Its *token* identifies it there: our random
 *origin*, and a sequence number. A *link* is the connection to a peer. The *engine* is the Raft implementation,
-which takes the commands from here.
+which takes the commands from here. A node without a disk uses this class, too, with the term 0 and no links
+(raft/stored/replica.py).
 
 The outcomes are ``Applied``, ``ProposalRefused`` (it is not in the log, and never will be) and ``Unknown`` (it was
 sent, but there was no certain answer in time).
@@ -42,7 +43,8 @@ class Applied(msgspec.Struct, frozen=True):
     index: int
     """The index of the proposal's entry."""
     result: Any
-    """The return value of ``machine.apply`` on this replica."""
+    """What this replica's ledger has answered. None for a no-op. For a list of members: True, or None if the leader
+    has refused it."""
 
 
 class ProposalRefused(msgspec.Struct, frozen=True):
@@ -185,6 +187,7 @@ class Proposals:
     # --- outcomes -----------------------------------------------------------------------------------------------
 
     def applied(self, index: int, term: int, command_bytes: bytes, result: object) -> None:
+        """Call it for each applied entry, in order, also for those of other nodes."""
         if term > self._applied_term:
             self._applied_term = term
             self._lost_before((term, 0))
@@ -200,7 +203,8 @@ class Proposals:
             self._lost_before(key)
 
     def refused(self, tokens: list[bytes]) -> None:
-        """Sends these proposals again. They were surely not appended: the receiver did not lead their term."""
+        """Sends these proposals again. They surely took no effect: the receiver did not lead their term or had no
+        room, the link was gone, or the replicas have ignored their row in the database."""
         lost = []
         for token in tokens:
             # ``token_numbers`` expects a whole command, which has one byte before its token.

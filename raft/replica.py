@@ -74,15 +74,16 @@ class Replica:
     machine: StateMachine
     """The ledger, to which the committed entries are applied."""
     on_applied: Callable[[int, bytes, Any], None] | None = None
-    """Gets the index, the payload and the result of each command that is applied, in order."""
+    """Gets the index, the payload and the result of each command that the ledger applies, in order."""
     on_status: Callable[[ReplicaStatus], None] | None = None
-    """Gets the status when role, term, leader, readiness or links have changed."""
+    """Gets the status when role, term, leader, ``has_quorum``, readiness or links have changed, and at the stop."""
     on_fatal: Callable[[BaseException], None] | None = None
     """Gets the error that has stopped the replica."""
     on_restored: Callable[[int], None] | None = None
     """Gets the index of a leader's snapshot that has replaced the ledger's state."""
     on_members: Callable[[int, Members], None] | None = None
-    """Gets each list of members that is committed, and the index of its entry."""
+    """Gets the index of the newest applied list, and that list, whenever it may have changed. So a list may be
+    repeated or skipped. The configured list is not reported."""
     _files: Files = OS_FILES
     _make_transport: Callable[..., Transport] = Transport
     _clock: Callable[[], float] = time.monotonic
@@ -91,8 +92,8 @@ class Replica:
     fatal: BaseException | None = field(default=None, init=False)
     """The error that has stopped the replica, if any."""
     _is_initialised = False
-    """Whether this process has recorded on disk that the store is in use. Without that record, a store that was
-    deleted would look like a new one, whose node may vote."""
+    """Whether this process has recorded on disk that the store is in use, which it does once it is ready. Without
+    that record, a store that was deleted would look like a new one, whose node may vote."""
     _engine: Engine | None = field(default=None, init=False)
     """Decides all of Raft. Like ``_transport``, ``_loop`` and ``_proposals``, it is None before the start."""
     _transport: Transport | None = field(default=None, init=False)
@@ -204,7 +205,8 @@ class Replica:
         self._report()
 
     def _fail(self, error: BaseException) -> None:
-        """Stops the replica. Its engine raised, so its state can no longer be trusted."""
+        """Stops the replica. Its engine raised, or a thread's work failed, so its state can no longer be
+        trusted."""
         if self.fatal is not None or (self._engine is not None and self._engine.stopped):
             return
         self.fatal = error
@@ -220,8 +222,8 @@ class Replica:
     ) -> asyncio.Future[Outcome]:
         """Proposes a payload, and returns the future of its outcome.
 
-        The future never holds an exception. Cancelling it does not withdraw the proposal. ``kind`` is PAYLOAD, or
-        VERSION if the payload raises the state machine's version (raft/messages.py).
+        The future never holds an exception. Cancelling it does not withdraw the proposal. ``kind`` is PAYLOAD,
+        MEMBERS for a list, or VERSION if the payload raises the state machine's version (raft/messages.py).
         """
         if self._proposals is None:
             return _refusal("the replica is not running")
@@ -231,7 +233,7 @@ class Replica:
         return await self.submit(payload, timeout_ms=timeout_ms, kind=kind)
 
     async def barrier(self, timeout_ms: int = 5000) -> bool:
-        """Waits until all that any node had acknowledged before this call is applied here.
+        """Waits until all entries that were committed before this call are applied here.
 
         Returns False if that takes too long. Callers at the same time share one log entry."""
         if self._proposals is None:
@@ -285,6 +287,7 @@ class Replica:
             self._loop.call_soon(self._follow_members)
 
     def background(self, work: Callable[[], Any], done: Callable[[Any, BaseException | None], None]) -> None:
+        """Runs ``work`` in a thread, and then ``done(result, error)`` on the event loop."""
         loop = self._loop
         if loop is None:
             return
@@ -344,7 +347,8 @@ class Replica:
 
     @property
     def members(self) -> tuple[int, Members]:
-        """The newest list that is committed, as far as this replica knows, and the index of its entry."""
+        """The index of the newest list that this replica has applied, and that list. Index 0: the configured
+        one."""
         engine = self._engine
         if engine is None:
             return 0, self.config.members
@@ -352,11 +356,13 @@ class Replica:
 
     @property
     def heard_members(self) -> tuple[int, Members]:
-        """The newest list that this replica has, or was told about. Nodes that look for a leader ask for it."""
+        """The newest list that this replica has, or was told about. Nodes that find no leader ask for it over HTTP,
+        and pass it to ``meet``."""
         return max(self.members, self._heard_list, key=lambda each: each[0])
 
     def meet(self, index: int, members: Members) -> None:
-        """Accepts links from the members of a list that another node has reported, until our own log has that list.
+        """Also keeps links to the members of a list that another node has reported, until we have applied that
+        list.
 
         If this node was away while members changed, the leader may be one that it does not know."""
         self._heard_list = (index, members)

@@ -1,4 +1,4 @@
-"""The configuration of a Raft replica, and its status.
+"""The configuration of a Raft replica, and the status of any replica, also of a node without a disk.
 
 The *ledger* is the replicated state machine, the *journal* is the Raft log on disk, and a *link* is the connection
 to another replica. An *observer* is a member without a vote."""
@@ -29,12 +29,12 @@ class ReplicaConfig:
     listen: Address
     """Host and port for the other replicas."""
     members: Members
-    """All nodes, including this one. This list is in force until the log has another one (raft/members.py). Its
-    addresses are used even after that, because they may be other routes to the nodes, such as a proxy."""
+    """All nodes, including this one. This list is in force until the Raft log has another one (raft/members.py).
+    Its addresses are used even after that, because they may be other routes to the nodes, such as a proxy."""
     data_dir: Path
     """The folder of the journal and the snapshot."""
     unborn: Path | None = None
-    """A file outside of ``data_dir`` that exists as long as this replica has never stored anything.
+    """A file outside of ``data_dir`` that exists until this replica has caught up with a leader for the first time.
 
     If ``data_dir`` is empty and this file is missing, the replica has lost its data, and must not vote
     (raft/storage/store.py). None: this replica does not use such a file."""
@@ -77,10 +77,11 @@ class ReplicaStatus(msgspec.Struct, frozen=True, kw_only=True):
     snapshot_index: int = 0
     """The last entry that its snapshot covers. A Raft replica without a snapshot has 1."""
     has_quorum: bool = False
-    """Whether it leads, or has heard from a leader lately."""
+    """Whether it leads, or has heard from a leader within the longest election timeout. Without a disk: whether the
+    database answers."""
     ready: bool = False
     """Whether this replica has caught up once since its start: it has applied all that a leader of its term had
-    committed."""
+    committed. Without a disk: it has applied all that the database had when it first wrote there."""
     pending: int
     """How many of its proposals have no outcome yet."""
     strangers: int = 0
@@ -90,6 +91,6 @@ class ReplicaStatus(msgspec.Struct, frozen=True, kw_only=True):
     links: Mapping[str, bool] = {}
     """The other nodes, and whether there is a connection to each."""
     refused: Mapping[str, int] = {}
-    """How many connections were refused, by reason (raft/transport/tls.py, raft/transport/connection.py).
+    """How many connections were refused, by reason (tls.py, connection.py and listener.py in raft/transport/).
 
     ``strangers`` counts only those that others had opened to us."""

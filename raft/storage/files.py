@@ -170,7 +170,7 @@ class TimedFile(OsFile):
     def __init__(self, file: OsFile, synced: Callable[[float], None]) -> None:
         super().__init__(file._fd)
         self._synced = synced
-        """Gets the seconds that each ``fdatasync`` took."""
+        """Gets the seconds that each ``fdatasync`` took, in the thread that has called it."""
 
     def fdatasync(self) -> None:
         began = time.perf_counter()
@@ -200,7 +200,8 @@ _BTIME_AT = 80
 
 
 def birth_ns(path: str | os.PathLike[str]) -> int:
-    """Returns when the file was created (epoch time in ns), or 0 if the file system does not record that.
+    """Returns when the file was created (epoch time in ns), or 0 if the file system does not record that, or this
+    is not Linux.
 
     Unlike a file's other times, this one cannot be set. So a copy of the file always has another one.
     """

@@ -9,7 +9,7 @@ never changed:
     batch    magic 4 | CRC32C u32 | segment number u64 | own offset u64 | body length u32 | records u32 | records
     record   CRC32C u32 | payload length u32 | kind u8 | index u64 | term u64 | payload
 
-The *sync point* is a small file of its own, which says how far the journal is synced:
+The *sync point* is a small file of its own, which says how far the journal is synced. It has two *slots*:
 
     slot     magic 4 | CRC32C u32 | serial u64 | segment number u64 | offset u64 | commit index u64
 
@@ -220,7 +220,8 @@ SYNC_POINT_SLOT_BYTES = 512  # one sector for each slot, so that an interrupted 
 
 
 def decode_sync_point(data: bytes) -> SyncPoint:
-    """Returns the newer sync point of the two slots. A slot with a wrong checksum is ignored."""
+    """Returns the newer sync point of the two slots. A slot with a wrong checksum is ignored. Without a good slot,
+    all fields are 0."""
     best = SyncPoint(0, 0, 0, 0)
     for at in (0, SYNC_POINT_SLOT_BYTES):
         if at + _SYNC_POINT.size > len(data):

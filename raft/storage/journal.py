@@ -71,7 +71,7 @@ SEGMENT_BYTES = 64 << 20
 
 
 class _Refusing(list[Entry]):
-    """Replaces the list of entries after a failure, and raises on every use.
+    """Replaces the list of entries after a failed ``sync`` or after ``close``, and raises on every use.
 
     So normal reads need no check whether the journal has failed."""
 
@@ -147,7 +147,8 @@ class RaftJournal:
         keeps this over a restart."""
         self.newborn = False
         """Whether the node found its whole directory empty, and has not learned yet whether it is new or its disk
-        was replaced (raft/storage/store.py sets it). Such a node takes part only in a cluster's first election."""
+        was replaced (raft/storage/store.py sets it). Such a node takes part only in a cluster's first election. If
+        it finds that the cluster has run before, it is ``rejoining``."""
         self.torn_bytes = 0
         """How many bytes of an unfinished batch were removed when the journal was opened."""
 
@@ -201,7 +202,8 @@ class RaftJournal:
         self._segments.resume(found)
 
     def _destroy(self) -> None:
-        """Syncs and closes the journal. After a failure it only closes it."""
+        """Syncs and closes the journal; after a failure it only closes it. It deletes nothing: the name is
+        PySyncObj's."""
         try:
             if self._failed is None:
                 self.sync()
@@ -233,7 +235,7 @@ class RaftJournal:
         self._next_index = idx + 1
 
     def sync(self) -> None:
-        """Makes all changes since the last call durable, with one write and one fdatasync."""
+        """Makes all changes so far durable, usually with one write and one fdatasync."""
         try:
             self.seal()
             self.write_sealed()
@@ -385,7 +387,8 @@ class RaftJournal:
         return self._rejoining
 
     def begin_rejoining(self) -> None:
-        """Forbids voting from now on, because it turned out that this empty journal may have lost its content."""
+        """Forbids voting from now on, because this node is ``newborn`` in a cluster that has run before. So it may
+        have lost a journal."""
         self._refuse_if_failed()
         try:
             write_durably(self._files, f"{self._directory}/{REJOINING_NAME}", b"empty\n")

@@ -1,7 +1,7 @@
 """Reads a journal after a restart, decides whether it is sound, and moves a damaged store away.
 
 The *journal* is a Raft replica's log, term and vote, in numbered files (*segments*). Each change is a *record*, and
-the records of one sync are a *batch*. The *store* is the journal's folder.
+the records of one sync are a *batch*. In this file the *store* is only the journal's folder, without the snapshot.
 
 A journal may end in a batch that is not whole, for two reasons:
 
@@ -75,7 +75,8 @@ class JournalRefused(JournalError):
 
 
 class JournalFailed(JournalError):
-    """A write or sync failed. What reached the disk is unknown, so this journal refuses everything from now on."""
+    """The journal is closed, or a file operation has failed, so that nobody knows what reached the disk. The
+    journal refuses everything from now on."""
 
 
 def segment_name(number: int) -> str:
@@ -307,7 +308,8 @@ def _replay(chain: list[_Segment]) -> Contents:
 
 
 def quarantine(directory: str | os.PathLike[str], files: Files = OS_FILES) -> str:
-    """Moves the files of a damaged store into a new folder below ``directory``, and returns that folder's path.
+    """Moves the files of a damaged, lost or outdated store into a new folder below ``directory``, and returns that
+    folder's path.
 
     ``RaftJournal.open`` will then find an empty store and a marker, and set ``rejoining``: the node has forgotten
     its votes, so it must not vote until it has caught up. The marker is durable before the first file is moved.
@@ -333,6 +335,7 @@ def quarantine(directory: str | os.PathLike[str], files: Files = OS_FILES) -> st
 
 
 def write_durably(files: Files, path: str, data: bytes) -> None:
+    """Overwrites or creates the file, and syncs it. For a new file, the caller must sync the directory, too."""
     file = files.open(path, create=not files.exists(path))
     try:
         file.truncate(0)

@@ -24,7 +24,8 @@ from oncekeeper.raft.storage.recovery import SYNC_POINT_NAME, Recovered, segment
 class Segments:
     """The files of one journal.
 
-    ``number`` is that of the newest segment; ``sizes`` are the synced bytes of each."""
+    ``number`` is that of the newest segment; ``sizes`` are the synced bytes of each, by its number. Only one thread
+    at a time may use it, but another may call ``persist_sync_point`` meanwhile."""
 
     def __init__(self, files: Files, directory: str, cluster: bytes) -> None:
         self._files = files
@@ -119,7 +120,7 @@ class Segments:
         self._write_point(commit_index)
 
     def drop_below(self, oldest: int) -> None:
-        """Deletes older segments.
+        """Deletes the segments with a number below ``oldest``.
 
         It does not sync that: if some come back after a power loss, the next start deletes them."""
         for number in [number for number in self.sizes if number < oldest]:

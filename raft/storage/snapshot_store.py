@@ -1,4 +1,4 @@
-"""The snapshot file: the ledger's state at one index, with checksums.
+"""The snapshot file: the ledger's state and the cluster's members at one index, with checksums.
 
 The *ledger* is the state machine that Raft replicates. A snapshot replaces all log entries up to its index, so the
 *journal* (the Raft log on disk) may delete those only when the file is durable. Another thread writes and syncs the
@@ -47,7 +47,7 @@ to write, so that must never be much."""
 
 
 def _with_pauses(pieces: Iterable[bytes | memoryview]) -> Iterator[bytes | memoryview]:
-    """Yields the pieces, and makes a short pause after each, from the tenth on.
+    """Yields the pieces, and makes a short pause after each but the first ten.
 
     A thread that computes without a pause has the interpreter's lock whenever the event loop comes back from a
     system call. With dozens of calls in a row, the loop would stand still for a tenth of a second.
@@ -119,7 +119,8 @@ class Snapshot:
 
 
 class SnapshotStore:
-    """The file in ``directory`` with the node's only snapshot. Not for use by several threads at once."""
+    """The file in ``directory`` with the node's only snapshot. Threads may run ``write`` and ``reader`` while the
+    event loop uses the rest."""
 
     def __init__(
         self, directory: str | os.PathLike[str], *, files: Files = OS_FILES, cluster_id: str = ""
@@ -166,7 +167,8 @@ class SnapshotStore:
             file.pwrite(header.encode(), 0)
             file.fsync()
         except OSError:
-            # The disk may be full. Delete this file at once, because the journals need the space.
+            # The disk may be full. Delete this file at once, because the Raft log and the workers' files need the
+            # space.
             self._files.unlink(path)
             raise
         finally:

@@ -8,19 +8,19 @@ still, because going on could lose entries that were acknowledged. A cluster of 
 so there the error is raised.
 
 A replica whose store was deleted has forgotten its votes too, and must not be taken for a new one. So two files
-record whether a replica has ever stored anything:
+record whether a replica has been in use:
 
-- ``initialised`` lies beside the store, and exists once the store holds something durable. It must not be written
-  earlier. After a power loss in the first moments of a cluster, all stores may be empty. They must then count as
-  new, or no node would ever vote.
-- ``unborn`` lies outside of the store's directory, because ``initialised`` is lost with that directory. It exists
-  as long as the replica has never stored anything, and is removed when ``initialised`` is written. If the store is
-  empty and ``unborn`` is missing too, the store has lost its content.
+- ``initialised`` lies beside the store, and is written when the replica has first caught up with a leader. It must
+  not exist before the store holds something durable. After a power loss in the first moments of a cluster, all
+  stores may be empty. They must then count as new, or no node would ever vote.
+- ``unborn`` lies outside of the store's directory, because ``initialised`` is lost with that directory. It is
+  removed when ``initialised`` is written. If the store is empty and ``unborn`` is missing too, the store has lost
+  its content.
 
-The command that creates a cluster makes ``unborn``. If a node finds its whole directory empty, it makes the file
-itself, with the text FOUND_EMPTY: the node is new, or its disk was replaced. Only the other nodes can tell which.
-So such a replica is ``newborn``: it takes part only in a cluster's first election, when the stores of all voters
-are empty (raft/consensus/election.py).
+The commands that create a cluster or recover it from a backup make ``unborn``. If a node finds its whole directory
+empty, it makes the file itself, with the text FOUND_EMPTY: the node is new, or its disk was replaced. Only the
+other nodes can tell which. So such a replica is ``newborn``: it takes part only in a cluster's first election, when
+the stores of all voters are empty (raft/consensus/election.py).
 """
 
 from __future__ import annotations

@@ -25,7 +25,7 @@ NOT_COUNTED: Final = "the database was restored or moved, so a container must lo
 
 
 class GuestReplica:
-    """A ReplicaPort (raft/port.py). ``on_applied`` gets the result of each command."""
+    """A ReplicaPort (raft/port.py). ``on_applied`` gets the result of each command, also of the containers'."""
 
     saves = False
     """Whether the replica holds back messages to save work. A guest never does."""
@@ -35,7 +35,8 @@ class GuestReplica:
 
     def __init__(self, machine: StateMachine, store: RowStore, on_applied: Callable[[Any], None]) -> None:
         self.standing = ListState()
-        """How far this replica has read the list, and what follows from those rows."""
+        """How far this replica has read the list, and what follows from those rows, such as the *era*: a number
+        that each recovery raises."""
         self.is_refused = False
         """Whether a row of ours was ignored because the database was restored or moved. Later ones would be,
         too."""

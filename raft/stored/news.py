@@ -3,8 +3,9 @@
 Nodes append their commands for the *ledger* (the replicated record of tasks) as *rows* to a table in the database,
 and *announce* them by a notification. Each announcement wakes every node, and each node then makes a query. So the
 cost grows with the square of the nodes. From MANY nodes on, an announcement therefore stands for all rows of a
-short *window*: nobody announces another row within it, and all read at its end. A node on which a caller waits for
-the rows of others is *impatient*, and still announces and reads at once. Times are monotonic seconds.
+short *window*: nobody announces another row within it, except near its end (QUIET_SHARE), and all read at its end.
+A node on which a caller waits for the rows of others is *impatient*, and still announces and reads at once. Times
+are monotonic seconds.
 """
 
 from __future__ import annotations
@@ -15,7 +16,8 @@ from math import inf
 from typing import Final
 
 NEWS_S: Final = 0.02
-"""Unless the node waits for the rows of others, it reads them no more often than this."""
+"""Unless the node is impatient, news of a row causes a read only so long after the last read, or a window's length
+if that is longer."""
 IMPATIENT_S: Final = 1.0
 """For how long one call of ``want`` makes the node announce and read at once."""
 MANY: Final = 10  # nodes
@@ -40,7 +42,7 @@ class News:
         self._impatient_until_s = -inf
         """Until this time a caller here waits for other nodes, so nothing is delayed."""
         self._announced_s = -inf
-        """When any node last announced a row."""
+        """When this node last heard an announcement, perhaps its own."""
         self._is_read_due = False
         """Whether a timer is set that will call ``read``."""
         self._is_in_window = False

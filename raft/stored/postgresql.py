@@ -47,7 +47,7 @@ TOPIC: Final = "ledger"
 """The first word of a notification about a new row. Other notifications use the same channel."""
 PART_BYTES: Final = 512 * 1024
 ROWS_KEPT_MS: Final = 120_000
-"""Rows that a snapshot covers are kept for so long. So a node that was paused for less than this needs no
+"""Rows that a snapshot covers are kept for at least so long. So a node that was paused for less than this needs no
 snapshot."""
 TRIM_ROWS: Final = 5_000
 """How many old rows one statement deletes at most."""
@@ -134,8 +134,9 @@ class PostgresRows:
         except RowLost:
             if known is not None:
                 # Note in the database that it went back, so that the recovery need not doubt the tasks that are
-                # submitted from now on. The note fails if the restored tables are of their first version, which has
-                # no place for it. That does no harm: the recovery then doubts more tasks.
+                # submitted from now on (oncekeeper/log/postgresql/origin.py). The note fails if the restored tables
+                # are of their first version, which has no place for it. That does no harm: the recovery then doubts
+                # more tasks.
                 with suppress(StoreAway):
                     await self._ask(WENT_BACK, known.origin)
             raise
@@ -243,6 +244,7 @@ def load_ledger(connection: Connection, ledger: StateMachine) -> int:
 
 
 def read_standing(connection: Connection, machine: StateMachine | None = None) -> ListState:
+    """Reads the list to its end. With ``machine``, an empty ledger, it also applies the snapshot and the rows."""
     standing = ListState()
     if found := _ask(connection, _HEAD):
         head = decode(found[0][0], SnapshotHead)

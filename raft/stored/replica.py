@@ -3,20 +3,21 @@
 The *ledger* is the replicated record of tasks. A node of such a cluster has no disk; the manual calls it a
 container. It uses this class as other nodes use a Raft replica (``ReplicaPort`` in raft/port.py). All nodes append
 their commands as numbered *rows* to one table, *the list*, and apply the rows in that order. From the rows, each
-replica computes the same answers to two questions (rows.py): which rows *count* (their commands are applied; a row
-does not if its writer has missed a recovery), and which node *leads* (it writes the snapshots, and does the
-cluster's periodic jobs). The *term* grows with each new leader.
+replica computes the same answers to two questions (rows.py): which rows *count* (their commands are applied; rows
+may be ignored after a restore, see below), and which node *leads* (it writes the snapshots, and does the cluster's
+periodic jobs). The *term* grows with each new leader.
 
 One coroutine does all. In each *exchange* with the database it appends the proposals that have gathered as one row,
 and applies the rows that are new, its own among them. So a busy node pays one round trip and one commit for many
 proposals.
 
-The database stamps each row with its *origin*, a text that changes when the database is restored from a backup or
-fails over. It may then lack its last rows. So rows of a new origin count only once a node *confirms* that none are
-lost: that node wrote a row just before the change, so it had read the latest rows, and the database still has the
-last one that it has read. The new origin is *trusted* from then on. If no node does so in time, a *recovery*
-begins, in which the leader puts the tasks in doubt that may have run in the lost time. Each recovery begins a new
-*era*, and the nodes of the former era stop, because their memory may be ahead of the list.
+The database stamps each row with its *origin*, a text that changes when the database is restored, copied or fails
+over. It may then lack its last rows. So rows of a new origin count only once a node *confirms* that none are lost:
+that node wrote a row just before the change, so it had read the latest rows, and the database still has the last
+one that it has read. The new origin is *trusted* from then on. If no node or person does so in time, or a node
+finds that a row is lost, a *recovery* begins. In it only the leader's rows count, and the leader puts the tasks in
+doubt that may have run in the lost time. Each recovery begins a new *era*, and the nodes of the former era stop,
+because their memory may be ahead of the list.
 """
 
 from __future__ import annotations
@@ -53,8 +54,8 @@ AGAIN_S: Final = 0.25
 APPLY_S: Final = 0.01
 """After applying rows for so long, the replica lets the rest of the event loop run."""
 CONFIRM_WAIT_S: Final = 10.0
-"""After the origin has changed, a replica waits this long for a node to confirm that nothing was lost. Then it
-begins a recovery."""
+"""After the origin has changed, a replica waits this long for a node or a person to confirm that nothing was lost.
+Then it begins a recovery."""
 UNASKED: Final = "it has not answered yet"
 """The value of ``_trouble`` before the database has answered for the first time."""
 SEALED: Final = "this cluster was moved to Raft nodes, so `oncekeeper run` cannot use its database any more"
@@ -95,7 +96,8 @@ class StoredReplica:
     on_applied: Callable[[int, bytes, Any], None]
     """Gets the index, the payload and the result of each command that is applied."""
     on_status: Callable[[ReplicaStatus], None]
-    """Gets the status when the leader, the readiness or the contact with the database has changed."""
+    """Gets the status when the leader, the readiness or the contact with the database has changed, and at the
+    stop."""
     on_fatal: Callable[[BaseException], None]
     """Gets the error that has stopped the replica."""
     on_restored: Callable[[int], None]
@@ -119,7 +121,7 @@ class StoredReplica:
     """How far this replica has read the list, and what follows from those rows: the leader, the era, the trusted
     origin, and whether a recovery is under way (``restored_ms``)."""
     members: tuple[int, Members] = field(default=(0, Members(())), init=False)
-    """The live nodes, from which this node learns whom it can ask. They come in Raft's form: first a number that
+    """This node and the live ones, to which it may send requests. They come in Raft's form: first a number that
     grows with each change (here that of the last row read), then the nodes, all marked as non-voting."""
     _snapshots: SnapshotWriter = field(init=False)
     _proposals: Proposals | None = field(default=None, init=False)
@@ -159,8 +161,8 @@ class StoredReplica:
     """How long the last exchange with a write took. It is the base of ``_patience_ms``."""
     _patience_ms = 0
     """A leader that writes no row for LEAD_MS is replaced. If our writes are slow, the leader's probably are, too.
-    So our rows say that the leader may be silent for this much longer. If we lead, we trust our own lead for this
-    much longer."""
+    So our rows say that the leader may be silent for this much longer: twice the time of a write. If we lead, we
+    trust our own lead for this much longer."""
     _write_at_s = -inf
     """When we write the next row, even if there are no proposals."""
     _wrote_s = -inf
@@ -212,13 +214,13 @@ class StoredReplica:
         return bool(done)
 
     def want_news(self) -> None:
-        """Makes the replica read and announce rows without delay for a moment, because a caller waits for what
-        other nodes do."""
+        """Makes the replica read and announce rows without delay for the next second, because a caller waits for
+        what other nodes do."""
         self._news.want()
 
     def told(self, number: int) -> None:
         """The node has learned that the list has a row with this number, for example by polling. If the row is new,
-        it is read soon."""
+        a read is planned (news.py)."""
         if number > self.standing.number:
             self._news.found()
 
@@ -244,7 +246,7 @@ class StoredReplica:
     @property
     def restored_ms(self) -> int:
         """When a node noticed that the database may have lost rows (database's clock); 0 if the ledger needs no
-        recovery."""
+        recovery, or this node has just finished it."""
         return 0 if self._act is Act.RECOVERED else self.standing.restored_ms
 
     @property

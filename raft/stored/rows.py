@@ -6,10 +6,11 @@ replica draws the same conclusions from them, so none of this needs a lock or an
 replicas apply its commands; they ignore all others. The *leader* writes the snapshots, and does the cluster's
 periodic jobs.
 
-The *origin* is a text that changes when the database is restored or fails over. Rows may have been lost then. A new
-origin is *trusted*, and its rows count, once a container confirms that none were lost. Otherwise the leader must
-*recover* the ledger: it puts the tasks in doubt that may have run in the lost time. That begins a new *era*, and
-only the leader's rows count until it has finished. The *term* is something else: it counts the leaders.
+The *origin* is a text that changes when the database is restored, copied or fails over. Rows may have been lost
+then. A new origin is *trusted*, and its rows count, once a container or a person confirms that none were lost.
+Otherwise the leader must *recover* the ledger: it puts the tasks in doubt that may have run in the lost time. That
+begins a new *era*, and only the leader's rows count until it has finished. The *term* is something else: it counts
+the leaders.
 
 New rules need a new FORMAT.
 """
@@ -25,15 +26,15 @@ T = TypeVar("T")
 
 FORMAT: Final = 1
 LEAD_MS: Final = 3_000
-"""Another node takes the lead when the leader has written nothing for this long."""
+"""Another node takes the lead when the leader has written nothing for this long, plus ``RowBody.patience_ms``."""
 RECOVERY_LEAD_MS: Final = 15_000
 """The same during a recovery. It is longer, because a new leader must begin the recovery anew."""
 ACTIVE_WITHIN_MS: Final = 3_000
 """After a failover, only a container that wrote at most this long before the last row can confirm that no rows were
 lost. An idle one may never have seen them."""
 ANY_ERA: Final = 2**62
-"""The era in a row whose writer has not read the list, such as a person's command. It is above all real eras, so
-the row is never outdated."""
+"""The era in a row whose writer has not read the list, such as a person's ACCEPT or SEAL. It is above all real
+eras, so the row is never outdated."""
 
 
 class ListUnusable(Exception):
@@ -105,10 +106,10 @@ class ListState(msgspec.Struct, array_like=True):
     origin: str = ""
     """The origin that is trusted. Empty before the first row."""
     era: int = 0
-    """Grows when a recovery begins. Rows that were written for an earlier era do not count."""
+    """Grows when a recovery begins, and with each new leader during it. Rows that were written for an earlier era
+    do not count."""
     restored_ms: int = 0
-    """When it was noticed that rows may be lost. It is not 0 as long as the recovery lasts, and 0 at all other
-    times."""
+    """During a recovery: the time of the last row with the act RECOVER. 0 at all other times."""
     term: int = 0
     """Grows with each new leader."""
     leader: str = ""

@@ -21,7 +21,7 @@ from oncekeeper.raft.stored.store import RowStore, StoreAway
 log = logging.getLogger(__name__)
 
 ROW_BYTES: Final = 1_000
-"""So many bytes of commands count as one more row."""
+"""For the distance between snapshots, so many bytes of a row count as one more row."""
 SNAPSHOT_BYTES_A_ROW: Final = 4_000
 """A large snapshot is written less often: only after one row for each so many of its bytes. That bounds what
 snapshots add to the cost of a row."""

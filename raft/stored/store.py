@@ -51,7 +51,8 @@ class RowStore(Protocol):
         """Tells the other replicas of a new row. The message may be lost."""
 
     async def read_snapshot(self, load: Load) -> tuple[SnapshotHead, Callable[[], None]] | None:
-        """Calls ``load`` with the newest snapshot, in a thread. Returns None if there is none."""
+        """Calls ``load`` with the newest snapshot, in a thread. Returns the snapshot's head and the result of
+        ``load``, or None if there is no snapshot."""
 
     async def write_snapshot(self, standing: ListState, pieces: Iterable[bytes]) -> int:
         """Stores a snapshot, and deletes old snapshots and rows. Returns its size."""

@@ -61,7 +61,7 @@ class LinkTimings:
     connect_ms: int = 1000
     """How long a dialler waits for the TCP connection."""
     handshake_ms: int = 2000
-    """How long the handshake may take."""
+    """How long the handshake may take, including that of TLS."""
     ping_ms: int = 1000
     """How often links are checked, and quiet ones get a ping."""
     idle_ms: int = 4000
@@ -94,7 +94,8 @@ class PeerLink:
 
 
 class Receiver(Protocol):
-    """Gets the events on a replica's links. All methods are called on the event loop."""
+    """Gets the events on a replica's links. All methods are called on the event loop. ``writable``: a connection
+    that was ``full`` has room again."""
 
     def link_up(self, peer: str) -> None: ...
     def link_down(self, peer: str) -> None: ...

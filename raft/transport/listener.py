@@ -2,8 +2,8 @@
 
 Anybody on the network can connect to a port. So a new connection goes through three stages:
 
-  silent   It has sent nothing yet. It costs a file descriptor and no work. If there are too many, the oldest one is
-           closed, because our own clients send something at once.
+  silent   It has sent nothing yet. It costs a file descriptor and no work. If too many are silent or waiting, the
+           oldest one is closed, because our own clients send something at once.
   waiting  It has sent something, which we have not read yet. The source addresses take turns, and the newest
            connection of an address is served first. Most strangers connect again only after an answer, so a queue
            full of their old connections does not delay a new client.
@@ -11,7 +11,8 @@ Anybody on the network can connect to a port. So a new connection goes through t
            stage, and ``burst`` of them at once (a token bucket). One that authenticates returns its token, so
            authenticated clients never have to wait for each other.
 
-Each stage has a deadline. The owner calls ``proven`` when a connection has authenticated.
+The first two stages (*unheard*) share one deadline, and the third has its own. The owner, which is the Raft
+transport or an HTTP server, calls ``proven`` when a connection has authenticated.
 """
 
 from __future__ import annotations
@@ -58,7 +59,7 @@ class StrangerLimits:
 class Listener:
     """Listens on a port. ``connect`` makes the protocol object for a connection.
 
-    ``refused`` is called with the reason when a stranger's connection is closed."""
+    ``refused`` is called with the reason when this class closes a stranger's connection."""
 
     def __init__(
         self,
@@ -72,7 +73,8 @@ class Listener:
         self._refused = refused
         self._limits = limits
         self._tls: dict[str, Any] = {}
-        """The arguments with which asyncio sets up TLS. Empty without TLS."""
+        """The arguments with which asyncio sets up TLS. Empty without TLS, or if the protocol does its own, as
+        Raft's does."""
         if context is not None:
             seconds = limits.heard_ms / 1000
             self._tls = {"ssl": context, "ssl_handshake_timeout": seconds, "ssl_shutdown_timeout": seconds}
@@ -82,7 +84,8 @@ class Listener:
         self._unheard: dict[int, tuple[socket.socket, float, str]] = {}
         """The silent and the waiting connections: the socket, when it was accepted, and its source address."""
         self._heard: dict[int, tuple[socket.socket, float]] = {}
-        """The heard connections that have not authenticated: the socket, and when it entered that stage."""
+        """The heard connections that have not authenticated: the socket, and when it entered that stage. One that
+        was closed meanwhile stays here until its deadline."""
         self._waiting: dict[str, dict[int, None]] = {}
         """The waiting descriptors of each source address, the newest last. The first address is served next."""
         self._tokens = float(limits.burst)

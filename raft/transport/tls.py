@@ -21,7 +21,7 @@ SCHEME: Final = "oncekeeper://"
 RECORD_BYTES: Final = 16_384
 """The most plain text in one TLS record, and so the most that one read can return."""
 
-# The reasons for refusing a connection. There are no others, so that counters by reason stay few, whatever is sent.
+# The reasons for which TLS refuses a connection. The list is fixed, so that counters by reason stay few.
 PLAIN_TEXT: Final = "plain_text"
 NO_CERTIFICATE: Final = "no_certificate"
 UNKNOWN_ISSUER: Final = "unknown_issuer"

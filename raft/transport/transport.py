@@ -53,7 +53,7 @@ from oncekeeper.raft.transport.listener import TOO_SLOW, Listener, StrangerLimit
 __all__ = ["Address", "LinkTimings", "PeerLink", "Receiver", "Transport"]
 
 FAULT_PAUSE_S = 10.0
-"""How long dialling rests after an unexpected error, so that the log is not flooded."""
+"""How long to wait before dialling again after an unexpected error, so that the log is not flooded."""
 
 log = logging.getLogger(__name__)
 
@@ -135,6 +135,7 @@ class Transport:
     # --- sending ----------------------------------------------------------------------------------------------
 
     def send(self, name: str, message: Message) -> bool:
+        """Returns False if there is no link. After True, the message is still lost if the link breaks."""
         peer = self.peers.get(name)
         if peer is None or peer.connection is None:
             return False
@@ -174,7 +175,7 @@ class Transport:
         loop = asyncio.get_running_loop()
         host, port = cast(Address, peer.address)
         try:
-            # If the first packet is lost, the system itself would wait for minutes (PySyncObj sets no limit).
+            # If nothing answers the first packet, the system itself would wait for minutes.
             async with asyncio.timeout(self.timings.connect_ms / 1000):
                 _, protocol = await loop.create_connection(lambda: PeerConnection(self, peer), host, port)
         except (OSError, TimeoutError):
