@@ -18,8 +18,8 @@ CODES_MAX = 64
 
 
 def new_code(state: LedgerState, command: Enlist) -> WorkerCode:
-    """Returns the record for a code that the ledger does not have. Its rank grows with each new worker. From
-    version 8 of the ledger on, the caller replaces that rank (code_versions.py)."""
+    """Returns the record for a code that the ledger does not have. A later code gets a higher *rank*. From version
+    8 of the ledger on, the caller replaces that rank (code_versions.py)."""
     check_number("the length of handlers", len(command.handlers), 1, CODE_BYTES_MAX)
     if len({lease.code for lease in state.leases.values()}) >= CODES_MAX:
         reject(f"code: the live workers run {CODES_MAX} different versions, as many as there may be")
