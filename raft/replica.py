@@ -387,7 +387,8 @@ class Replica:
         if self._heard_list[0] > self.members[0]:
             lists.append(self._heard_list[1])
         known = {member.name: member for members in lists for member in members.all}
-        me = known.pop(config.node_id, None) or Member(config.node_id)
+        # A node that catches up applies older lists, which do not name it.
+        me = known.pop(config.node_id, None) or config.members.get(config.node_id) or Member(config.node_id)
         # Prefer the addresses in our configuration, which may be other routes to the nodes, such as a proxy.
         ways = {member.name: member.raft for member in config.members.all}
         transport.follow(

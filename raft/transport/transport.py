@@ -84,8 +84,8 @@ class Transport:
     """Whether ``stop`` was called."""
     _listener: Listener | None = field(default=None, init=False)
     """Accepts connections, and limits those that have not authenticated yet. None before the start."""
-    _tasks: list[asyncio.Task[None]] = field(factory=list, init=False)
-    """One for each peer that we dial. It dials again whenever the link is lost."""
+    _tasks: dict[str, asyncio.Task[None]] = field(factory=dict, init=False)
+    """One for each peer that we dial, by its name. It dials again whenever the link is lost."""
     _open: set[PeerConnection] = field(factory=set, init=False)
     """All open connections, also those that are still in their handshake."""
     _pinger: asyncio.TimerHandle | None = field(default=None, init=False)
@@ -110,13 +110,13 @@ class Transport:
         """Keeps links to exactly these nodes from now on. None in place of an address: that node dials us."""
         for name in self.peers.keys() - links.keys():
             peer = self.peers.pop(name)
-            if peer.connection is not None:
-                peer.connection.close()
+            if dialling := self._tasks.pop(name, None):
+                dialling.cancel()
+            for connection in [each for each in self._open if each.peer is peer]:  # also in their handshake
+                connection.close()
         for name, address in links.items():
-            if name in self.peers:
-                self.peers[name].address = address
-                continue
-            peer = self.peers[name] = PeerLink(name, address)
+            peer = self.peers.setdefault(name, PeerLink(name, address))
+            peer.address = address
             if self._pinger is not None:
                 self._dial_if_ours(peer)
 
@@ -124,13 +124,13 @@ class Transport:
         self.closed = True
         if self._pinger:
             self._pinger.cancel()
-        for task in self._tasks:
+        for task in self._tasks.values():
             task.cancel()
         if self._listener:
             self._listener.close()
         for connection in list(self._open):
             connection.close()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await asyncio.gather(*self._tasks.values(), return_exceptions=True)
 
     # --- sending ----------------------------------------------------------------------------------------------
 
@@ -155,13 +155,14 @@ class Transport:
     # --- dialling ---------------------------------------------------------------------------------------------
 
     def _dial_if_ours(self, peer: PeerLink) -> None:
-        if peer.address is not None:
-            self._tasks.append(asyncio.get_running_loop().create_task(self._keep_dialling(peer)))
+        dialling = self._tasks.get(peer.name)
+        if peer.address is not None and (dialling is None or dialling.done()):
+            self._tasks[peer.name] = asyncio.get_running_loop().create_task(self._keep_dialling(peer))
 
     async def _keep_dialling(self, peer: PeerLink) -> None:
         timings = self.timings
         retry_ms = timings.retry_ms_min
-        while not self.closed and self.peers.get(peer.name) is peer:
+        while not self.closed and peer.address is not None:
             if peer.connection is None:
                 connection = await self._dial(peer)
                 if connection is not None:

@@ -45,6 +45,37 @@ async def test_two_voters_make_one_link_and_messages_pass_both_ways_in_order():
         assert (one.strangers, other.strangers) == (0, 0)
 
 
+@pytest.mark.parametrize("dials_at_first", [False, True])
+async def test_a_node_begins_to_dial_when_it_learns_that_this_is_its_part(dials_at_first):
+    ports = two()
+    one, _ = make("n1", ports)
+    other, _ = make("n2", ports)
+    if not dials_at_first:
+        other.follow({"n1": None})
+    async with running(other):
+        other.follow({"n1": None})
+        await asyncio.sleep(0)
+        async with running(one):
+            other.follow({"n1": ("127.0.0.1", ports["n1"])})
+            await eventually_async("the link is up", lambda: one.has_room("n2") and other.has_room("n1"))
+
+
+async def test_a_node_that_is_removed_during_its_handshake_gets_no_link(monkeypatch):
+    ports = two()
+    one, ear = make("n1", ports)
+    other, _ = make("n2", ports)
+    prove = other.proof
+
+    def removed_first(*arguments):
+        one.follow({})
+        return prove(*arguments)
+
+    monkeypatch.setattr(other, "proof", removed_first)
+    async with running(one, other):
+        await eventually_async("it is refused, or linked", lambda: one.strangers or ear.events)
+        assert ear.events == []
+
+
 async def test_a_link_that_breaks_is_reported_on_both_sides_and_made_again():
     async with linked() as (one, ear_one, _, ear_other):
         connection = one.peers["n2"].connection
