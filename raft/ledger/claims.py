@@ -201,7 +201,9 @@ def _grant_within(
         if command.needs_permit and state.version >= VALUES_SINCE:
             state.values.started(ids, state.index, command.start_within_ms)
         if command.scopes and state.version >= 2:
-            state.limits.charge(ids, granted, command.scopes, state.index, command.start_within_ms)
+            state.limits.charge(
+                ids, granted, command.scopes, state.index, command.start_within_ms, state.version
+            )
             budget.left -= granted
             budget.granted += granted
     if refused:

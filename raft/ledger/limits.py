@@ -45,6 +45,8 @@ from oncekeeper.raft.ledger.limit_queue import Scopes as Scopes
 
 LIMIT_QUEUE_SINCE = 6
 """From this version of the ledger on, the refused sessions of all scopes wait in one limit queue."""
+LONGEST_START_SINCE = 8
+"""From this version on, the claims of one entry count for a rate as long as the one that may start last."""
 SLICES = 50
 """A window has this many slices of time. To save memory, the grants of one slice are kept as one, with the time of
 the last."""
@@ -243,7 +245,7 @@ class LimitTable:
 
     # --- changes ----------------------------------------------------------------------------------------------
 
-    def charge(self, ids: Ids, count: int, scopes: Scopes, fence: int, within_ms: int) -> None:
+    def charge(self, ids: Ids, count: int, scopes: Scopes, fence: int, within_ms: int, version: int) -> None:
         """Counts ids granted by the entry ``fence``. They start up to ``within_ms`` after the claim was sent."""
         self.charged.set(ids, scopes)
         for scope in scopes:
@@ -252,9 +254,13 @@ class LimitTable:
             limit = self.by_scope.get(scope)
             if limit is None or not limit.starts:
                 continue
-            # The ledger may grant a claim in several parts. Count them as one grant.
-            before = usage.grants.pop().count if usage.grants and usage.grants[-1].fence == fence else 0
-            usage.grants.append(Grants(fence, fence, before + count, within_ms=within_ms))
+            # An entry may grant several claims, and each in several parts. Count them as one grant.
+            grant = Grants(fence, fence, count, within_ms=within_ms)
+            if usage.grants and usage.grants[-1].fence == fence:
+                before = usage.grants.pop()
+                longest_ms = max(within_ms, before.within_ms) if version >= LONGEST_START_SINCE else within_ms
+                grant = Grants(fence, fence, before.count + count, within_ms=longest_ms)
+            usage.grants.append(grant)
 
     def refused(self, ticket: LimitTicket, got: int, version: int) -> None:
         """Gives this ticket to a session that got fewer tasks than it asked for. If it ``got`` some, it has had its

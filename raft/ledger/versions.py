@@ -112,6 +112,7 @@ programs that know only version 2 would count other majorities (raft/messages.py
    The ledger's clock catches up after a time in which no diskless node ran (raft/ledger/standstills.py).
    The ledger remembers a task's first lost attempt, so ``on_dead`` is told once (raft/ledger/lost_fences.py).
    A remote worker may name more queues (``MANY_QUEUES_SINCE``).
+   A rate counts the slowest of several claims in one entry (``LONGEST_START_SINCE``).
    A cancel can let the present attempt end, and a workflow's retry can reopen the closed letter of its step."""
 
 NEW_COMMANDS: Final[Mapping[type, int]] = {

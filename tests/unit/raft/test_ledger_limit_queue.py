@@ -95,3 +95,22 @@ def test_a_snapshot_keeps_the_line() -> None:
     restored.restore(it.driver.ledger.snapshot())
     assert [place.waiter.session for place in restored.limits.queue.tickets] == [3, 2]
     assert restored.digest() == it.driver.ledger.digest()
+
+
+def test_a_rate_counts_the_slowest_of_the_claims_of_one_entry() -> None:
+    driver = Driver()
+    session = driver.join(timeout_ms=600_000)
+    driver.allocate(100)
+    driver.raise_version(NEWEST)
+    driver.do(PutLimit(QUEUE, Limit(3, 60_000)))
+
+    def claim(first: int, count: int, within_ms: int) -> Claim:
+        return Claim(session, run_of(first, count), 0, (QUEUE,), driver.ledger.limits.revision, within_ms)
+
+    driver.apply(claim(1, 2, 5_000), claim(3, 1, 100))
+    for _ in range(64):
+        driver.pass_ms(1_000)
+    assert driver.outcomes(claim(4, 3, 100)) == [(3, Outcome.LIMITED)]  # two may have started 59 s ago
+    for _ in range(4):
+        driver.pass_ms(1_000)
+    assert driver.outcomes(claim(4, 3, 100)) == [(3, Outcome.GRANTED)]
