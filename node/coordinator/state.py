@@ -124,7 +124,7 @@ class CoordinatorState:
         self.line_cache = ValueCache(settings.values, ledger, self.bodies, self.lines)
         """Decides which lines stay in memory, and whether each asks for a permit or loads tasks from the store."""
         self.line_loads = ValueLoads(
-            settings.values, ledger, self.partitions, self.delays, self.lines, self.line_cache
+            settings.values, self.partitions, self.delays, self.lines, self.line_cache
         )
         """Loads lines from the store."""
         self.permit_watch = ValueHolders(settings.values, ledger, self.lanes, self.lines, self.delays)

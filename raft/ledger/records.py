@@ -110,7 +110,7 @@ class NodeCode(msgspec.Struct, frozen=True, array_like=True):
     """A version of an application that nodes have declared. Version 8."""
 
     app: str
-    """The application's name."""
+    """A digest of the names of the node's applications."""
     handlers: bytes
     """The encoded list of its handlers. The ledger only stores it for the nodes."""
     rank: int  # as in WorkerCode

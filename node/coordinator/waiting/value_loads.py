@@ -32,7 +32,6 @@ from oncekeeper.log.delay_port import (
     range_start_of,
     tag_of,
 )
-from oncekeeper.node.coordinator.base.messages import LedgerReads
 from oncekeeper.node.coordinator.base.partitions import Partitions
 from oncekeeper.node.coordinator.base.settings import ValueSettings
 from oncekeeper.node.coordinator.base.slices import TaskSlice
@@ -60,7 +59,6 @@ time, because other handlers may share the range."""
 @define(eq=False, slots=False)
 class ValueLoads:
     _settings: ValueSettings
-    _ledger: LedgerReads
     _partitions: Partitions  # the partitions that this node owns, and how far it has read each
     _store: Delays  # knows which tasks this node has in memory, and can make a row of the store due at once
     _lines: ValueLines  # all lines in memory, with the lists of those that need a load
