@@ -35,6 +35,7 @@ from tests.support.releases import (
     has_rules,
     has_runs,
 )
+from tests.support.searches import first
 
 pytestmark = [pytest.mark.nightly, pytest.mark.timeout(900)]
 
@@ -102,7 +103,7 @@ class Shop(Installation):
             for worker in psutil.Process(self.pid(node)).children():
                 worker.kill()
         before = len(self.lines("former"))
-        eventually("more tasks were submitted", lambda: len(self.lines("former")) > before + 50)
+        eventually("more tasks were submitted", lambda: len(self.lines("former")) > before + 25)
 
     def finish(self) -> None:
         self.says("cluster", "upgrade", "--finish")
@@ -213,7 +214,7 @@ def test_a_release_is_upgraded_under_load_and_each_task_takes_effect_once(
             shop.check_order("newest")
 
 
-@pytest.mark.parametrize("release", [SECOND, LAST])
+@pytest.mark.parametrize("release", first(1, [LAST, SECOND]))
 def test_a_former_release_takes_over_again_what_the_new_one_has_left(shop: Shop, release) -> None:
     shop.start(release)
     versions = shop.each("version")

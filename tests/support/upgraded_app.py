@@ -5,6 +5,7 @@ file NAME.stop exists. It uses the features that the release has which made the 
 
 from __future__ import annotations
 
+import inspect
 import itertools
 import os
 import sys
@@ -17,13 +18,17 @@ import oncekeeper
 from oncekeeper import App, current_task
 
 HERE = Path(__file__).parent
+ROUND_S = 3
+"""The pace of the load. A restart of a node takes longer, so tasks of each kind come during each."""
 HAS_ALL = not (HERE / "first-release").exists()
 URGENT = {"priority": 5} if hasattr(oncekeeper, "TaskInfo") else {}  # nodes of every release must run these
 ENDLESS = {"ttr": "none"} if hasattr(App, "thread_stop") else {}  # new workers tell it to old nodes, too
+# A task that has raised counts as running for so long, and each restart of a node waits for it.
+SOON_ABSENT = {"absent_after": 2} if "absent_after" in inspect.signature(App).parameters else {}
 ORDERED = {"per": "account", "ordered": True} if (HERE / "with-order").exists() else {}
 HAS_RUNS = (HERE / "with-runs").exists()
 engine = create_engine(f"sqlite:///{HERE / 'shop.db'}", connect_args={"timeout": 60})
-app = App("shop", **({"outbox": engine} if HAS_ALL else {}), **ENDLESS)
+app = App("shop", **({"outbox": engine} if HAS_ALL else {}), **ENDLESS, **SOON_ABSENT)
 
 
 def note(file: str, *lines: str) -> None:
@@ -131,6 +136,6 @@ if __name__ == "__main__":
     program = sys.argv[1]
     for round_ in itertools.count():
         note(f"{program}.txt", *submit_round(f"{program}-{round_}"))
+        time.sleep(ROUND_S)
         if (HERE / f"{program}.stop").exists():
             break
-        time.sleep(1)  # the pace of the load
