@@ -9,12 +9,13 @@ import time
 from collections import Counter
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from typing import Any
 
 from running import CELERY_ON_OURS, CELERYS_WORKER, OURS, STALL_S, Run, Setup
 from servers import POSTGRES
 from tasks import CHAIN_STEPS, REDELIVER_S, STEPS
 
-from oncekeeper import Client
+from oncekeeper import Client, Refused
 
 URGENT, URGENT_PER_S = 100, 20
 
@@ -207,9 +208,7 @@ def _rule_until_idle(run: Run) -> tuple[int, int]:
             if row["held"]:
                 number, place = client.handle(row["id"]).info().arguments["args"]
                 has_run = any(each == number * STEPS + place for each, _, _ in run.effects())
-                verdict = "--executed" if has_run else "--not-executed"
-                run.oncekeeper("suspect", "rule", row["id"], verdict, "--reason", "looked it up")
-                rulings += 1
+                rulings += _rule(client, row, "executed" if has_run else "not_executed")
         status = client.request("GET", "/v1/status")
         counts = status["tasks"]
         left = sum(counts[state] for state in ("waiting", "delayed", "running", "suspect", "dead"))
@@ -218,6 +217,18 @@ def _rule_until_idle(run: Run) -> tuple[int, int]:
         elif (status["idle"] and not left) or time.monotonic() - moved > STALL_S:
             return rulings, left
         time.sleep(1)
+
+
+def _rule(client: Client, row: dict[str, Any], verdict: str) -> bool:
+    """Returns False if the doubt has ended since it was listed. A node that comes back late may still testify."""
+    ruling = {"ids": [row["id"]], "fences": [row["fence"]], "verdict": verdict, "reason": "looked it up"}
+    try:
+        client.request("POST", "/v1/suspects/rule", json=ruling)
+    except Refused as error:
+        if error.status != 409:
+            raise
+        return False
+    return True
 
 
 Measure = Callable[[Run], dict[str, float]]
