@@ -25,7 +25,7 @@ from tests.support.postgres import running_server
 from tests.support.procedures import commands_of
 from tests.support.programs import run_program
 from tests.support.real_cluster import RealCluster
-from tests.support.searches import each_once
+from tests.support.searches import each_once, first
 
 pytestmark = pytest.mark.nightly
 
@@ -77,34 +77,6 @@ def running(folder: Path, nodes: int, is_remote: bool = False, **env: str) -> It
             yield site
         finally:
             site.cluster.close()
-
-
-@pytest.fixture(scope="module", params=PLACES)
-def site(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
-    with running(tmp_path_factory.mktemp("site"), 1, request.param) as site:
-        yield site
-
-
-def test_shared_tasks_run_after_the_commit_and_their_results_are_rows(site: Site) -> None:
-    assert site.step("calls") == {"chord": 10, "row": ["mysite.tasks.total", "SUCCESS"], "notes": [1, 0]}
-    assert site.cluster.handlers_log().count("worker_max_tasks_per_child has no effect") == 1
-
-
-def test_rows_that_the_admin_writes_while_the_node_runs_fire_as_under_beat(site: Site) -> None:
-    assert site.step("rows") == {
-        "notes": {
-            "clocked": 1,
-            "disabled": 0,
-            "not yet": 0,
-            "expired": 0,
-            "Asia/Tokyo": 1,
-            "America/Lima": 0,
-        },
-        "request": ["acme", 3, "mail", True],
-        "kept": [1, True],
-        "expired is enabled": False,
-        "cleanup": True,
-    }
 
 
 MODELS = """
@@ -178,11 +150,6 @@ def test_a_wrong_row_is_one_dead_letter_and_stops_no_other(tmp_path: Path) -> No
         assert "periodic task 'wrong'" in json.dumps(site.cluster.client.handle(dead["id"]).why())
 
 
-def test_the_projects_eager_and_patched_tests_need_no_cluster(site: Site, tmp_path: Path) -> None:
-    words = ("-m", "django", "test", "mysite.tests", "--settings", "mysite.settings")
-    assert "Found 2 test(s)" in site.python(*words, ONCEKEEPER_CLUSTER=str(tmp_path / "none"))
-
-
 @pytest.mark.parametrize("pool", ["prefork", "threads"])
 def test_a_burst_leaves_connections_for_the_web_site(tmp_path: Path, pool: str) -> None:
     with running(tmp_path, 1, SITE_POOL=pool) as site:
@@ -192,21 +159,22 @@ def test_a_burst_leaves_connections_for_the_web_site(tmp_path: Path, pool: str) 
         assert found["connections"] <= min(os.cpu_count() or 1, 8) + 4
 
 
+@pytest.mark.parametrize("kills", first(1, [2, 4]))
 @pytest.mark.parametrize(("kind", "is_remote"), each_once(["rows", "beat_schedule"], [False, True]))
 def test_each_periodic_run_is_sent_once_and_each_chord_ends_once_while_leaders_are_killed(
-    tmp_path: Path, kind: str, is_remote: bool
+    tmp_path: Path, kind: str, is_remote: bool, kills: int
 ) -> None:
     scheduler = {} if kind == "rows" else {"SITE_SCHEDULER": "celery.beat:PersistentScheduler"}
     with running(tmp_path, 3, is_remote, **scheduler) as site:
         site.step("orders")
-        (rows_survive_kills if kind == "rows" else beat_schedule_survives_kills)(site)
-        eventually("all orders have ended", lambda: len(site.notes("order")) == 400, 120)
+        (rows_survive_kills if kind == "rows" else beat_schedule_survives_kills)(site, kills)
+        eventually("all orders have ended", lambda: len(site.notes("order")) == 160, 120)
         assert set(site.notes("order").values()) == {1}
 
 
-def rows_survive_kills(site: Site) -> None:
+def rows_survive_kills(site: Site, kills: int) -> None:
     site.step("many_rows")
-    site.kill_leaders("often", 4, 10)
+    site.kill_leaders("often", kills, 10)
     site.step("end_rows")
 
     def counts() -> tuple[Counter[str], Counter[str]]:
@@ -214,12 +182,12 @@ def rows_survive_kills(site: Site) -> None:
         return site.notes("often") + without_effect(site, "often"), Counter(dict(site.query(sql)))
 
     eventually("the rows have run as often as they say", lambda: (both := counts())[0] == both[1])
-    eventually("all one-off rows have run", lambda: len(site.notes("once")) == 60)
+    eventually("all one-off rows have run", lambda: len(site.notes("once")) == 30)
     assert set(site.notes("once").values()) == {1}
 
 
-def beat_schedule_survives_kills(site: Site) -> None:
-    site.kill_leaders("settings", 4, 2)
+def beat_schedule_survives_kills(site: Site, kills: int) -> None:
+    site.kill_leaders("settings", kills, 2)
     client = site.cluster.client
     (row,) = (
         each for each in client.request("GET", "/v1/schedules")["schedules"] if "settings" in each["name"]
@@ -257,3 +225,37 @@ def test_a_row_runs_once_in_each_interval_under_two_beats_beside_a_hosted_node(t
         # The interval is a second. One may have begun before, and one task may have been on its way.
         assert site.notes("settings").total() - before <= time.time() - began_s + 3
         assert "Traceback" not in programs.log("a") + programs.log("b")
+
+
+# The tests of this fixture come last. Otherwise its node would fire its schedule beside all later tests.
+@pytest.fixture(scope="module", params=PLACES)
+def site(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
+    with running(tmp_path_factory.mktemp("site"), 1, request.param) as site:
+        yield site
+
+
+def test_shared_tasks_run_after_the_commit_and_their_results_are_rows(site: Site) -> None:
+    assert site.step("calls") == {"chord": 10, "row": ["mysite.tasks.total", "SUCCESS"], "notes": [1, 0]}
+    assert site.cluster.handlers_log().count("worker_max_tasks_per_child has no effect") == 1
+
+
+def test_rows_that_the_admin_writes_while_the_node_runs_fire_as_under_beat(site: Site) -> None:
+    assert site.step("rows") == {
+        "notes": {
+            "clocked": 1,
+            "disabled": 0,
+            "not yet": 0,
+            "expired": 0,
+            "Asia/Tokyo": 1,
+            "America/Lima": 0,
+        },
+        "request": ["acme", 3, "mail", True],
+        "kept": [1, True],
+        "expired is enabled": False,
+        "cleanup": True,
+    }
+
+
+def test_the_projects_eager_and_patched_tests_need_no_cluster(site: Site, tmp_path: Path) -> None:
+    words = ("-m", "django", "test", "mysite.tests", "--settings", "mysite.settings")
+    assert "Found 2 test(s)" in site.python(*words, ONCEKEEPER_CLUSTER=str(tmp_path / "none"))

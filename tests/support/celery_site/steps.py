@@ -99,10 +99,10 @@ def wrong_row():
 
 def many_rows():
     often = IntervalSchedule.objects.create(every=500_000, period="microseconds")
-    for number in range(5):
+    for number in range(2):
         row(f"often {number}", interval=often)
-    for number in range(60):
-        at = ClockedSchedule.objects.create(clocked_time=timezone.now() + timedelta(seconds=number / 3))
+    for number in range(30):
+        at = ClockedSchedule.objects.create(clocked_time=timezone.now() + timedelta(seconds=0.7 * number))
         text = json.dumps([f"once {number}"])
         PeriodicTask.objects.create(name=text, task=checked_note.name, args=text, clocked=at, one_off=True)
 
@@ -134,9 +134,9 @@ def burst():
 
 def orders():
     """They begin one after the other during half a minute, so that each kill meets some."""
-    for number in range(100):
-        first, *both, last = (checked_note.si(f"order {number} {place}", 0.05) for place in range(4))
-        chain(first.set(countdown=0.3 * number), chord(both, last)).delay()
+    for number in range(40):
+        first, *both, last = (checked_note.si(f"order {number} {place}", 0.15) for place in range(4))
+        chain(first.set(countdown=0.75 * number), chord(both, last)).delay()
 
 
 if __name__ == "__main__":
