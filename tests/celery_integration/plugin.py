@@ -22,9 +22,9 @@ def pytest_ignore_collect(collection_path):
 def pytest_collection_modifyitems(items):
     part, parts = map(int, os.environ["ONCE_TEST_PART"].split("/"))
     left_out = set(json.loads(Path(os.environ["ONCE_TEST_LEFT_OUT"]).read_text()))
-    items[:] = [each for each in items if each.name not in NOT_RUN and each.nodeid not in left_out][
-        part::parts
-    ]
+    # Divide before leaving out, so that Redis gets the same part as the side whose tests it tries again.
+    of_part = [each for each in items if each.name not in NOT_RUN][part::parts]
+    items[:] = [each for each in of_part if each.nodeid not in left_out]
 
 
 def pytest_runtest_logreport(report):

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from oncekeeper.chaos.harness.set_ups import SetUp
 from oncekeeper.chaos.scenarios.catalog import CATALOG
-from tests.nightly.searches import ON_DATABASE
+from tests.nightly.searches import CELERY_TESTS, ON_DATABASE
 
 ROOT = Path(__file__).resolve().parents[2]
 FAILED_BEFORE = ROOT / "tests" / "nightly" / "failed_before.txt"
@@ -17,8 +17,8 @@ NIGHTLY = "nightly and not search"
 FILES_ON_ONE_BROKER = 4
 ONLY_COMPUTE = "tests/property/", "tests/chaos/test_simulation.py", "tests/chaos/test_generations.py"
 """These may wait long for a processor, and no clock matters to them. So they have no time limit."""
-ALONE = ("celery-tests",)
-"""It starts five workers of its own, and Celery's tests have time limits that a busy machine misses."""
+ALONE = ("celery-tests", "celery-hosted")
+"""They start several workers of their own, and Celery's tests have time limits that a busy machine misses."""
 ON_OLDEST_KAFKA = "group opening rights rights_contract rights_delayed"
 ON_OTHER_POSTGRES = (
     f"{PYTEST} -m 'not search' -k 'not direct' tests/contract/test_log_postgresql.py "
@@ -82,7 +82,9 @@ def all_parts(files: list[str]) -> dict[str, str]:
         "newest-postgres": (
             f'ONCEKEEPER_TESTS_AS_GUEST=1 ONCEKEEPER_POSTGRES="$(tools/get-postgres 18)" {ON_OTHER_POSTGRES}'
         ),
-        "celery-tests": "make celery-tests",
+        "celery-tests": f"{CELERY_TESTS} --side oncekeeper",
+        # The tests of the canvas once more. `make search` plays the other parts, which a busy machine passes, too.
+        "celery-hosted": f'{CELERY_TESTS} --side hosted --part 0 --part 1 --reports "$NIGHTLY/celery-hosted"',
         **faults(),
     }
     parts |= of_tests(files)

@@ -20,6 +20,7 @@ _SIMULATIONS = {
 }
 _APPLICATIONS = "python -m tests.applications --seed {seed} --searches 300"
 ON_DATABASE = 'ONCEKEEPER_POSTGRES="$(tools/get-postgres)" ONCEKEEPER_PGBOUNCER="$(tools/get-pgbouncer)"'
+CELERY_TESTS = "python -m tests.celery_integration"
 
 _CHAOS = f'{ON_DATABASE} oncekeeper chaos run --seed {{seed}} --report "$NIGHTLY/chaos-{{seed}}-$(date +%s)"'
 _FOLDERS = {
@@ -44,6 +45,11 @@ SEARCHES = {
         "python -m tests.applications --seed {seed} --apps 50 --log kafka --by-addresses --world kills"
     ),
     "celery-drawn": "python -m tests.celery_differential --seed {seed} --seeds 10",
+    # Parts 2 to 4 of five. `make nightly` runs the others.
+    "celery-hosted": (
+        f"{CELERY_TESTS} --side hosted --part $((2 + {{seed}} / {SEEDS_OF_A_ROUND} % 3)) "
+        '--reports "$NIGHTLY/celery-hosted-{seed}"'
+    ),
     "faults/raft": f"{_CHAOS} smoke",
     "faults/postgresql": f"{_CHAOS} all --on postgresql",
     "faults/churn": f"{_CHAOS} containers-churn --on limited --duration 10m",
