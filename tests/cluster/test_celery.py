@@ -37,6 +37,19 @@ def shop(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactor
         running.app.backend.result_consumer.cancel_for = lambda _: None
 
 
+def is_for_search(test: Any, shop: bool | None = None, **_: object) -> bool:
+    """`make nightly` runs a nightly test of the shared shop in one place. ``shop``: whether that is remote."""
+    on_remote_worker = (
+        test_an_account_keeps_its_order_through_crashes_requeues_chords_and_other_tasks,
+        test_a_check_of_one_line_decides_and_the_chain_goes_on,
+        test_a_retry_and_an_errback_are_sent_once_if_the_worker_dies_at_the_end,
+        test_a_task_that_ignores_terminate_is_killed,
+        test_a_program_with_addresses_and_a_submitters_token_sends_revokes_and_pings,
+    )
+    is_nightly = any(mark.name == "nightly" for mark in getattr(test, "pytestmark", ()))
+    return is_nightly and shop is not None and shop != (test in on_remote_worker)
+
+
 def task_of(shop: Shop, result: Any, state: str) -> TaskInfo:
     """Waits for the task with Celery's id in this state."""
 

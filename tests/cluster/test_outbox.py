@@ -13,8 +13,9 @@ from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.node.cluster.directory import open_cluster
 from oncekeeper.node.cluster.locks import signal_holder
 from tests.support.cli_shop import oncekeeper
-from tests.support.places import both_places, cluster_up, imported_app
+from tests.support.places import cluster_up, imported_app
 from tests.support.postgres import running_postgres
+from tests.support.searches import first
 
 APP = """
 import os
@@ -69,7 +70,7 @@ def ids(database: sa.Engine, table: str) -> list[int]:
         return list(connection.execute(sa.text(f"SELECT order_id FROM {table} ORDER BY order_id")).scalars())
 
 
-@both_places
+@pytest.mark.parametrize("is_remote", first(1, [True, False]), ids=["remote", "nodes"])
 @pytest.mark.nightly  # tests/cluster/test_example_shop.py also submits in transactions, and kills nodes
 def test_each_order_that_was_committed_is_charged_once_and_gets_one_receipt(
     database: sa.Engine, tmp_path: Path, is_remote: bool

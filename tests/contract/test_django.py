@@ -16,6 +16,7 @@ from oncekeeper.node.cluster.directory import create
 from oncekeeper.node.cluster.first_use import open_log
 from tests.support.django_project import DjangoProject, new_postgres, sqlite_in
 from tests.support.postgres import running_server
+from tests.support.searches import first
 
 NIGHTLY = pytest.mark.nightly
 PYTEST = ("-m", "pytest", "-q", "-p", "no:cacheprovider", "--ds", "mysite.settings")
@@ -72,7 +73,7 @@ def real_data(project: DjangoProject) -> object:
     ("runner", "kind"),
     [
         ("django", "sqlite"),
-        pytest.param("parallel", "postgresql", marks=NIGHTLY),
+        pytest.param("parallel", "postgresql", marks=[NIGHTLY, pytest.mark.search]),
         pytest.param("pytest", "sqlite", marks=NIGHTLY),
         pytest.param("django", "pool", marks=NIGHTLY),
         pytest.param("parallel", "sqlite", marks=NIGHTLY),
@@ -120,7 +121,7 @@ def test_the_cluster_in_memory_leaves_a_real_outbox_alone_that_a_url_names(tmp_p
 
 
 @NIGHTLY
-@pytest.mark.parametrize("kind", ["sqlite", "postgresql"])
+@pytest.mark.parametrize("kind", first(1, ["postgresql", "sqlite"]))
 def test_a_marked_handler_takes_effect_once_wherever_it_is_killed(
     kind: str, request: pytest.FixtureRequest, tmp_path: Path
 ) -> None:
