@@ -27,7 +27,7 @@ from oncekeeper.node.coordinator.base import messages as m
 from oncekeeper.node.coordinator.base.pasts import by_past
 from oncekeeper.node.coordinator.base.settlements import Closing
 from oncekeeper.node.coordinator.base.slices import SliceState, TaskSlice, gather_ids, is_keyed, share_out
-from oncekeeper.node.coordinator.dead_letters import NEVER_GIVEN_OUT
+from oncekeeper.node.coordinator.dead_letters import NEVER_GIVEN_OUT, tells_of_recent_death
 from oncekeeper.node.coordinator.dispatcher import Dispatcher
 from oncekeeper.node.coordinator.graces import grace_ms_of
 from oncekeeper.node.coordinator.in_flight import Claiming, Ticket
@@ -371,6 +371,8 @@ class Claimer:
             return False
         before_ms = self._state.wall_ms - expires_ms
         if not 0 < expires_from_ms(piece) < before_ms:
+            return False
+        if tells_of_recent_death(piece.batch, self._ledger, expires_ms):
             return False
         # If a newer task was merged into this one, this one must still run, because the newer one has not expired.
         # A task into which others were merged is alone in its piece, so the first id is enough.

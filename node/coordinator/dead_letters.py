@@ -184,14 +184,25 @@ def notices(
 
 def is_false_alarm(batch: TaskBatch, ledger: m.LedgerReads) -> bool:
     """Whether this is the notice of a dead letter, and its task was executed or cancelled instead."""
-    if not (batch.if_fails and batch.submitted_by == "the cluster"):
-        return False
-    if not any(key.startswith(_DEAD_KEY) for key in batch.keys):
+    if not _is_waiting_notice(batch):
         return False
     if (rule := parse_rule(batch.per)) is not None and rule.merges:
         return False  # it may run in place of the notice of a real dead letter
     tasks = map(ledger.describe, batch.after)
     return all(task.state in ("executed", "cancelled") and task.why != "closed" for task in tasks)
+
+
+def tells_of_recent_death(batch: TaskBatch, ledger: m.LedgerReads, span_ms: int) -> bool:
+    """Whether this is the notice of a task that has become a dead letter within this time. The notice itself may
+    be much older, if the task was in doubt in between."""
+    tasks = map(ledger.describe, batch.after if _is_waiting_notice(batch) else ())
+    return any(task.state == "dead" and ledger.now_ms - task.since_ms < span_ms for task in tasks)
+
+
+def _is_waiting_notice(batch: TaskBatch) -> bool:
+    if not (batch.if_fails and batch.submitted_by == "the cluster"):
+        return False
+    return any(key.startswith(_DEAD_KEY) for key in batch.keys)
 
 
 def _left_to_runs(piece: TaskSlice, handlers: Mapping[str, HandlerInfo]) -> set[int]:

@@ -7,6 +7,7 @@ import pytest
 
 from oncekeeper.dedup.ids import ids_of, keyed_id
 from oncekeeper.dedup.value_rules import ValueRule
+from oncekeeper.log.defaults import LogDefaults
 from oncekeeper.message.wire import decode_task
 from oncekeeper.node.leader.task_requeuer import append_again
 from oncekeeper.raft.ledger.commands import Cancel, Leave, Revive, Rule, Verdict
@@ -156,3 +157,14 @@ def test_each_dead_letter_is_told_once_whatever_dies(seed):
         shop.log.append([decode_task(task.message) for task in shop.log.find_parked(in_doubt)])
         shop.read()
     assert (shop.told(), shop.ledger.counts().dead) == (100, 100)
+
+
+def test_the_expiry_of_a_notice_counts_from_when_its_task_became_a_dead_letter(monkeypatch):
+    monkeypatch.setattr(FakeNode, "costs", LogDefaults.costs)  # as on Kafka, the second notice is skipped
+    shop = Shop("hold")
+    shop.handlers["app.on_dead"] = msgspec.structs.replace(handler("app.on_dead"), expires_ms=3_600_000)
+    shop.fail_and_lose_the_node()
+    shop.wait_for_a_person()
+    shop.wall_ahead_ms += 7_200_000
+    shop.free(Rule(shop.ids, Verdict.NOT_EXECUTED, "ann", "it has failed"))
+    assert (shop.told(), shop.ledger.counts().dead) == (1, 1)
