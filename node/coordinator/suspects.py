@@ -151,8 +151,8 @@ class Suspects:
     """A check may need to know how far back the lost attempt can lie (``Work.claimed_ms``). The time of the claim
     is unknown, but it came after the first submit of each of its tasks. A log like Kafka also stores repeated
     submits of an idempotency key, which may be later than the claim. So for each fence, this is the earliest submit
-    time among its tasks that this node has read (wall clock). That is early enough if any of them is a first
-    submit."""
+    time among its tasks that this node has read (wall clock), without those that may be repeats. Without any, the
+    check assumes that the attempt may be of any age."""
     returned: Mailbox[TaskSlice] = field(factory=Mailbox, init=False)
     """The pieces that are not suspects of that claim any more. The caller empties this list and the next three, and
     acts on them."""
@@ -168,8 +168,9 @@ class Suspects:
         piece.enter(SliceState.IN_DOUBT)
         if not (self._undecided or self._rulings):
             self._submitted_ms.clear()
-        submitted_ms = piece.batch.submitted_ms
-        self._submitted_ms[fence] = min(submitted_ms, self._submitted_ms.get(fence, submitted_ms))
+        if not piece.may_be_repeat:
+            submitted_ms = piece.batch.submitted_ms
+            self._submitted_ms[fence] = min(submitted_ms, self._submitted_ms.get(fence, submitted_ms))
         self._wait(_Doubt(piece, fence, 1, now_ms, now_ms), now_ms)
 
     def _wait(self, doubt: _Doubt, look_ms: int) -> None:

@@ -166,6 +166,8 @@ class TaskSlice(msgspec.Struct, eq=False):
     piece has False."""
     _fingerprints: Sequence[bytes] = ()
     """A cache of ``fingerprints``."""
+    may_be_repeat: bool = False
+    """Whether the log has an earlier copy of the tasks. Then this one may have been submitted after their claim."""
 
     def enter(self, state: SliceState) -> None:
         if self.checks_moves and state not in MOVES[self.state]:
@@ -268,6 +270,7 @@ class TaskSlice(msgspec.Struct, eq=False):
         part.is_sure = self.is_sure
         part.is_apart = self.is_apart
         part.seat = self.seat
+        part.may_be_repeat = self.may_be_repeat
         part._fingerprints = self._fingerprints[at : at + count]
         return part
 

@@ -254,6 +254,7 @@ class SecondCopies:
         on."""
         if (firsts := self._unconfirmed.pop(piece, None)) is None:
             return ((piece, Fate.GOES_ON),)
+        piece.may_be_repeat = True
         fates = []
         for task_id, fingerprint in zip(piece.ids, fingerprints_of(piece.batch, piece.bodies), strict=True):
             likeness = compared(firsts.get(task_id), fingerprint)

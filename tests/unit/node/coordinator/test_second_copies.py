@@ -330,3 +330,30 @@ def test_a_worker_is_told_no_later_time_than_that_of_the_claim(monkeypatch: pyte
         world.pass_time(1_000)
         work(world)
     assert {(each.mode, each.claimed_ms) for each in told} == {(Mode.CHECK, submitted_ms)}
+
+
+def test_nor_is_it_told_the_time_of_a_repeat_while_the_first_submit_is_in_the_store(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    world = started()
+    told = []
+    monkeypatch.setattr(FakeNode, "work_one", lambda node, *_: told.append(node.works.popleft()[0]))
+    submitted_ms = world.wall_ms
+    submit(world, "a", due_ms=(due_ms := world.wall_ms + DAY_MS))
+    work(world)
+    work(world, DAY_MS)
+    assert told.pop().mode is Mode.RUN
+    world.nodes["n1"].kill()
+    world.wall_ahead_ms += DAY_MS
+    submit(world, "a", due_ms=due_ms)
+    perform = FakeNode.perform
+    monkeypatch.setattr(  # the store is slow to bring back the first submit
+        FakeNode, "perform", lambda node, effect: isinstance(effect, m.FetchDue) or perform(node, effect)
+    )
+    world.start("n2")
+    for _ in range(10):
+        world.pass_time(1_000)
+        work(world)
+    (check,) = told
+    assert check.mode is Mode.CHECK
+    assert check.claimed_ms <= submitted_ms
