@@ -30,6 +30,11 @@ class Advice(NamedTuple):
 
 CAUSES: Final = {
     "log": Advice("The task log cannot be reached", "Tasks wait until it is back."),
+    "missing": Advice(
+        "The task log has lost tasks that are in doubt, or wait for another attempt",
+        "It was restored, or a replica that was behind took over. Submit them again with their keys. Otherwise "
+        "resolve those that `oncekeeper in-doubt list` shows, and cancel the rest.",
+    ),
     "no_owner": Advice(
         "No node reads some partitions of the task log",
         "Their tasks wait. Look at the members of the nodes' consumer group: stop any other program that has "
@@ -119,6 +124,7 @@ CAUSES: Final = {
     "dead": Advice("Tasks wait for a dead letter", "Retry it, or cancel them."),
 }
 """The most harmful first."""
+NOT_IN_LOG: Final = "the task log does not have this task any more"
 WAY_OUT = "Start the nodes that are down; if most are lost for good, run `oncekeeper cluster recover`"
 """What a person can do if no task moves, because there is no majority."""
 NO_LEDGER = "Containers are starting, or cannot use the ledger in the database. Their output says which"
@@ -127,8 +133,8 @@ SILENT_CONTAINER = "A container that was killed or paused leaves the cluster by 
 OF_VALUES: Final = frozenset({"dead_first", "doubt_first", "long_first"})
 """For these causes, a stall counts the tasks that hold back others, and not those behind them."""
 OF_OUTBOX: Final = frozenset({"outbox", "unwatched", "stray", "refused"})
-"""The causes in the outbox, whose rows all nodes see alike, as they do OF_VALUES. For other causes, each node sees
-the tasks of its own partitions."""
+"""The causes in the outbox, whose rows all nodes see alike, as they do OF_VALUES and "missing". For other causes,
+each node sees the tasks of its own partitions."""
 
 
 def by_cause(stalls: Iterable[Stall]) -> list[Stall]:
@@ -141,7 +147,7 @@ def by_cause(stalls: Iterable[Stall]) -> list[Stall]:
 
 def _united(stalls: list[Stall]) -> Stall:
     oldest = max(stalls, key=lambda stall: (bool(stall.detail), stall.for_ms))
-    count = max if oldest.cause in OF_OUTBOX | OF_VALUES else sum
+    count = max if oldest.cause in {*OF_OUTBOX, *OF_VALUES, "missing"} else sum
     return msgspec.structs.replace(
         oldest,
         tasks=count([stall.tasks for stall in stalls]),

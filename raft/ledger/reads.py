@@ -373,6 +373,19 @@ class LedgerReads:
     def suspect_fences(self) -> set[int]:
         return {fence for held in self._state.suspects.values() for fence in held.numbers()}
 
+    def unclaimed(self, until_ms: int) -> Iterator[Ids]:
+        """Yields all suspects, and then the tasks whose next attempt was due by this time, the oldest first.
+
+        It also yields some other tasks, so check each with ``describe``. The ledger may change meanwhile."""
+        state = self._state
+        for index in list(state.suspects.values()):
+            for fence in index.numbers():
+                yield from index.parts(fence)
+        last_step = (until_ms + state.settings.closed_retention_ms) // state.FORGET_STEP_MS
+        for step in state.retiring.numbers():
+            if step <= last_step:
+                yield from state.retiring.parts(step)
+
     def overruled_of(self, node: str) -> tuple[SuspectRun, ...]:
         """Returns the claims of this node that were resolved as "not executed" while it was silent. Its report
         about them would still count (dedup/overruled.py)."""

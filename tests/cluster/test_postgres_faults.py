@@ -20,6 +20,7 @@ from tests.support.postgres import PostgresServer, pooled, running_server
 from tests.support.real_postgres import PostgresCluster, log_url
 from tests.support.restored_suite import (
     a_lost_log_stops_the_node_until_a_person_accepts_that,
+    a_task_in_doubt_that_the_log_has_lost_is_shown,
     nodes_go_back_and_the_log_does_not,
     the_log_goes_back_and_the_nodes_do_not,
 )
@@ -207,3 +208,12 @@ def test_a_dropped_schema_is_not_replaced_in_silence(server: PostgresServer, tmp
     with PostgresCluster(tmp_path, url, nodes=1) as cluster:
         cluster.up()
         a_lost_log_stops_the_node_until_a_person_accepts_that(cluster, drop)
+
+
+@pytest.mark.nightly
+def test_a_task_in_doubt_that_a_restored_database_lacks_is_shown(
+    server: PostgresServer, tmp_path: Path
+) -> None:
+    with PostgresCluster(tmp_path, log_url(server.port), nodes=1) as cluster:
+        cluster.up()
+        a_task_in_doubt_that_the_log_has_lost_is_shown(cluster, server.copy, server.put_back)

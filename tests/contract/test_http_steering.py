@@ -13,6 +13,7 @@ from oncekeeper.letters import ON_CANCELLED, ON_RULED
 from oncekeeper.log.port import ParkedTask, UnknownAppend, Unsent
 from oncekeeper.message.wire import encode_task
 from oncekeeper.node.api import PartitionStatus
+from oncekeeper.node.telemetry.activity import TaskActivity
 from oncekeeper.raft.ledger.commands import (
     AllocateIds,
     Cancel,
@@ -171,6 +172,23 @@ async def test_a_dead_task_whose_message_is_gone_is_not_revived(node: FakeNode, 
     answer = await call.post("/v1/tasks/1/retry")
     assert (answer.status, answer.body["outcome"]) == (409, "gone")
     assert node.ledger.describe(1).state == "dead", "revived without a message it would wait for ever"
+
+
+async def test_a_task_in_doubt_that_the_log_has_lost_says_so_and_can_be_ended(
+    node: FakeNode, call: Caller
+) -> None:
+    node.apply(AllocateIds(1))
+    node.settle(node.join(), one(1), Result.DOUBT)
+    node.activity = lambda task_id: TaskActivity("Node n1 finds that it is stuck.", stuck="It is missing.")
+    (row,) = (await call.get("/v1/suspects")).body["suspects"]
+    assert (row["handler"], row["reason"]) == (None, "the task log does not have this task any more")
+    why = (await call.get("/v1/tasks/1/why")).body
+    assert why["summary"][-1] == "It is stuck. It is missing."
+    ruling = {"ids": ["1"], "verdict": "not_executed", "by": "ana", "reason": "not in the bank"}
+    assert (await call.post("/v1/suspects/rule", ruling)).body["ruled"] == 1
+    assert "It is stuck. It is missing." in (await call.get("/v1/tasks/1/why")).body["summary"]
+    await call.post("/v1/tasks/1/cancel", {})
+    assert node.ledger.describe(1).state == "cancelled"
 
 
 async def test_suspects_are_listed_with_pages_and_ruled_in_bulk(node: FakeNode, call: Caller) -> None:

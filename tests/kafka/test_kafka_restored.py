@@ -15,6 +15,7 @@ from tests.support.kafka_broker import Private, delete_topics
 from tests.support.real_kafka import GROUP_SESSION, working
 from tests.support.restored_suite import (
     a_lost_log_stops_the_node_until_a_person_accepts_that,
+    a_task_in_doubt_that_the_log_has_lost_is_shown,
     nodes_go_back_and_the_log_does_not,
     the_log_goes_back_and_the_nodes_do_not,
 )
@@ -28,7 +29,12 @@ def test_nodes_put_back_from_a_backup_learn_from_kafka_what_has_run(kafka: Kafka
     delete_topics(kafka.bootstrap(), cluster.prefix)
 
 
-def test_a_broker_put_back_from_a_copy_runs_nothing_twice(private_kafka: Private, tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    "story", [the_log_goes_back_and_the_nodes_do_not, a_task_in_doubt_that_the_log_has_lost_is_shown]
+)
+def test_a_broker_put_back_from_a_copy_runs_nothing_twice(
+    private_kafka: Private, tmp_path: Path, story
+) -> None:
     kafka = private_kafka(settings=GROUP_SESSION)
 
     def copy() -> None:
@@ -43,7 +49,7 @@ def test_a_broker_put_back_from_a_copy_runs_nothing_twice(private_kafka: Private
         kafka.start()
 
     with working(tmp_path, kafka.bootstrap(), nodes=1) as cluster:
-        the_log_goes_back_and_the_nodes_do_not(cluster, copy, put_back)
+        story(cluster, copy, put_back)
 
 
 def test_the_broker_knows_where_nodes_take_tasks(

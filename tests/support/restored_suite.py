@@ -12,6 +12,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 from oncekeeper.chaos.harness.waiting import eventually
+from oncekeeper.dedup.ids import id_text
 from oncekeeper.node.cluster.supervisor import EXIT_BAD_CONFIG
 from tests.support.real_cluster import RealCluster
 from tests.support.served_cluster import ServedCluster
@@ -76,6 +77,30 @@ def the_log_goes_back_and_the_nodes_do_not(
     cluster.wait_idle()
     ids = [*waiting, *lost, *new]
     assert cluster.effects_of(ids) == [1] * len(ids)
+
+
+def a_task_in_doubt_that_the_log_has_lost_is_shown(
+    cluster: ServedCluster, copy: Callable[[], None], put_back: Callable[[], None]
+) -> None:
+    """The node dies while the task runs, and the log is put back to a time before its submit."""
+    copy()
+    cluster.forget_client()
+    (lost,) = cluster.submit("once", key="order-7", wait="after")
+    cluster.caught(lost)
+    cluster.kill("n1")
+    put_back()
+    cluster.start_node("n1", {"stall_ms": 1_000})
+    cluster.wait_up()
+    cluster.forget_client()
+
+    def stuck() -> list[str]:
+        return [each["cause"] for each in cluster.api().get("/v1/status")["stuck"]]
+
+    eventually("the task is shown", lambda: stuck() == ["missing"])
+    assert "The task log has lost" in cluster.api().get(f"/v1/tasks/{id_text(lost)}/why")["summary"][-1]
+    cluster.send("once", [{"name": "order-7", "wait": "after"}], keys=["order-7"])
+    eventually("its check has decided", lambda: cluster.state(lost) == "executed" and not stuck())
+    assert cluster.effects_of([lost]) == [1]
 
 
 def a_lost_log_stops_the_node_until_a_person_accepts_that(

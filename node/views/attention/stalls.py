@@ -17,8 +17,8 @@ group has moved if the sample has left it. So the watch adds no cost to running 
 over the slices in memory. Of the tasks that are not in memory, it reads only the first ones, and only where the
 log has not moved.
 
-Tasks that wait for other tasks are in blocked.py, and those that wait behind a task of their value in
-held_values.py. The watch only reads: a bug here cannot run or lose a task.
+Tasks that wait for other tasks are in blocked.py, those that wait behind a task of their value in held_values.py,
+and those that the log has lost in missing_tasks.py. The watch only reads: a bug here cannot run or lose a task.
 """
 
 from __future__ import annotations
@@ -49,6 +49,7 @@ from oncekeeper.node.telemetry.node_counts import NodeCounts
 from oncekeeper.node.telemetry.stall import OF_VALUES, Stall, by_cause
 from oncekeeper.node.views.attention.blocked import BlockedTasks
 from oncekeeper.node.views.attention.held_values import HeldValues
+from oncekeeper.node.views.attention.missing_tasks import MissingTasks
 from oncekeeper.node.views.task.limits_of_task import limit_in_the_way
 from oncekeeper.raft.ledger.value_table import VALUES_SINCE
 from oncekeeper.sql.outbox_look import OutboxLook
@@ -123,11 +124,13 @@ class StallWatch:
     """Where the first tasks in the log were at the last scan."""
     _blocked: BlockedTasks = field(factory=BlockedTasks, init=False)
     _held: HeldValues = field(init=False)
+    _missing: MissingTasks = field(init=False)
     rest_scans = 0
     """While no task is known to wait, so many scans in a row are left out. That saves queries."""
 
     def __attrs_post_init__(self) -> None:
         self._held = HeldValues(self._node, self._stall_ms, self._shows_values)
+        self._missing = MissingTasks(self._node, self._stall_ms // SCANS)
 
     @property
     def stalls(self) -> tuple[Stall, ...]:
@@ -164,6 +167,7 @@ class StallWatch:
             firsts = await self._node.with_log(lambda log: self._first_tasks(log, views, wall_ms))
             await self._blocked.scan(self._node, [view.partition for view in views], self._coordinator.flows)
             held = await self._held.scan()
+            missing = await self._missing.scan()
         except LogUnusable as error:  # then all else waits for the log, too
             groups.append(_Group("log", None, Stall("log", 0, detail=str(error))))
         else:
@@ -172,12 +176,15 @@ class StallWatch:
             in_lines = await self._in_lines(firsts)
             if self._coordinator.session:
                 groups += self._of_tasks(firsts, in_lines, now_ms)
+                groups += [_Group("missing", None, missing)] if missing else []
         self._stalls = tuple(self._stuck(groups, now_ms))
 
     def stall_of(self, task_id: TaskId) -> Stall | None:
-        """Returns the stall that a task belongs to, if it is in memory here or is named as an example."""
+        """Returns the stall that a task belongs to, if it is in memory here, missing, or named as an example."""
         if not self._stuck_groups:
             return None
+        if task_id in self._missing.ids:
+            return self._stuck_groups.get("missing")
         for process in self._at_work().frozen:
             if task_id in process.tasks and (stall := self._stuck_groups.get(_frozen_name(process))):
                 return stall

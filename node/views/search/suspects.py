@@ -16,6 +16,7 @@ from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.message.times import wall_ms
 from oncekeeper.node.api import NodeApi
 from oncekeeper.node.fan_out import Faults, faults_of
+from oncekeeper.node.telemetry.stall import NOT_IN_LOG
 from oncekeeper.node.views.search.wanted_tasks import WantedTasks
 from oncekeeper.node.views.task.attempts import cause_of_doubt, doubt_of
 from oncekeeper.node.views.task.inquiry import Inquiry
@@ -97,7 +98,7 @@ async def _name(node: NodeApi, rows: list[SuspectRow]) -> None:
         some = [parse_id(row.id) for row in rows[at : at + NAMED_AT_ONCE]]
         named = await node.with_log(partial(messages_of, ids=some))
         for row, task_id in zip(rows[at : at + NAMED_AT_ONCE], some, strict=True):
-            batch, reason = named.get(task_id, (None, None))
+            batch, reason = named.get(task_id, (None, NOT_IN_LOG))
             if batch is not None:
                 row.handler = batch.handler
                 row.queue = batch.queue

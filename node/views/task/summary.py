@@ -164,6 +164,8 @@ def _in_doubt(facts: Facts) -> Iterator[str]:
         yield cause
         if lacks_check(facts):
             yield f"{facts.lacks_worker}, so nobody can ask its check. {_start_worker(facts)}"
+        elif stuck := _stuck(facts):
+            yield stuck
         elif facts.on_doubt == "hold" and now.why == "doubt":
             yield "A person has to decide."
         elif facts.on_doubt == "hold" and is_worker(now.node):

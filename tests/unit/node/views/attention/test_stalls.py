@@ -29,7 +29,22 @@ from oncekeeper.node.telemetry.stall import Stall, by_cause
 from oncekeeper.node.views.attention import blocked, stalls
 from oncekeeper.node.views.attention.needs import KnownCause, NodeSummary, Queue, Status, name_of, needs
 from oncekeeper.node.views.attention.stalls import StallWatch
-from oncekeeper.raft.ledger.commands import AllocateIds, Cancel, Close, PutLimit, PutQueue, Revive
+from oncekeeper.raft.ledger.commands import (
+    AllocateIds,
+    Cancel,
+    Claim,
+    Close,
+    Join,
+    Leave,
+    PutLimit,
+    PutQueue,
+    Result,
+    Revive,
+    Rule,
+    Settle,
+    Settlement,
+    Verdict,
+)
 from oncekeeper.raft.ledger.limits import Limit
 from oncekeeper.raft.ledger.value_table import VALUES_SINCE
 from oncekeeper.sql.outbox_look import OutboxLook, OutboxRows
@@ -475,3 +490,56 @@ async def test_a_scan_that_hangs_in_the_log_is_reported_until_the_log_answers() 
     answers.set()
     await until_causes_are([])
     watching.cancel()
+
+
+# --- tasks that the log has lost --------------------------------------------------------------------------------
+
+
+def attempted(one: Watched, ids: Ids, result: Result) -> None:
+    """Another node has tried these tasks."""
+    (joined,) = one.world.propose((Join("other", one.world.index, 60_000, consumes=False, speaks=2),))
+    (claimed,) = one.world.propose((Claim(joined.session, ids),))
+    settle = Settle(joined.session, (Settlement(claimed.spans[0].fence, ids, result),))
+    one.world.propose((settle, Leave(joined.session)))
+
+
+def keys(count: int, letter: bytes = b"k") -> Ids:
+    return Ids((), tuple(letter + b"%015d" % number for number in range(count)))
+
+
+def test_tasks_in_doubt_that_the_log_lacks_are_shown_until_they_are_resolved_or_submitted_again(
+    one: Watched,
+) -> None:
+    attempted(one, ids := keys(164), Result.DOUBT)
+    assert one.after() == [("missing", 164)]
+    assert all(one.watch.stall_of(each) for each in ids)
+    assert [(stall.cause, stall.tasks) for stall in by_cause(one.watch.stalls * 3)] == [("missing", 164)]
+    one.world.propose((Rule(ids.part(0, 162), Verdict.EXECUTED, "ann", "seen"),))
+    one.world.propose((Rule(ids.part(162, 2), Verdict.NOT_EXECUTED, "ann", "seen"),))
+    assert one.after(500) == [("missing", 2)]
+    one.world.propose((Cancel(ids.part(162, 1), "ann"),))
+    one.world.submit_keys("pay", [ids.keys[163]])
+    assert (one.after(500), len(one.node.works)) == ([], 1)
+
+
+def test_a_lost_retry_is_found_among_many_that_wait_in_a_paused_queue(one: Watched) -> None:
+    one.world.propose((PutQueue("default", True),))
+    attempted(one, one.world.submit_keys("pay", list(keys(250, b"a").keys)), Result.RETRY)
+    assert one.after() == []
+    attempted(one, keys(1), Result.RETRY)
+    assert one.after() == [("missing", 1)]
+
+
+def test_a_task_in_doubt_that_no_node_has_read_yet_is_not_missing(one: Watched) -> None:
+    attempted(one, ids := keys(3), Result.DOUBT)
+    one.node.feed(Assigned({}))
+    one.world.submit_keys("pay", list(ids.keys))
+    assert one.after() == []
+
+
+def test_a_log_without_an_index_is_searched_for_lost_tasks_only_while_that_is_cheap(one: Watched) -> None:
+    attempted(one, keys(1), Result.DOUBT)
+    one.world.log.find_cost = lambda: 1_000_000
+    assert one.after() == []
+    one.world.log.find_cost = lambda: 1_000
+    assert one.after() == [("missing", 1)]
