@@ -103,6 +103,7 @@ class Nodes(NodeProcesses):
         self._watching = threading.Event()
         self._watchers: list[threading.Thread] = []
         self._positions: dict[int, int] = {}
+        self._answered_last = ""
         self.ever_started: list[str] = []
         environment = {HOME: str(self.home), **target.environment}
         if self.is_own:
@@ -162,10 +163,13 @@ class Nodes(NodeProcesses):
 
     def post(self, path: str, body: object, seconds: float = 5.0) -> tuple[int, dict[str, Any]]:
         """Sends a POST request to one node after the other until one answers. Returns the status and the document.
-        The status is 0 if none answers."""
-        for node in self.running():
+        The status is 0 if none answers.
+
+        Begins with the node that answered last. Otherwise each request would wait for the same paused node."""
+        for node in sorted(self.running(), key=lambda each: each != self._answered_last):
             status, document = self._ask(node, "POST", path, json.dumps(body).encode(), seconds)
             if status:
+                self._answered_last = node
                 return status, document
         return 0, {}
 

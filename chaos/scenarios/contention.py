@@ -49,13 +49,14 @@ ASK_S = 0.002
 def owners_change(stage: Stage) -> None:
     nodes = stage.nodes
     one, other = nodes.followers()
-    for _ in range(PATIENT):
-        stage.trap("patient", "before", "fail")
     for fault in (nodes.paused(one), nodes.killed(other)):
         stage.load.submit(SLOW, 30)
         _change_minds(stage)
         # Each node runs some of these tasks. So the fault leaves some in doubt, and other nodes try to claim them.
         running = _running(stage)
+        # These come last, because the next owner must claim some of them before their retry is due.
+        for _ in range(PATIENT):
+            stage.trap("patient", "before", "fail")
         with stage.during(fault):
             _change_minds(stage)
             stage.hold(LAPSE_S)
