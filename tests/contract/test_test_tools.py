@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 import shutil
 import subprocess
@@ -50,6 +51,20 @@ def test_nightly_goes_on_after_a_failure_and_later_runs_only_what_has_not_passed
 def test_a_part_that_needs_the_machine_runs_after_all_others_have_ended(tmp_path):
     parts = {"alone": "test -f other", "other": "touch other"}
     assert run_parts(parts, tmp_path / "results", tmp_path, jobs=1, alone={"alone"}) == []
+
+
+def test_a_part_that_only_computes_runs_once_beside_the_jobs_with_the_lowest_priority(tmp_path):
+    def waiting_for(file):
+        return f"timeout 60 sh -c 'until test -f {file}; do sleep 0.01; done'"
+
+    parts = {
+        "waits": waiting_for("first"),
+        "first": f"nice >> first; {waiting_for('second')}",
+        "second": "nice >> second",
+    }
+    assert run_parts(parts, tmp_path / "results", tmp_path, jobs=1, only_compute={"first", "second"}) == []
+    niceness = [(tmp_path / name).read_text() for name in ("first", "second")]
+    assert niceness == ["19\n", f"{os.nice(0)}\n"]
 
 
 def test_each_failure_of_a_search_becomes_a_part_of_nightly_once(tmp_path, monkeypatch):

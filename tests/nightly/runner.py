@@ -5,12 +5,14 @@ from __future__ import annotations
 import hashlib
 import os
 import queue
+import signal
 import subprocess
 import sys
 import threading
 import time
-from collections.abc import Container
+from collections.abc import Container, Iterable
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from pathlib import Path
 
 from oncekeeper.node.cluster.free_ports import PORTS_VARIABLE, port_range
@@ -18,6 +20,8 @@ from oncekeeper.node.cluster.free_ports import PORTS_VARIABLE, port_range
 LINES_OF_A_FAILURE = 30
 JOBS = min((os.cpu_count() or 1) + 1, 8)
 """Tests of real nodes often wait, so one more than there are cores. Any more would only slow each other down."""
+LOWEST_PRIORITY = '{ echo 19 > /proc/self/autogroup; } 2>/dev/null; exec nice -n 19 sh -c "$1"'
+"""A script for a new session. `nice` is not enough: Linux first shares the processors among sessions."""
 
 
 def state_of(tree: Path) -> str:
@@ -49,6 +53,8 @@ class Runner:
         self._folder = folder
         self._tree = tree
         self._printing = threading.Lock()
+        self._background_pid = 0
+        """The shell of the command that runs in the background; 0 if there is none."""
         self._ports: queue.SimpleQueue[str] = queue.SimpleQueue()
         """A range for each job, because two clusters must not choose the same port at once."""
         first, after = port_range()
@@ -59,18 +65,27 @@ class Runner:
     def output_of(self, name: str) -> str:
         return (self._folder / f"{name}.log").read_text(errors="replace")
 
-    def passes(self, name: str, command: str) -> bool:
-        """Runs a command, and prints how it went."""
+    def passes(self, name: str, command: str, *, in_background: bool = False) -> bool:
+        """Runs a command, and prints how it went.
+
+        ``in_background``: it gets only the processor time that others leave. One command at a time may run so."""
         log = self._folder / f"{name}.log"
         log.parent.mkdir(parents=True, exist_ok=True)
         ports = self._ports.get()
         path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
         variables = os.environ | {"PATH": path, "NIGHTLY": str(self._folder), PORTS_VARIABLE: ports}
+        words = ["sh", "-c", LOWEST_PRIORITY, "sh", command] if in_background else ["sh", "-c", command]
         began = time.monotonic()
         with log.open("wb") as output:
             streams = {"stdin": subprocess.DEVNULL, "stdout": output, "stderr": output}
-            with subprocess.Popen(["sh", "-c", command], cwd=self._tree, env=variables, **streams) as shell:
+            with subprocess.Popen(
+                words, cwd=self._tree, env=variables, start_new_session=in_background, **streams
+            ) as shell:
+                if in_background:
+                    self._background_pid = shell.pid
                 _, code, used = os.wait4(shell.pid, 0)
+                if in_background:
+                    self._background_pid = 0
         self._ports.put(ports)
         times = f"{time.monotonic() - began:.0f} s ({used.ru_utime + used.ru_stime:.0f} s of a processor)"
         lines = [f"{'FAILED' if code else 'passed'} {name} in {times}"]
@@ -80,29 +95,53 @@ class Runner:
             print("\n    ".join(lines), flush=True)
         return code == 0
 
+    def end_background(self) -> None:
+        """Ends the command in the background, because Ctrl-C does not reach its session."""
+        if pid := self._background_pid:
+            with suppress(ProcessLookupError):
+                os.killpg(pid, signal.SIGTERM)
+
 
 def has_passed(folder: Path, name: str) -> bool:
     return (folder / f"{name}.passed").exists()
 
 
 def run_parts(
-    parts: dict[str, str], folder: Path, tree: Path, jobs: int, alone: Container[str] = ()
+    parts: dict[str, str],
+    folder: Path,
+    tree: Path,
+    jobs: int,
+    alone: Container[str] = (),
+    only_compute: Container[str] = (),
 ) -> list[str]:
     """Runs the parts that have not passed, also after one has failed. Returns the names of those that failed.
 
-    The parts in ``alone`` run last, with nothing beside them."""
-    runner = Runner(folder, tree, jobs)
-
-    def run(name: str) -> None:
-        if runner.passes(name, parts[name]):
-            (folder / f"{name}.passed").touch()
-
+    The parts in ``alone`` run last, with nothing beside them. Those in ``only_compute`` run one by one in the
+    background, so that they use the processors while others wait. The jobs take what is left of them at the end."""
+    runner = Runner(folder, tree, jobs + 1)
     left = [name for name in parts if not has_passed(folder, name)]
+    unbegun = dict(parts)
+
+    def run(names: Iterable[str], in_background: bool = False) -> None:
+        for name in names:
+            # ``pop`` is one step, so no two threads get the same part.
+            command = unbegun.pop(name, None)
+            if command is not None and runner.passes(name, command, in_background=in_background):
+                (folder / f"{name}.passed").touch()
+
     print(f"{len(parts) - len(left)} of {len(parts)} parts have passed before", flush=True)
-    # Ctrl-C reaches the running parts by itself, and ``map`` then cancels those that wait.
-    with ThreadPoolExecutor(jobs) as pool:
-        list(pool.map(run, [name for name in left if name not in alone]))
-    for name in left:
-        if name in alone:
-            run(name)
+    together = [name for name in left if name not in alone]
+    computing = [name for name in together if name in only_compute]
+    others = [name for name in together if name not in only_compute]
+    with ThreadPoolExecutor(jobs + 1) as pool:
+        try:
+            lanes = [pool.submit(run, computing, in_background=True)]
+            lanes += [pool.submit(run, others + computing) for _ in range(jobs)]
+            for lane in lanes:
+                lane.result()
+        except BaseException:  # Ctrl-C reaches the other running parts by itself
+            unbegun.clear()
+            runner.end_background()
+            raise
+    run(name for name in left if name in alone)
     return [name for name in left if not has_passed(folder, name)]
