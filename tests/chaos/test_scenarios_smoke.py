@@ -20,9 +20,9 @@ from oncekeeper.chaos.scenarios.run import Scenario, ScenarioPlan, in_a_row, pla
 from oncekeeper.dedup.ids import id_text
 from tests.support.programs import tool
 
-CRASHES = [each for each in scenarios_in(crashes) if each.smoke]
-OTHERS = [each for each in chosen("smoke") if each not in CRASHES]
 EACH_KIND = [chosen(name)[0] for name in ("leader-isolated", "killed-around-effect")]
+CRASHES = [each for each in scenarios_in(crashes) if each.smoke and each not in EACH_KIND]
+OTHERS = [each for each in chosen("smoke") if each not in (*EACH_KIND, *CRASHES)]
 RUNS = [
     in_a_row("one-of-each-kind", EACH_KIND),
     pytest.param(in_a_row("links-disks-and-handlers", OTHERS), marks=pytest.mark.nightly),

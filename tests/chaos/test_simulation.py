@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import json
 import os
 import subprocess
@@ -103,6 +104,14 @@ def told(seed: int, options: RunOptions | None = None) -> str:
     return "\n".join([f"seed {seed}: {each.what}" for each in outcome.violations] + outcome.history)
 
 
+@functools.cache
+def play_without_bugs(seed: int, options: RunOptions) -> frozenset[str]:
+    """Asserts that nothing is wrong in a run, and returns what it has reached. Many tests share their runs."""
+    report = run_seed(seed, options)
+    assert not report.violations, told(seed, options)
+    return frozenset(report.reached)
+
+
 AT_EACH_RUN = {  # a sample shows that the judge still sees
     "a-restore-is-not-noticed",
     "forgotten-means-free",
@@ -117,7 +126,6 @@ IN_STORMS = {  # tests/property/test_value_storms.py finds the same bugs, and ta
     "strays-not-awaited",
     "tail-overtaken",
 }
-RIGHT = set()  # runs without a planted bug that have passed; many bugs share theirs
 
 
 @pytest.mark.parametrize(
@@ -129,9 +137,7 @@ def test_a_planted_bug_is_found_and_without_it_nothing_is_wrong(name: str):
     seed = seed_that_finds(
         lambda seed: run_seed(seed, options, BY_NAME[name].put_in).failed, range(SEARCHED), FIRST.get(name)
     )
-    if (seed, options) not in RIGHT:
-        assert not run_seed(seed, options).violations, told(seed, options)
-        RIGHT.add((seed, options))
+    play_without_bugs(seed, options)
 
 
 RUNS = {
@@ -208,9 +214,7 @@ def test_nothing_is_lost_or_done_twice_though(kind: str, length: str):
     for seed in range(SEARCHED):
         if seed >= (seeds if length == "whole" else 1) and wanted <= reached:
             break
-        report = run_seed(seed, options)
-        assert not report.failed, told(seed, options)
-        reached |= report.reached
+        reached |= play_without_bugs(seed, options)
     assert wanted <= reached
 
 

@@ -61,7 +61,8 @@ def test_the_first_submit_of_a_key_decides_when_its_task_starts(cluster: KafkaCl
     eventually("it has run", lambda: cluster.effects_of([first.task_id]) == [1])
 
 
-@pytest.mark.nightly  # tests/cluster/test_delays.py shows the same on the embedded log
+@pytest.mark.nightly
+@pytest.mark.search  # test_kafka_delays_faults.py kills each node as its tasks fall due
 def test_a_node_that_is_killed_when_its_tasks_are_due_leaves_them_to_others_and_each_runs_once(
     cluster: KafkaCluster,
 ) -> None:

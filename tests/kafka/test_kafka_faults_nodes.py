@@ -36,6 +36,7 @@ def cluster(kafka: Kafka, tmp_path_factory: pytest.TempPathFactory) -> Iterator[
 
 
 @pytest.mark.nightly
+@pytest.mark.search  # test_kafka_values_faults.py kills all nodes under load, too
 def test_all_nodes_killed_at_once_under_load_go_on_where_they_were(cluster: KafkaCluster) -> None:
     with Load(cluster, pause_s=0.2) as load:
         cluster.progress()

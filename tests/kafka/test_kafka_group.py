@@ -68,7 +68,8 @@ async def test_a_member_reads_only_the_queues_that_it_serves(kafka: Kafka, prefi
             assert set(one.group.queues.values()) <= {"mail"}
 
 
-@pytest.mark.nightly  # each log says the same to a node; tests/cluster shows it on the embedded one
+@pytest.mark.nightly
+@pytest.mark.search  # the test before this one has Kafka's part, and tests/cluster the nodes' part
 def test_each_node_takes_only_tasks_of_the_queues_that_it_serves(kafka: Kafka, tmp_path: Path) -> None:
     with KafkaCluster(tmp_path, kafka.bootstrap()) as cluster:
         nodes_serve_their_queues(cluster)

@@ -60,6 +60,7 @@ def test_tasks_survive_kills_on_kafka(kafka: Kafka, prefix: str, tmp_path: Path)
         survives_kills_and_revokes(shop)
 
 
+@pytest.mark.search  # the test before this one has Celery on Kafka, and tests/cluster its own worker
 def test_celerys_own_worker_survives_kills_on_kafka(kafka: Kafka, prefix: str, tmp_path: Path):
     log = {"log": f"kafka://{kafka.bootstrap()}/{prefix}", "partitions": 2, "kafka_replication": 1}
     a_canvas_survives_kills(tmp_path, log)

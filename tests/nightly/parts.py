@@ -8,7 +8,7 @@ from pathlib import Path
 
 from oncekeeper.chaos.harness.set_ups import SetUp
 from oncekeeper.chaos.scenarios.catalog import CATALOG
-from tests.nightly.searches import CELERY_TESTS, ON_DATABASE
+from tests.nightly.searches import CELERY_TESTS, ON_DATABASE, SIMILAR_FAULTS
 
 ROOT = Path(__file__).resolve().parents[2]
 FAILED_BEFORE = ROOT / "tests" / "nightly" / "failed_before.txt"
@@ -16,10 +16,13 @@ PYTEST = "python -m pytest -q"
 NIGHTLY = "nightly and not search"
 FILES_ON_ONE_BROKER = 4
 ONLY_COMPUTE = "tests/property/", "tests/chaos/test_simulation.py", "tests/chaos/test_generations.py"
-"""These may wait long for a processor, and no clock matters to them. So they have no time limit."""
+"""These may wait long for a processor, and no clock matters to them. So they have no time limit, and run
+in the background."""
 ALONE = ("celery-tests", "celery-hosted")
 """They start several workers of their own, and Celery's tests have time limits that a busy machine misses."""
 ON_OLDEST_KAFKA = "group opening rights rights_contract rights_delayed"
+NOT_ON_OLDEST_KAFKA = "without_the_new_protocol or (outlives_the_broker and auto)"
+"""It has only the classic protocol, so these tests would repeat others."""
 ON_OTHER_POSTGRES = (
     f"{PYTEST} -m 'not search' -k 'not direct' tests/contract/test_log_postgresql.py "
     "tests/contract/test_history.py tests/cluster/test_postgres_guest.py tests/contract/test_database_origin.py"
@@ -41,20 +44,23 @@ def failed_before(file: Path) -> list[str]:
 
 
 def faults() -> dict[str, str]:
-    """Returns a command for each scenario of the fault suite. Those of the set ``smoke`` are among the tests."""
+    """Returns a command for each scenario of the fault suite, except for those whose faults others play.
+
+    tests/chaos plays the set ``smoke``, and faults of the scenario ``database-faults``."""
     runs = [
         (each.name, SetUp.RAFT if SetUp.RAFT in each.set_ups else SetUp.POSTGRESQL)
         for each in CATALOG.values()
-        if not each.smoke
+        if not each.smoke and each.name not in (*SIMILAR_FAULTS, "database-faults", "containers-churn")
     ]
     runs += [
         ("killed-around-effect", SetUp.POSTGRESQL),
         ("all-killed", SetUp.PGBOUNCER),
         ("containers-churn", SetUp.LIMITED),
     ]
+    # With the shortest duration, containers-churn plays one round, which has each of its faults.
     return {
         f"faults/{name}-on-{on.value}": (
-            f"{ON_DATABASE} oncekeeper chaos run {name} --on {on.value} "
+            f"{ON_DATABASE} oncekeeper chaos run {name} --on {on.value} --duration 1s "
             f'--report "$NIGHTLY/{name}-on-{on.value}-$(date +%s)"'
         )
         for name, on in runs
@@ -77,7 +83,9 @@ def all_parts(files: list[str]) -> dict[str, str]:
     """Returns the commands by name. Their reports go into $NIGHTLY."""
     on_kafka = " ".join(f"tests/kafka/test_kafka_{name}.py" for name in ON_OLDEST_KAFKA.split())
     parts = {
-        "oldest-kafka": f"ONCE_TEST_KAFKA=oldest {PYTEST} -m 'not search' {on_kafka}",
+        "oldest-kafka": (
+            f"ONCE_TEST_KAFKA=oldest {PYTEST} -m 'not search' -k 'not ({NOT_ON_OLDEST_KAFKA})' {on_kafka}"
+        ),
         "oldest-postgres": f'ONCEKEEPER_POSTGRES="$(tools/get-postgres 12)" {ON_OTHER_POSTGRES}',
         "newest-postgres": (
             f'ONCEKEEPER_TESTS_AS_GUEST=1 ONCEKEEPER_POSTGRES="$(tools/get-postgres 18)" {ON_OTHER_POSTGRES}'

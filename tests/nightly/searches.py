@@ -23,6 +23,13 @@ ON_DATABASE = 'ONCEKEEPER_POSTGRES="$(tools/get-postgres)" ONCEKEEPER_PGBOUNCER=
 CELERY_TESTS = "python -m tests.celery_integration"
 
 _CHAOS = f'{ON_DATABASE} oncekeeper chaos run --seed {{seed}} --report "$NIGHTLY/chaos-{{seed}}-$(date +%s)"'
+SIMILAR_FAULTS = {
+    "majority-killed": "disk-lost and all-killed",
+    "leader-paused": "short-pauses and tests/kafka/test_kafka_faults_nodes.py",
+    "node-replaced": "disk-lost",
+    "strangers-silent": "tests/cluster/test_strangers.py",
+}
+"""Scenarios on Raft nodes that only `make search` plays, and what plays their faults in `make nightly`."""
 _FOLDERS = {
     "cluster": "tests/cluster tests/contract",
     "kafka": "tests/kafka",
@@ -51,6 +58,7 @@ SEARCHES = {
         '--reports "$NIGHTLY/celery-hosted-{seed}"'
     ),
     "faults/raft": f"{_CHAOS} smoke",
+    "faults/similar": " && ".join(f"{_CHAOS} {name}" for name in SIMILAR_FAULTS),
     "faults/postgresql": f"{_CHAOS} all --on postgresql",
     "faults/churn": f"{_CHAOS} containers-churn --on limited --duration 10m",
     "faults/database": f"{_CHAOS} database-faults --on pgbouncer --duration 5m",

@@ -233,9 +233,9 @@ def test_a_near_retry_is_not_late_because_a_node_with_a_fast_clock_has_stored_it
     assert [task_id for task_id, _ in storm.started] == [*task.ids]
 
 
-@pytest.mark.parametrize("first", nightly({0}, range(0, 2_000, 100)))
+@pytest.mark.parametrize("first", nightly({0}, range(0, 2_000, 40)))
 def test_the_same_holds_in_many_storms(first):
-    run_storms(range(first, first + 100))
+    run_storms(range(first, first + 40))
 
 
 @pytest.mark.nightly

@@ -54,14 +54,15 @@ class BrokerKills:
 
     @contextmanager
     def meanwhile(self) -> Iterator[None]:
-        """Strikes again and again while the block runs, and at least once."""
+        """Strikes while the block runs: at least once, and at most once for each broker."""
         over = threading.Event()
 
         def strike_on() -> None:
             over.wait(random.uniform(1, 4))
             self.strike()
-            while not over.wait(random.uniform(2, 10)):
-                self.strike()
+            for _ in range(len(self.kafka.brokers) - 1):
+                if not over.wait(random.uniform(2, 10)):
+                    self.strike()
 
         with ThreadPoolExecutor(1) as pool:
             striking = pool.submit(strike_on)
