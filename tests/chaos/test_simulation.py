@@ -54,6 +54,7 @@ FIRST = {
     "copied-journals-believed": 10,
     "dead-holds-nothing-back": 1,
     "debounce-not-awaited": 1,
+    "due-time-ignored": 2,
     "due-time-looked-at-once": 6,
     "failed-handler-submits": 1,
     "failed-node-lingers": 1,
