@@ -1,6 +1,6 @@
 """What a node needs of the replica of its *ledger*, the replicated record of tasks. Raft implements this interface
-(raft/replica.py), and so does a list of commands in a database (raft/stored/replica.py, and guest.py beside it for
-the command line). Use it only on the event loop that has called ``start``."""
+(raft/replica.py), and so does a list of commands in a database (raft/stored/replica.py, and raft/stored/guest.py
+for the command line). Use it only on the event loop that has called ``start``."""
 
 from __future__ import annotations
 

@@ -63,7 +63,7 @@ class CoordinatorSettings(msgspec.Struct, frozen=True):
     # wait for the next claim, until this long after the last claim. A busy node claims about every WAIT_MS_MAX of
     # node/effects/wake_pacer.py.
     next_claim_ms: int = 40
-    ready_max: int = 65_536  # tasks in memory that wait for a worker; further ones stay on disk (backlog.py)
+    ready_max: int = 65_536  # tasks in memory that wait for a worker; further ones stay on disk
     bodies_bytes_max: int = 512 << 20  # of all large tasks in memory (node/coordinator/base/body_room.py)
     read_max: int = 8_192  # tasks of one read
     window_max: int = 500_000
