@@ -6,7 +6,6 @@ The log is a real one. It is away while a file in the test's folder says so, for
 from __future__ import annotations
 
 import asyncio
-import os
 import subprocess
 import threading
 import time
@@ -74,10 +73,10 @@ def export() -> None:
 def order(n: int, beside: str = "") -> None:
     if beside == "thread":
         threading.Thread(target=wait_for, args=("go-on",), daemon=True).start()
-    elif beside:
-        subprocess.Popen(["sh", "-c", "exec sleep 60" if beside == "program" else "sleep 60 &"])
-    if beside == "daemon":
-        os.wait()
+    elif beside == "program":
+        subprocess.Popen(["sleep", "60"])
+    elif beside == "daemon":
+        subprocess.run(["sh", "-c", "sleep 60 &"], check=True)
     record("began", n)
     wait_for("away")
     record("effects", n)
