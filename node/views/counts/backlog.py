@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterator, Set
 from dataclasses import dataclass
+from math import inf
 
 import msgspec
 
@@ -75,7 +76,9 @@ async def count_backlog(node: NodeApi, *, has_leader: bool) -> BacklogReport:
     reads_log = sum(at.ends.values()) - sum(starts.values()) <= counted_max(node)
     lines = dict(_standing_lines(ledger, now_ms))
     rows = _MovableRows({*lines, *map(when_resumed, ledger.paused_queues())}, now_ms, _Horizon())
-    census = await take_census(node, starts if reads_log else {}, BUDGET, rows=rows, with_times=True)
+    # Without a leader no task runs that counting could delay, and a report that is cut short starts a container.
+    budget = BUDGET if has_leader else BUDGET._replace(seconds=inf)
+    census = await take_census(node, starts if reads_log else {}, budget, rows=rows, with_times=True)
     groups = _groups_in(census, now_ms)
     ends = census.ends
     is_estimated = not (reads_log and census.is_whole)
