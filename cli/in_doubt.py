@@ -89,8 +89,9 @@ def _show_traces(api: Api, rows: list[dict[str, Any]]) -> None:
 def _cells(row: dict[str, Any]) -> tuple[object, ...]:
     reason = row["reason"] or "no reason was given"
     is_usual = reason.startswith("the handler asks for a person")
-    needs_person = row["held"] or (row["reason"] and not row["handler"])  # or its message is gone
-    waits_for = "evidence" if not needs_person else "a person" if is_usual else f"a person: {reason}"
+    waits_for = "evidence" if not row["held"] else "a person" if is_usual else f"a person: {reason}"
+    if not row["held"] and row["reason"] and not row["handler"]:  # its message is gone
+        waits_for = f"a new submit: {reason}"
     if not row["held"] and row.get("lacks_worker"):
         waits_for = "a worker for its check"
     since = f"{span_text(row['since_ms_ago'])} ago"

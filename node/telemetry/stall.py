@@ -32,8 +32,9 @@ CAUSES: Final = {
     "log": Advice("The task log cannot be reached", "Tasks wait until it is back."),
     "missing": Advice(
         "The task log has lost tasks that are in doubt, or wait for another attempt",
-        "It was restored, or a replica that was behind took over. Submit them again with their keys. Otherwise "
-        "resolve those that `oncekeeper in-doubt list` shows, and cancel the rest.",
+        "It went back to an older state, so other recent tasks may be gone, too. Submit all tasks of that time "
+        "again with their keys: executed ones do not run again. Only if you cannot, resolve those that `oncekeeper "
+        "in-doubt list` shows, and cancel the rest, which uses up their keys.",
     ),
     "no_owner": Advice(
         "No node reads some partitions of the task log",
