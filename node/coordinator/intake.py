@@ -20,7 +20,7 @@ import itertools
 from collections.abc import Iterable, Iterator, Sequence
 
 from oncekeeper.dedup.value_rules import ValueRule
-from oncekeeper.log.delay_port import WaitsFor, has_order
+from oncekeeper.log.delay_port import ENQUEUE, WaitsFor, has_order
 from oncekeeper.node.coordinator.base import messages as m
 from oncekeeper.node.coordinator.base.pasts import by_past, divided
 from oncekeeper.node.coordinator.base.slices import (
@@ -357,11 +357,21 @@ class Intake:
             # behind it would overtake it.
             return not has_order(piece.batch) or any(self._ledger.values.of(piece.ids))
         closed = span.outcome is Outcome.EXECUTED or span.outcome in _NOT_FINAL
-        if piece.row is not None or closed or not always_goes_to_store(piece.batch):
+        if (
+            piece.row is not None
+            or closed
+            or not (always_goes_to_store(piece.batch) or self._changes_place(piece))
+        ):
             return False
         # A row with a due time is taken as proof that its task has not run. So a task that is due, and may have run
         # long ago, must not get one.
         return due_by_message(piece) > self._state.wall_ms or not self.may_have_run(piece)
+
+    def _changes_place(self, piece: TaskSlice) -> bool:
+        """Whether the tasks get a new place in an order when they are due, also if their submitter lacked the rule.
+        Only the store appends them again, and other nodes know them only by that copy."""
+        rule = self._lanes.rule_of(piece) if piece.batch.then == ENQUEUE else None
+        return rule is not None and rule.keeps_order
 
     def back(self, piece: TaskSlice) -> None:
         """Sorts a piece again after it has waited. If it came from the store, it is first fetched from there again,

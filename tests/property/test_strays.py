@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from oncekeeper.dedup.ids import ids_of
 from oncekeeper.dedup.value_rules import ValueRule
+from oncekeeper.log.delay_port import ENQUEUE
 from oncekeeper.message.flows import with_flows
 from oncekeeper.node.coordinator.base.messages import DelaysChanged
 from oncekeeper.node.coordinator.base.settings import ValueSettings
@@ -97,6 +98,22 @@ def test_delayed_tasks_start_in_order_and_hold_back_no_task_before_their_time(mo
     world.work(15)
     world.check_end()
     assert world.starts_of(7) == plain + delayed
+
+
+def test_a_task_that_is_enqueued_soon_after_its_submit_passes_no_earlier_one(monkeypatch):
+    never_fails(monkeypatch)
+    world = searched_world()
+    for node in world.nodes.values():
+        node.kill()
+    put_each(world, [""] * 12, due_ms=world.wall_ms + 5_000, then=ENQUEUE)
+    plain = put_each(world, [""] * 12)
+    late = put_each(world, [""] * 12, due_ms=world.wall_ms + 100, then=ENQUEUE)
+    world.now_ms += 5_000
+    restart(world)
+    world.work(15)
+    world.check_end()
+    starts = [each for each in world.starts_of(7) if each in plain + late]
+    assert (starts[:12], sorted(starts[12:])) == (plain, late)
 
 
 @pytest.mark.parametrize("pers", [[""], ["", ORDERED.text]])
