@@ -216,14 +216,16 @@ def test_a_row_runs_once_in_each_interval_under_two_beats_beside_a_hosted_node(t
 
     with running(tmp_path, 1) as site, Programs(tmp_path, site.variables, app="mysite") as programs:
         eventually("the node fires the row", lambda: site.notes("settings"))
-        began_s = time.time()
         before = site.notes("settings").total()
+        log = site.cluster.open_log()
+        batches = [item.batch for at in log.ends() for item in log.read(at, 0, 1000, 1 << 22)]
+        first_s = min(each.submitted_ms for each in batches if each.handler.endswith(".note")) // 1000
         for name in "ab":
             programs.start(name, "beat", "-l", "INFO")
         eventually("both beats send", lambda: min(map(sends, "ab")) >= 15, START_S)
         eventually("their runs have effects", lambda: site.notes("settings").total() - before >= 15)
-        # The interval is a second. One may have begun before, and one task may have been on its way.
-        assert site.notes("settings").total() - before <= time.time() - began_s + 3
+        # The interval is a second, and the first run may have been sent late in its own, or in the next.
+        assert site.notes("settings").total() <= time.time() - first_s + 3
         assert "Traceback" not in programs.log("a") + programs.log("b")
 
 
