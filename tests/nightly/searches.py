@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from tests.applications.plan import WORLDS
+
 SEEDS_OF_A_ROUND = 100_000
 """The first seeds of two rounds lie so far apart, because some searches skip seeds."""
 
@@ -18,7 +20,8 @@ _SIMULATIONS = {
     "limits": "--limits --seeds 15",
     "long-pauses": "--limits --long-lives --fault 'a queue stays paused' --seeds 5",
 }
-_APPLICATIONS = "python -m tests.applications --seed {seed} --searches 300"
+_APPLICATIONS = "python -m tests.applications --seed {seed} --apps 50 --searches 300"
+_WITHOUT_REMOTE_WORKERS = [name for name, world in WORLDS.items() if not world.is_remote]
 ON_DATABASE = 'ONCEKEEPER_POSTGRES="$(tools/get-postgres)" ONCEKEEPER_PGBOUNCER="$(tools/get-pgbouncer)"'
 CELERY_TESTS = "python -m tests.celery_integration"
 
@@ -36,6 +39,12 @@ _FOLDERS = {
     "memory": "tests/chaos tests/property tests/unit",
 }
 
+
+def _one_of(words: list[str]) -> str:
+    """Returns a text for the shell that becomes one of these words, by the round's seed."""
+    return f"$(echo {' '.join(words)} | cut -d ' ' -f $((1 + {{seed}} / {SEEDS_OF_A_ROUND} % {len(words)})))"
+
+
 SEARCHES = {
     **{f"simulate/{name}": f"{SIMULATE} --seed {{seed}} {options}" for name, options in _SIMULATIONS.items()},
     **{
@@ -46,8 +55,8 @@ SEARCHES = {
         "ONCE_TEST_NEW_EXAMPLES=1 python -m pytest -q --hypothesis-seed={seed} "
         "tests/unit tests/property tests/kafka/test_kafka_names.py"
     ),
-    "applications/postgresql": f"{_APPLICATIONS} --apps 450 --at-once 50",
-    "applications/diskless": f"{_APPLICATIONS} --apps 300 --at-once 50 --log diskless",
+    "applications/postgresql": f"{_APPLICATIONS} --world {_one_of([*WORLDS])}",
+    "applications/diskless": f"{_APPLICATIONS} --world {_one_of(_WITHOUT_REMOTE_WORKERS)} --log diskless",
     "applications/kafka": (
         "python -m tests.applications --seed {seed} --apps 50 --log kafka --by-addresses --world kills"
     ),
