@@ -177,6 +177,10 @@ class WorldAsNode:
         return work(self._world.log)
 
     @property
+    def handlers(self) -> Mapping[str, HandlerInfo]:
+        return self._world.infos
+
+    @property
     def handlers_to_tell(self) -> Mapping[str, HandlerInfo]:
         return self._world.infos
 

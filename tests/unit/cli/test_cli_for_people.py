@@ -186,12 +186,12 @@ def test_a_fence_and_a_cursor_are_printed_as_their_options_take_them(node, capsy
     assert said.err.splitlines()[-1] == "there are more: --after 'n1=3;n2=4'"
 
 
-def test_a_task_in_doubt_without_a_message_waits_for_a_person_and_not_for_evidence(node, capsys):
+def test_a_task_in_doubt_without_a_message_waits_for_a_submit_and_not_for_evidence(node, capsys):
     suspect = {"id": "7", "handler": None, "fence": 1, "node": "n1", "why": "lapsed", "held": False}
     suspect |= {"reason": "gone", "since_ms_ago": 5}
     node.answers["GET /v1/suspects"] = 200, {"suspects": [suspect], "total": 1, "held": 0, "next": None}
     assert run(["in-doubt", "list"]) == 0
-    assert "a person: gone" in capsys.readouterr().out
+    assert "a new submit: gone" in capsys.readouterr().out
 
 
 def test_a_narrow_table_keeps_ids_whole_and_groups_only_the_digits_of_amounts(capsys):
