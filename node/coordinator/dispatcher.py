@@ -59,7 +59,8 @@ class Dispatcher:
         self._settings = state.settings
         self._partitions = state.partitions  # the partitions that this node owns
         self._claimed_ids = state.claimed_ids
-        """The ids that this node has claimed, until their settlement is answered."""
+        """The ids that this node is claiming or has claimed, until the claim is refused or settled. So a task that
+        is in the log twice is claimed only once."""
         self._working = state.working  # the tasks that workers have got, and not reported on yet
         self._closings = state.closings  # the settlements for the next proposal
         self._other_apps = state.other_apps
@@ -103,7 +104,8 @@ class Dispatcher:
                 reason = f"handler={piece.batch.handler!r} is not registered by the application"
             self._dead(closing, reason)
         elif span.detail == 1 and is_false_alarm(piece.batch, self._ledger):
-            # Only at the first attempt, because a handler that has begun may finish its work.
+            # This is the notice of a dead letter whose task was executed or cancelled after all. Skip it only at
+            # the first attempt, because a handler that has begun may finish its work.
             self._closings.append(closing.ended(Result.DONE))
         elif reason := end_before_start(span.detail, past, info, self._settings.lost_attempts_max):
             self._dead(closing, reason)

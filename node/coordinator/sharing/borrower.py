@@ -116,9 +116,9 @@ class Borrower:
     def wishes(
         self, session: int, paused: frozenset[str], now_ms: int, only_urgent: bool
     ) -> Iterator[m.Borrow]:
-        """Yields a wish for each offer for which there is a slot. The caller first asks with ``only_urgent``, for
-        the offers that go ahead of this node's own tasks. It then claims its own tasks, and asks again for the
-        slots that are left."""
+        """Yields a wish for each offer for which there is a slot. If this node's own tasks wait, the caller first
+        asks with ``only_urgent``, for the offers that go ahead of them. It then claims its own tasks. Unless it has
+        stopped early with these, it asks for the slots that are left."""
         if now_ms < self._looked_ms + TINY_LOOK_MS and self._lanes.wait_only_below(TINY_US):
             self.heard.look_ms = self._looked_ms + TINY_LOOK_MS
             return
@@ -199,7 +199,8 @@ class Borrower:
         self.heard.heard(wish.session, loan.left, session, now_ms)
         left = next((offer for offer in loan.left.offers if offer.kind == kind), None)
         if not loan.tasks and left and (wish.waited_ms is None or left.waited_ms >= wish.waited_ms):
-            # The owner still offers such tasks, but has lent none. So it has only tasks that it must not lend.
+            # The owner still offers such tasks, but has lent none. So it has only tasks that it must not lend,
+            # such as those so old that the ledger may have forgotten their run.
             self.heard.forget(wish.session, kind)
         if session == asking.session and now_ms < asking.asked_ms + ASK_MS:
             self._guests += [(_guest(each, now_ms), now_ms + LOAN_MS) for each in loan.tasks]
