@@ -20,7 +20,8 @@ cluster's replicated record of tasks). Tasks that wait long for a limit or a wor
 A person may *reschedule* a task. That changes its row, and not its message in the log. So a node that reads the
 message again must not run the task by the time in it, even if that has come. Therefore the message alone decides
 whether a task goes to the store (``always_goes_to_store``), and each node that reads such a message hands it on. If
-the store has a row for it already, that row stays as it is.
+the store has a row for it already, that row stays as it is. A task with the way ENQUEUE also goes there if only its
+handler, and not its message, has an order (node/coordinator/intake.py).
 
 A task that is due within HAND_ON_MS of its submit waits in memory, unless it must keep an order with other tasks.
 When its time has come, it is looked up in the store (``look_up``): it has a row there only if somebody rescheduled
