@@ -395,6 +395,8 @@ def _without_known(
             new.update(part)
         else:
             new.update(task_id for task_id in part if _may_differ(node, first[task_id], in_log))
+        if outcome is Outcome.SUSPECT:
+            new.update(task_id for task_id in part if _may_be_missing(node, first[task_id], in_log))
     return [message for task_id, message in first.items() if task_id in new], known
 
 
@@ -456,6 +458,14 @@ def _batches(node: NodeApi, messages: Sequence[Message]) -> list[TaskBatch]:
         as_child(batch, node.identity.cluster_id) if names_cluster(batch.submitted_by) else batch
         for batch in batches_of(messages)
     ]
+
+
+def _may_be_missing(node: NodeApi, message: Message, in_log: set[TaskId]) -> bool:
+    """Whether this task in doubt may have been lost by the log. No node can decide about it until it is stored
+    again. A task that waits for a person is parked, and so needs no message in the log."""
+    if not message.key or message.id is None or message.id in in_log:
+        return False
+    return not node.ledger.describe(message.id).held_by
 
 
 async def _list_known(node: NodeApi, messages: Sequence[Message], new: set[TaskId | None]) -> None:

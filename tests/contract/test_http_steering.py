@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from oncekeeper.context import TaskProgress
-from oncekeeper.dedup.ids import Ids, TaskId
+from oncekeeper.dedup.ids import Ids, TaskId, ids_of, keyed_id
 from oncekeeper.letters import ON_CANCELLED, ON_RULED
 from oncekeeper.log.port import ParkedTask, UnknownAppend, Unsent
 from oncekeeper.message.wire import encode_task
@@ -446,3 +446,13 @@ async def test_an_application_whose_workers_are_away_is_told_that_a_run_was_canc
     assert (await call.post("/v1/runs/1/cancel", {})).body["state"] == "cancelled"
     told = (await call.get("/v1/tasks?state=waiting")).body["tasks"]
     assert [row["handler"] for row in told] == [f"shop.{ON_CANCELLED}"]
+
+
+async def test_a_submit_brings_back_a_task_in_doubt_that_the_log_has_lost(
+    node: FakeNode, call: Caller
+) -> None:
+    node.settle(node.join(), ids_of([keyed_id("default", "order-7")]), Result.DOUBT)
+    for _ in range(2):
+        assert (await call.post("/v1/tasks", TASK | {"key": "order-7"})).body["duplicates"] == 1
+    (row,) = (await call.get("/v1/suspects")).body["suspects"]
+    assert (row["handler"], sum(node.log.ends().values())) == (TASK["handler"], 1)
