@@ -204,7 +204,10 @@ class Proposals:
 
     def refused(self, tokens: list[bytes]) -> None:
         """Sends these proposals again. They surely took no effect: the receiver did not lead their term or had no
-        room, the link was gone, or the replicas have ignored their row in the database."""
+        room, or the link was gone.
+
+        A node without a disk writes its commands as a row to a shared database instead. It calls this if all
+        replicas ignore that row, as they may after the database was restored (raft/stored/rows.py)."""
         lost = []
         for token in tokens:
             # ``token_numbers`` expects a whole command, which has one byte before its token.

@@ -83,7 +83,8 @@ class Claiming(msgspec.Struct):
     needs_permit: bool = False
     """Whether the tasks have a rule of ``per``, so that the ledger grants each only if it has a permit."""
     grace_ms: int = 0
-    """How long the tasks may run on after their holder's lease has ended."""
+    """The holder of the claim, this node or a remote worker, may fail to renew its registration in the ledger. The
+    tasks may then run on for so long, before they are stopped and put in doubt (graces.py). 0: no extra time."""
     is_at_once: bool = False
     """Whether the same proposal asks for the permits of the tasks."""
     after: Ids | None = None
@@ -99,7 +100,8 @@ class Claiming(msgspec.Struct):
 
 class Ticket(msgspec.Struct):
     """What one proposal asked of the ledger, in the order of its commands: settlements, rulings, the permits of
-    tasks that it claims at once or that are ``unique``, claims, other permits."""
+    tasks that it claims at once or that are ``unique``, claims, other permits, declared limits. Further commands
+    may follow, whose answers do not matter."""
 
     session: int
     """This node's session, its registration in the ledger, when it made the proposal."""
@@ -112,7 +114,9 @@ class Ticket(msgspec.Struct):
     admits: list[Admitting] = msgspec.field(default_factory=list)
     """The tasks of each request for permits."""
     declares: int = 0
-    """How many commands it has that set or remove limits which the application declares."""
+    """How many commands it has that set or remove limits which the application declares. Their answers are not
+    read. But the node claims no task under these limits until the proposal is answered, so it must know whether
+    there are any."""
 
     def pieces(self) -> Iterator[TaskSlice]:
         yield from (closing.piece for closings in self.settles for closing in closings)

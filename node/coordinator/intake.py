@@ -50,14 +50,17 @@ change that limit. Nothing else would fetch it early: its row looks like one tha
 EARLY_LOOK_MS = 50
 """A node looks at retries that wait for their time only at multiples of this, so that it handles many together.
 
-The ledger decides by its own clock whether a retry is due, and that clock moves in steps of half a second. Without
-this rounding, a node would look at a retry again and again until the next step, down to each millisecond."""
+The ledger decides by its own clock whether a retry is due, and that clock moves in steps of up to about a second.
+Without this rounding, a node would look at a retry again and again until the next step, even each millisecond."""
 STORES_PAUSED = 2
 """From this version of the ledger on, tasks of paused queues go to the store. Nodes that speak only an older
 version do not know how to get them back."""
 _NOT_FINAL = (Outcome.DEAD, Outcome.CANCELLED, Outcome.MERGED)
-"""The position may pass a task with one of these outcomes (MERGED: another task runs in its place). But a person
-may have retried it, which a lagging replica does not show. So the node believes them only after a Confirm."""
+"""The position may pass a task with one of these outcomes. But a person may have retried a dead or cancelled task,
+which a lagging replica does not show. So the node believes them only after a Confirm.
+
+MERGED: another task runs in its place. Nobody can retry a merged task, but it is cancelled if that other one fails,
+and can be retried then."""
 
 
 def _make_ready(piece: TaskSlice) -> None:
@@ -89,7 +92,9 @@ class Intake:
         self._copies = state.copies
         """Finds second submits of a task that has not been claimed yet, in logs that store every submit."""
         self._later_submits = state.later_submits
-        """The same after the first claim: compares a task with the checksum that the ledger has for its id."""
+        """Once an id was claimed, compares each task that has it with the ledger's checksum. An equal task goes on,
+        and the ledger lets only one run. One with other options is skipped, and one with other arguments is usually
+        refused. This is needed in any log, because another producer may have invented an id."""
         self._gate = state.gate  # knows which queues and handlers have a limit of rate or concurrency
         self._backlog = state.backlog  # decides which ready tasks stay in memory
         self._stores_paused = False
@@ -126,7 +131,7 @@ class Intake:
         self._lanes.size(event.slots, event.without_spare)
         self._lanes.remote = event.remote
         if event.handlers == self._lanes.handlers:
-            return  # only the room of a pool has changed
+            return  # the tasks keep their lanes, also if a handler is now left to remote workers
         waiting = self._lanes.know(event.handlers)
         self._gate.declare(event.handlers)
         self._state.strays.know(event.handlers, self._state.wall_ms)
@@ -138,7 +143,8 @@ class Intake:
         self._lines.list_absent(taken)
 
     def reached(self, event: m.WorkerReached) -> None:
-        """A remote worker has come, changed or gone."""
+        """This node can now reach a remote worker, or no longer can, although the worker may still be running. Or
+        the worker's room for tasks, or the way to it, has changed."""
         if self._state.fleet.know(event.lease, event.worker) and self._settings.served:
             # If this node serves only some queues, it keeps the tasks of others only while a remote worker serves
             # them.
@@ -168,7 +174,8 @@ class Intake:
         """Notices which queues were paused or resumed. A queue that no live node serves counts as paused.
 
         The waiting tasks of a paused queue go to the store. In memory they would take the room of other queues'
-        tasks, and the position could not pass them.
+        tasks, and the position could not pass them. But if each queue has partitions of its own, as on Kafka, these
+        are just not read, and the tasks in the lanes stay there.
         """
         paused = self._ledger.paused_queues() | self._forwarding.unserved
         stores = self._ledger.version >= STORES_PAUSED
@@ -291,8 +298,9 @@ class Intake:
                 self.settled(piece)
                 if piece.is_sure:
                     self._lines.ended(piece)
-                # A former owner may have stored this delayed task, so delete its row. Not on Kafka, whose rows hold
-                # copies of the tasks: there the row at this offset may belong to another task.
+                # A former owner may have stored this delayed task, so delete its row. Not on Kafka: if a topic is
+                # created anew, its offsets begin again, and the old rows stay. So the row at this offset may hold
+                # the only copy of a task of the old topic.
                 if due_by_message(piece) and not self._partitions.costs.store_has_copies:
                     self._delays.ended(piece)
             case Outcome.SUSPECT:
@@ -314,8 +322,9 @@ class Intake:
     def _suspects_with_turn(self, piece: TaskSlice) -> Iterator[TaskSlice]:
         """Yields the suspects that may be decided now, and lets the others wait.
 
-        A recovery from a backup puts all waiting tasks in doubt. If they must keep an order, each first waits for
-        its permit. Otherwise they would run in the order in which their doubts are decided."""
+        A recovery from a backup puts those waiting tasks in doubt that may have started since the backup. If they
+        must keep an order, each first waits for its permit. Otherwise they would run in the order in which their
+        doubts are decided."""
         rule = self._lanes.rule_of(piece)
         if rule is None or not rule.keeps_order or (piece.row is None and piece.is_delayed):
             # Without an order there is nothing to wait for. A delayed task from the log cannot take its turn yet,
@@ -368,8 +377,11 @@ class Intake:
         return due_by_message(piece) > self._state.wall_ms or not self.may_have_run(piece)
 
     def _changes_place(self, piece: TaskSlice) -> bool:
-        """Whether the tasks get a new place in an order when they are due, also if their submitter lacked the rule.
-        Only the store appends them again, and other nodes know them only by that copy."""
+        """Whether the tasks must keep an order, and are appended to the log again when they are due (ENQUEUE).
+
+        Only the store appends that copy, so they go there even if their delay is short. If their submitter lacked
+        the rule, their value may have tasks in several partitions. The nodes order these by a list that has only
+        the copy (waiting/strays.py). Without it, such a task could overtake an earlier one of its value."""
         rule = self._lanes.rule_of(piece) if piece.batch.then == ENQUEUE else None
         return rule is not None and rule.keeps_order
 
@@ -424,7 +436,9 @@ class Intake:
     def admitted(self, pieces: list[TaskSlice], rule: ValueRule) -> None:
         """The ledger has just given these tasks of one partition and handler permits for their values."""
         if rule.merges or any(map(self.may_have_run, pieces)):
-            self.sort_now(pieces)  # a debounced task must wait, and may have been replaced already
+            # With ``unique`` or ``debounce`` (``merges``), a task gets its permit even if a limit of its value
+            # still holds it back. A debounced task must also wait for its time, and may have been replaced already.
+            self.sort_now(pieces)
             return
         for piece in join_admitted(pieces, self.may_join):
             self._line_up_free(piece)
@@ -495,14 +509,15 @@ class Intake:
             look_ms = self._state.now_ms + min(wait_ms, DUE_LOOK_MS)
             self._partitions.wait(piece, look_ms, Outcome.NEW, b"" if debounce_ms else permit.key)
         elif due_ms and not (is_due_by_row or permit.was_claimed or self.may_have_run(piece)):
-            # The debounce is over. The task still goes through the store, with its due time. A former owner may
-            # have stored a row for a longer debounce, and a retry of the task would otherwise wait for that row's
-            # time.
+            # The debounce is over, but a former owner may have stored a row for a longer one. If the task ran now,
+            # its retry would wait for that row's time. So it starts only from the store. This write leaves such a
+            # row as it is: waiting/value_holders.py finds it later, and has it made due.
             self._delays.hand_on(piece, due_ms)
         else:
             if due_ms:
-                # A debounced task queues as of its due time, and not as of now. Otherwise each newer task that
-                # replaces it would begin at the end, and under steady submits none would ever get a busy worker.
+                # A debounced task queues as of its due time. Each newer task that replaces it moves that time, but
+                # only up to ``debounce_max`` after the first submit. If each queued as of now, it would begin at
+                # the end, and under steady submits none would ever get a busy worker.
                 piece.ready_ms = due_ms
                 piece.sort_key = self._gate.own_ms(due_ms), -piece.offset
             self._line_up_free(piece)
@@ -516,7 +531,7 @@ class Intake:
                 self.line_up(part)
             return
         # Divide the piece by two things: whether its tasks need a process of their own, after a crash, and whether
-        # a worker here has refused their arguments (``unfit``).
+        # a worker that got them from this node, its own or a remote one, has refused their arguments (``unfit``).
         unfit = self._other_apps.unfit
         for some, past in by_past(self._ledger, piece):
             some.is_apart = past.runs_apart and self._lanes.info(some) is not None
@@ -541,8 +556,8 @@ class Intake:
         if is_paused and self._stores_paused:
             self._delays.until_resumed(piece, self.may_have_run(piece))
         elif not is_for_others:
-            # A log entry without a handler could not be decoded. The store could not keep its bytes, so it stays in
-            # memory.
+            # A piece without a handler becomes a dead letter: its log entry could not be decoded, or its submit was
+            # refused (``refuse``). The store could not keep its bytes, so it stays in memory.
             here, stored = self._backlog.divide(piece) if handler else (piece, None)
             if here is not None:
                 self._lanes.push(here, self._state.now_ms, self._gate.since_ms(here, self._state.wall_ms))

@@ -3,8 +3,9 @@
 A *lease* is a remote worker's registration in the *ledger* (the replicated record of tasks), as a *session* is a
 node's. It holds *claims* (the right to run tasks) as a session does, but a worker proposes nothing itself: a node
 claims tasks for it, and any node renews it. So the claims of a worker outlive every node. A lease that is not
-renewed in time *lapses*; it is *absent* first, while its tasks may still run (raft/ledger/absences.py). Leases are
-numbered from LEASES_FROM, so a holder's number tells whether it is a lease or a session.
+renewed in time *lapses*, and is closed. Only if some of its tasks may still run on, it is *absent* until their time
+for that is over (raft/ledger/absences.py). Leases are numbered from LEASES_FROM, so a holder's number tells whether
+it is a lease or a session.
 
 A worker's *incarnation* grows with each lease that it loses. Its *code* is the list of handlers that it declares,
 known by a digest, and a newer code has a higher *rank*. The answer ``Gone`` tells a worker that the lease it asks
@@ -48,8 +49,9 @@ def enlist(state: LedgerState, command: Enlist) -> Joined | Gone:
             _check_room(state)
             resume(state, absent)
             return _renew(state, absent)
-        # The worker has begun anew, or its release cannot go on under an absent lease. In both cases it has killed
-        # its tasks, so they may be put in doubt now.
+        # The worker has begun anew, with a higher incarnation. Or it lacks ``resumes``, because it runs an older
+        # Oncekeeper that cannot go on under an absent lease. In both cases it has killed its tasks, so they may be
+        # put in doubt now.
         close(state, absent, "lapsed")
         return Gone(command.continues)
     if command.continues:
