@@ -25,6 +25,14 @@ from oncekeeper.dedup.ids import Ids, TaskId
 
 # A node that restarts again and again testifies "started" each time. More than a few of them add no information.
 TESTIMONIES_MAX = 8
+HELD_WITHOUT_MESSAGE = "restore:missing"
+"""``Suspect.held_by`` if a recovery from a backup holds a task that the task log lacks."""
+
+
+def is_parked(held_by: str) -> bool:
+    """Whether a suspect waits for a person, with its message *parked*: stored outside of its partition, so that it
+    can be appended again if the person lets it run. Only then may a node skip the message when it reads it."""
+    return held_by not in ("", HELD_WITHOUT_MESSAGE)
 
 
 class Suspect(msgspec.Struct, frozen=True, array_like=True, tag="s"):

@@ -19,6 +19,7 @@ from __future__ import annotations
 import itertools
 from collections.abc import Iterable, Iterator, Sequence
 
+from oncekeeper.dedup.suspects import is_parked
 from oncekeeper.dedup.value_rules import ValueRule
 from oncekeeper.log.delay_port import ENQUEUE, WaitsFor, has_order
 from oncekeeper.node.coordinator.base import messages as m
@@ -662,7 +663,7 @@ class Intake:
         for count, suspect in self._ledger.suspicions(piece.ids):
             part = piece.part(at, count)
             at += count
-            if suspect is not None and suspect.held_by:
-                self.settled(part)  # it waits for a person, so its message was stored for that already
+            if suspect is not None and is_parked(suspect.held_by):
+                self.settled(part)
             else:
                 self.back(part)

@@ -45,7 +45,7 @@ from attrs import define, field
 
 from oncekeeper.dedup.ids import Ids
 from oncekeeper.dedup.pasts import NO_PAST, Past
-from oncekeeper.dedup.suspects import Suspect
+from oncekeeper.dedup.suspects import Suspect, is_parked
 from oncekeeper.node.coordinator.base import messages as m
 from oncekeeper.node.coordinator.base.messages import LedgerReads
 from oncekeeper.node.coordinator.base.pasts import by_past, divided
@@ -213,8 +213,10 @@ class Suspects:
         for part, suspect in divided(doubt.piece, self._ledger.suspicions(doubt.piece.ids)):
             if suspect is None or suspect.fence != doubt.fence:
                 self.returned.append(part)
-            elif suspect.held_by:
+            elif is_parked(suspect.held_by):
                 self.held.append(part)
+            elif suspect.held_by:  # a restored log lacked its message, and has got it since
+                self._park(replace(doubt, piece=part), suspect.held_reason)
             else:
                 for alike in self._alike(doubt, part, suspect):
                     self._decide(alike, suspect, now_ms, effects)

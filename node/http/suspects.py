@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from functools import partial
 from typing import Annotated, Literal
 
@@ -9,12 +10,15 @@ import msgspec
 from msgspec import Meta
 
 from oncekeeper.dedup.ids import TaskId, id_text
+from oncekeeper.errors import LogUnusable
 from oncekeeper.node.api import ApiError, NodeApi
 from oncekeeper.node.http.requests import PRINTABLE, ActBody, After, Query, Text
 from oncekeeper.node.http.runs import check_value
 from oncekeeper.node.operations.ask_check import DECIDED, ask_check
 from oncekeeper.node.operations.rule import LOST_AGAIN, RULED, first_fences, rule
 from oncekeeper.node.operations.supply_result import missing_results, rule_with_result
+from oncekeeper.node.telemetry.stall import NOT_IN_LOG
+from oncekeeper.node.views.attention.missing_tasks import missing_among
 from oncekeeper.node.views.search.suspects import SuspectsAnswer, list_suspects
 from oncekeeper.node.views.search.wanted_tasks import WantedTasks
 from oncekeeper.node.views.task.texts import read_id
@@ -57,7 +61,7 @@ class RulingBody(ActBody, kw_only=True):
 class RulingRow(msgspec.Struct, omit_defaults=True):
     id: str
     outcome: str
-    warning: Annotated[str, Meta(description="if the run of this step lacks its result")] = ""
+    warning: Annotated[str, Meta(description="if a run lacks its result, or the log its message")] = ""
 
 
 class RulingsAnswer(msgspec.Struct):
@@ -86,6 +90,12 @@ async def post_rule(node: NodeApi, body: RulingBody) -> RulingsAnswer:
         check_value("result", body.result)
     elif verdict is Verdict.EXECUTED:
         warnings = await missing_results(node, fences)
+    else:
+        with suppress(LogUnusable):  # then they are shown as stuck later
+            lost = await node.with_log(partial(missing_among, list(fences)))
+            warnings = dict.fromkeys(
+                lost, f"{NOT_IN_LOG}, so it runs only if you submit it again with its key"
+            )
     resolve = partial(rule, node, fences, verdict, by, body.reason, handlers=node.handlers_to_tell)
     if verdict is Verdict.EXECUTED:
         outcomes = await rule_with_result(node, fences, bytes(body.result) or None, resolve)

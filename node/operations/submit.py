@@ -21,6 +21,7 @@ import msgspec
 
 from oncekeeper.dedup.first_submits import Likeness, compared
 from oncekeeper.dedup.ids import RANGE_ID_MAX, TaskId, id_text, ids_of
+from oncekeeper.dedup.suspects import is_parked
 from oncekeeper.dedup.value_rules import parse_rule, rule_in_force
 from oncekeeper.errors import InvalidTask, KeyConflict
 from oncekeeper.log.children import lists_of
@@ -461,11 +462,10 @@ def _batches(node: NodeApi, messages: Sequence[Message]) -> list[TaskBatch]:
 
 
 def _may_be_missing(node: NodeApi, message: Message, in_log: set[TaskId]) -> bool:
-    """Whether this task in doubt may have been lost by the log. No node can decide about it until it is stored
-    again. A task that waits for a person is parked, and so needs no message in the log."""
+    """Whether this task in doubt may have been lost by the log. It cannot run until it is stored again."""
     if not message.key or message.id is None or message.id in in_log:
         return False
-    return not node.ledger.describe(message.id).held_by
+    return not is_parked(node.ledger.describe(message.id).held_by)
 
 
 async def _list_known(node: NodeApi, messages: Sequence[Message], new: set[TaskId | None]) -> None:

@@ -18,7 +18,7 @@ The copy does not know what happened after it was made, in the *lost time*. The 
    in the lost time, too. If the log may be a copy, so are the steps that older runs of workflows start from now
    on (raft/ledger/run_doubts.py).
 5. Tasks in doubt that the log does not have wait for a person. So do those that it has only as the notes of a
-   task in doubt (noted_children.py).
+   task in doubt (noted_children.py). If such a task is stored later, the node that reads it parks it.
 6. Other tasks that the log does not have are cancelled if they have a permit for their value. They would hold back
    that value for ever, or later submits would be merged into them.
 
@@ -47,6 +47,7 @@ from oncekeeper.dedup.claims import cut
 from oncekeeper.dedup.executed import ExecutedSet
 from oncekeeper.dedup.ids import NO_IDS, Ids, TaskId, ids_of
 from oncekeeper.dedup.runmap import RunMap
+from oncekeeper.dedup.suspects import HELD_WITHOUT_MESSAGE
 from oncekeeper.dedup.value_rules import parse_rule
 from oncekeeper.log.delay_port import WHEN_RESUMED_MS, WaitRow
 from oncekeeper.log.former_data import FormerData
@@ -98,6 +99,7 @@ A larger entry would be refused every time."""
 PAGE_BYTES = 64 << 20
 PAGE = 1000  # how many stored, parked or doubtful tasks are read at once
 BY: Final = "restore"
+WAS_MISSING: Final = "it had started, but the task log lacked it when the cluster was recovered"
 WAS_PARKED: Final = "it was a dead letter, or waited for a person, when the cluster was recovered"
 
 
@@ -163,7 +165,7 @@ class TaskRecovery:
             async for ids, reason in noted_children(self.ledger, self.log):
                 await self._doubt([ids])
                 for part in _merged([ids]):
-                    await self._hold(part, reason)
+                    await self._hold(part, HELD_WITHOUT_MESSAGE, reason)
         committed = await self.log.run(lambda log: log.committed())
         merges = LostMerges(self.ledger, self.log, self._found)
         passed = [
@@ -303,7 +305,7 @@ class TaskRecovery:
             ids = ids_of(held)
             await self.proposer.propose((Revive(ids, BY),))
             await self._doubt([ids])
-            await self._hold(ids, reason)
+            await self._hold(ids, BY, reason)
 
     # --- tasks that have ended ----------------------------------------------------------------------------------
 
@@ -387,7 +389,7 @@ class TaskRecovery:
             after = list(runs[-1].ids)[-1]
             lost = [run.ids for run in runs if not run.suspect.held_by]
             for ids in _merged(self._among(lost, is_found=False)):
-                await self._hold(ids, NOT_IN_LOG)
+                await self._hold(ids, HELD_WITHOUT_MESSAGE, WAS_MISSING)
                 count += len(ids)
         return count
 
@@ -441,8 +443,8 @@ class TaskRecovery:
         granted = (span.fence for span in answer.spans if span.outcome is Outcome.GRANTED)
         return joined.session, next(granted, 0)
 
-    async def _hold(self, ids: Ids, reason: str) -> None:
-        await self.proposer.propose((Rule(ids, Verdict.HELD, BY, reason),))
+    async def _hold(self, ids: Ids, by: str, reason: str) -> None:
+        await self.proposer.propose((Rule(ids, Verdict.HELD, by, reason),))
 
 
 def _merged(found: Iterable[Ids]) -> Iterator[Ids]:

@@ -121,7 +121,8 @@ def test_after_a_restore_nothing_runs_twice_and_no_id_is_given_out_again(tmp_pat
 
 
 @pytest.mark.nightly
-def test_a_child_that_ran_in_the_lost_time_does_not_run_again_when_its_parent_is_resolved(tmp_path):
+@pytest.mark.parametrize("verdict", ["--executed", "--not-executed"])
+def test_a_child_that_the_copy_has_only_as_a_note_runs_once_by_a_person_s_word(tmp_path, verdict):
     with running_server() as server, diskless_shop(tmp_path, server.port) as shop:
         (tmp_path / "tasks.py").write_text(TASKS + PARENT)
         shop.start("a")
@@ -129,22 +130,27 @@ def test_a_child_that_ran_in_the_lost_time_does_not_run_again_when_its_parent_is
         parent = shop.client.submit("shop.parent", {}, queue="default").id
         shop.wait_for("submitted")
         server.copy()
-        (tmp_path / "go").touch()
-        shop.wait_for("child")
-        shop.stop("a")
+        if verdict == "--executed":
+            (tmp_path / "go").touch()
+            shop.wait_for("child")
+            shop.stop("a")
+        else:
+            shop.kill("a")
+        before = shop.effects()
         server.put_back()
         shop.command("database", "recover")
         shop.start("b", settings=QUICK)
         shop.wait_up()
-        resolve = ("in-doubt", "resolve", "--executed", "--reason", "it is in the file")
-        shop.command(*resolve, parent)
+        resolve = ("in-doubt", "resolve", "--reason", "I have read the file")
+        shop.command(*resolve, "--executed", parent)
         shop.submit("note", "later")
         shop.wait_for("later")
         shop.command("wait", "--idle")
-        assert shop.effects() == ["child", "later", "submitted"]
+        assert shop.effects() == sorted([*before, "later"])
         (child,) = shop.command("in-doubt", "list")["suspects"]
         assert (child["handler"], f"task {parent} had submitted it" in child["reason"]) == ("shop.note", True)
-        shop.command(*resolve, child["id"])
+        shop.command(*resolve, verdict, child["id"])
+        shop.wait_for("child")
         assert (shop.stop("b"), shop.effects()) == ([0], ["child", "later", "submitted"])
 
 

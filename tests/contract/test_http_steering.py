@@ -9,6 +9,7 @@ import pytest
 
 from oncekeeper.context import TaskProgress
 from oncekeeper.dedup.ids import Ids, TaskId, ids_of, keyed_id
+from oncekeeper.dedup.suspects import HELD_WITHOUT_MESSAGE
 from oncekeeper.letters import ON_CANCELLED, ON_RULED
 from oncekeeper.log.port import ParkedTask, UnknownAppend, Unsent
 from oncekeeper.message.wire import encode_task
@@ -185,7 +186,8 @@ async def test_a_task_in_doubt_that_the_log_has_lost_says_so_and_can_be_ended(
     why = (await call.get("/v1/tasks/1/why")).body
     assert why["summary"][-1] == "It is stuck. It is missing."
     ruling = {"ids": ["1"], "verdict": "not_executed", "by": "ana", "reason": "not in the bank"}
-    assert (await call.post("/v1/suspects/rule", ruling)).body["ruled"] == 1
+    (outcome,) = (await call.post("/v1/suspects/rule", ruling)).body["outcomes"]
+    assert (outcome["outcome"], "only if you submit it again" in outcome["warning"]) == ("ruled", True)
     assert "It is stuck. It is missing." in (await call.get("/v1/tasks/1/why")).body["summary"]
     await call.post("/v1/tasks/1/cancel", {})
     assert node.ledger.describe(1).state == "cancelled"
@@ -448,11 +450,18 @@ async def test_an_application_whose_workers_are_away_is_told_that_a_run_was_canc
     assert [row["handler"] for row in told] == [f"shop.{ON_CANCELLED}"]
 
 
+@pytest.mark.parametrize("is_held", [False, True])
 async def test_a_submit_brings_back_a_task_in_doubt_that_the_log_has_lost(
-    node: FakeNode, call: Caller
+    node: FakeNode, call: Caller, is_held: bool
 ) -> None:
-    node.settle(node.join(), ids_of([keyed_id("default", "order-7")]), Result.DOUBT)
+    node.settle(node.join(), ids := ids_of([keyed_id("default", "order-7")]), Result.DOUBT)
+    if is_held:
+        node.apply(Rule(ids, Verdict.HELD, HELD_WITHOUT_MESSAGE, "it had started"))
     for _ in range(2):
         assert (await call.post("/v1/tasks", TASK | {"key": "order-7"})).body["duplicates"] == 1
     (row,) = (await call.get("/v1/suspects")).body["suspects"]
     assert (row["handler"], sum(node.log.ends().values())) == (TASK["handler"], 1)
+    ruling = {"ids": [row["id"]], "verdict": "not_executed", "by": "ana", "reason": "not in the bank"}
+    assert (await call.post("/v1/suspects/rule", ruling)).body["outcomes"] == [
+        {"id": row["id"], "outcome": "ruled"}
+    ]

@@ -3,8 +3,8 @@
 That happens if only the log goes back: by a restore, or when a replica that was behind takes over. No node reads
 these tasks, so none decides about them or runs them.
 
-They are only reported. If they were held for a person, nodes would take their messages for parked, and would skip a
-repeated submit of their keys. As it is, such a submit lets the handler's ``on_doubt`` decide.
+They are only reported, and not held for a person. So a repeated submit of their keys lets the handler's
+``on_doubt`` decide.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from itertools import chain, islice
 from attrs import define, field
 
 from oncekeeper.dedup.ids import TaskId, id_text
-from oncekeeper.log.locating import locate
+from oncekeeper.log.locating import locate, parked_among
 from oncekeeper.log.port import TaskLog
 from oncekeeper.node.api import LedgerAndLog
 from oncekeeper.node.telemetry.stall import Stall
@@ -84,3 +84,11 @@ def _are_missing(ids: Sequence[TaskId], log: TaskLog) -> dict[TaskId, bool]:
     """Answers for as many of the first tasks as SEARCHED_MAX allows."""
     found = locate(log, ids[: SEARCHED_MAX // max(1, log.find_cost())])
     return {task_id: copies.current is None and not copies.parked for task_id, copies in found.items()}
+
+
+def missing_among(ids: Sequence[TaskId], log: TaskLog) -> list[TaskId]:
+    """Returns those of the first tasks that the log lacks. Runs in the log's thread."""
+    asked = ids[:ASKED_MAX]
+    parked = {task.id for task in parked_among(log, asked)}  # for these, no search is needed
+    answers = _are_missing([each for each in asked if each not in parked], log)
+    return [task_id for task_id, is_missing in answers.items() if is_missing]

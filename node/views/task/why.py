@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from oncekeeper.dedup.ids import id_text
+from oncekeeper.dedup.suspects import HELD_WITHOUT_MESSAGE
 from oncekeeper.message.envelope import time_text
 from oncekeeper.node.history.model import Attempt, Ending, EventKind, RecordedEvent
 from oncekeeper.node.telemetry.activity import NodeStep
@@ -275,6 +276,7 @@ def _resolution(event: RecordedEvent, at: str) -> str:
         "policy:skip": "The handler's policy on doubt, skip,",
         "policy:hold": "The owner of its partition",
         "restore": "The recovery of the cluster",
+        HELD_WITHOUT_MESSAGE: "The recovery of the cluster",
     }.get(event.by, f"{event.by or 'Somebody'}")
     if event.by.startswith("human:"):
         by = event.by.removeprefix("human:") + ", a person,"
