@@ -151,9 +151,9 @@ console: ## builds the web console's page again, after a change in console/web (
 	cd console/web && npm ci --no-audit --no-fund && npm run build
 
 FUZZ_S ?= 30
-fuzz: $(STAMP) ## every reader of foreign bytes, for 30 s each (FUZZ_S=n)
+fuzz: $(STAMP) ## every reader of foreign bytes, for 30 s each (FUZZ_S=n, READERS=names)
 	@$(BIN)/python -c 'import atheris' 2>/dev/null || $(BIN)/python -m pip install --quiet atheris
-	$(BIN)/python tests/chaos/fuzz_atheris.py $(FUZZ_S)
+	$(BIN)/python tests/chaos/fuzz_atheris.py $(FUZZ_S) $(READERS)
 
 venv: $(STAMP) ## only installs everything into .venv
 

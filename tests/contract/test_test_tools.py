@@ -13,6 +13,7 @@ from tests.nightly.parts import ROOT, all_parts
 from tests.nightly.runner import Runner, run_parts, state_of
 from tests.nightly.sample import TESTS_OF_A_SAMPLE
 from tests.nightly.search import rounds, search
+from tests.nightly.searches import all_searches
 from tests.support.searches import each_once
 
 
@@ -71,9 +72,9 @@ def test_each_failure_of_a_search_becomes_a_part_of_nightly_once(tmp_path, monke
     kept = tmp_path / "failed_before.txt"
     kept.write_text("# A comment\nknown\n")
     searches = {
-        "sound": "echo {seed} >> seeds",
-        "telling": "echo '  again: known'; echo '  again: only {seed}'; false",
-        "silent": "test {seed} = 0",
+        "sound": ["echo {seed} >> seeds"],
+        "telling": ["echo '  again: known'; echo '  again: only {seed}'; false"],
+        "silent": ["test {seed} = 0"],
     }
     runner = Runner(tmp_path / "logs", tmp_path, jobs=1)
 
@@ -84,6 +85,13 @@ def test_each_failure_of_a_search_becomes_a_part_of_nightly_once(tmp_path, monke
     monkeypatch.setattr("tests.nightly.parts.FAILED_BEFORE", kept)
     assert [command for name, command in all_parts([]).items() if name.startswith("failed-before/")] == found
     assert search(rounds(searches, 7), 0, runner, kept) == []
+
+
+def test_a_round_plays_one_command_of_its_search_and_each_gets_its_turn():
+    searches = {"one": ["a"], "several": ["b", "c"]}
+    played = {(name.partition("-")[0], command) for name, command in islice(rounds(searches, 7), 40)}
+    assert played == {("one", "a"), ("several", "b"), ("several", "c")}
+    assert all(all_searches().values())
 
 
 def test_a_sample_is_of_one_file_and_tells_how_to_repeat_each_failure(tmp_path):

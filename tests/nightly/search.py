@@ -15,17 +15,17 @@ from pathlib import Path
 
 from tests.nightly.parts import FAILED_BEFORE, ROOT, failed_before
 from tests.nightly.runner import JOBS, Runner, chosen, state_of
-from tests.nightly.searches import SEARCHES, SEEDS_OF_A_ROUND
+from tests.nightly.searches import SEEDS_OF_A_ROUND, all_searches
 
 _AGAIN = re.compile(r"^ *again: (.+)$", re.MULTILINE)
 """With such a line a search says how to repeat one failure by itself."""
 
 
-def rounds(searches: dict[str, str], first_seed: int) -> Iterator[tuple[str, str]]:
+def rounds(searches: dict[str, list[str]], first_seed: int) -> Iterator[tuple[str, str]]:
     """Yields the name and the command of each round, for ever."""
     seeds = itertools.count(first_seed, SEEDS_OF_A_ROUND)
-    for seed, (name, command) in zip(seeds, itertools.cycle(searches.items()), strict=False):
-        yield f"{name}-{seed}", command.replace("{seed}", str(seed))
+    for seed, (name, commands) in zip(seeds, itertools.cycle(searches.items()), strict=False):
+        yield f"{name}-{seed}", random.Random(seed).choice(commands).replace("{seed}", str(seed))
 
 
 def search(waiting: Iterator[tuple[str, str]], seconds: float, runner: Runner, kept: Path) -> list[str]:
@@ -68,7 +68,7 @@ def main() -> int:
     parser.add_argument("--minutes", type=float, default=60, help="for so long new rounds begin")
     parser.add_argument("--jobs", type=int, choices=range(1, 9), default=JOBS)
     given = parser.parse_args()
-    searches = list(chosen(SEARCHES, given.searches).items())
+    searches = list(chosen(all_searches(), given.searches).items())
     random.shuffle(searches)  # otherwise short searches would never reach the last ones
     first_seed = random.randrange(1, 10_000) * SEEDS_OF_A_ROUND
     runner = Runner(ROOT / "build" / "search" / state_of(ROOT), ROOT, given.jobs)
