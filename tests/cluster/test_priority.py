@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from oncekeeper import Client, Refused, TaskFailed
+from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.connection.discovery import Cluster, role_token
 from oncekeeper.log.plugins import plugin_of
 from tests.support.postgres import running_postgres
@@ -36,15 +37,24 @@ def test_priorities_order_a_backlog_and_stay_with_their_tasks(tmp_path: Path, lo
         client = cluster.client
         priorities = (-100, None, 100, -20, 20)
         waiting = [
-            client.submit("urgent.note", {"name": str(each)}, queue="default", priority=each)
+            client.submit(
+                "urgent.note", {"name": str(each), "waits_for": "go"}, queue="default", priority=each
+            )
             for each in priorities * 2
         ]
         cluster.up()
+
+        def read():
+            stories = [cluster.api().get(f"/v1/tasks/{each.id}/why")["story"] for each in waiting]
+            return sum("has read it" in " ".join(story) for story in stories)
+
+        # The first task may start before the node has read all partitions. It keeps the handler's only slot.
+        eventually("the node has read the others", lambda: read() == len(waiting) - 1)
+        (cluster.home / "go").touch()
         for handle in waiting:
             handle.result(120)
         order = (cluster.home / "order").read_text().split()
-        # The first task may start before the node has read all partitions.
-        assert order[2:] == sorted(order[2:], key=["100", "20", "None", "-20", "-100"].index)
+        assert order[1:] == sorted(order[1:], key=["100", "20", "None", "-20", "-100"].index)
         assert sorted(order) == sorted(map(str, priorities * 2))
 
         found = client.cluster

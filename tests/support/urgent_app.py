@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from oncekeeper import App, current_task
-from tests.support.recorder import record
+from tests.support.recorder import record, wait_for_file
 
 app = App("urgent", retries=1, retry_delay=0.01)
 
@@ -13,8 +13,10 @@ class Refused(Exception):
 
 
 @app.task(concurrency=1)
-def note(name: str) -> None:
+def note(name: str, waits_for: str = "") -> None:
     record("order", name)
+    if waits_for:
+        wait_for_file(waits_for)
 
 
 @app.task
