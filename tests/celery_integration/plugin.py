@@ -5,7 +5,10 @@ import os
 from contextlib import nullcontext
 from pathlib import Path
 
+import pytest
 from celery.contrib.testing import worker
+
+from oncekeeper.chaos.harness.waiting import eventually
 
 NOT_RUN = ("test_run_worker", "test_on_failure_returns_fast_with_unreachable_backend")
 """They do not use the broker under test, and connect to a fixed host or port that is not the test's own."""
@@ -25,6 +28,22 @@ def pytest_collection_modifyitems(items):
     # Divide before leaving out, so that Redis gets the same part as the side whose tests it tries again.
     of_part = [each for each in items if each.name not in NOT_RUN][part::parts]
     items[:] = [each for each in of_part if each.nodeid not in left_out]
+
+
+@pytest.fixture(autouse=True)
+def errbacks_in_any_order(request, monkeypatch):
+    """A test waits for the first of 42 errbacks, and then expects the others without waiting. That holds only if
+    no errback passes a task with another name. So wait for each; the test still counts its calls."""
+    module = request.module
+    if count := getattr(module, "await_redis_count", None):
+
+        def waits_and_counts(expected_count, **options):
+            if options.get("timeout") == 0:
+                redis = module.get_redis_connection()
+                eventually("the errback has run", lambda: redis.exists(options["redis_key"]))
+            count(expected_count, **options)
+
+        monkeypatch.setattr(module, "await_redis_count", waits_and_counts)
 
 
 def pytest_runtest_logreport(report):
