@@ -64,7 +64,7 @@ from oncekeeper.node.recovery.lost_merges import ENDED, LostMerges
 from oncekeeper.node.recovery.noted_children import noted_children
 from oncekeeper.node.recovery.parked_permits import admissions_of
 from oncekeeper.node.session.generation import LEASE_MS
-from oncekeeper.node.telemetry.stall import NOT_IN_LOG
+from oncekeeper.node.telemetry.stall import NOT_IN_LOG, WAS_MISSING
 from oncekeeper.raft.ledger.commands import (
     Answered,
     Cancel,
@@ -99,7 +99,6 @@ A larger entry would be refused every time."""
 PAGE_BYTES = 64 << 20
 PAGE = 1000  # how many stored, parked or doubtful tasks are read at once
 BY: Final = "restore"
-WAS_MISSING: Final = "it had started, but the task log lacked it when the cluster was recovered"
 WAS_PARKED: Final = "it was a dead letter, or waited for a person, when the cluster was recovered"
 
 

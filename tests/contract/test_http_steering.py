@@ -8,13 +8,14 @@ from typing import Any
 import pytest
 
 from oncekeeper.context import TaskProgress
-from oncekeeper.dedup.ids import Ids, TaskId, ids_of, keyed_id
+from oncekeeper.dedup.ids import Ids, TaskId, id_text, ids_of, keyed_id
 from oncekeeper.dedup.suspects import HELD_WITHOUT_MESSAGE
 from oncekeeper.letters import ON_CANCELLED, ON_RULED
 from oncekeeper.log.port import ParkedTask, UnknownAppend, Unsent
 from oncekeeper.message.wire import encode_task
 from oncekeeper.node.api import PartitionStatus
 from oncekeeper.node.telemetry.activity import TaskActivity
+from oncekeeper.node.telemetry.stall import WAS_MISSING
 from oncekeeper.raft.ledger.commands import (
     AllocateIds,
     Cancel,
@@ -465,3 +466,19 @@ async def test_a_submit_brings_back_a_task_in_doubt_that_the_log_has_lost(
     assert (await call.post("/v1/suspects/rule", ruling)).body["outcomes"] == [
         {"id": row["id"], "outcome": "ruled"}
     ]
+
+
+@pytest.mark.parametrize("verdict", [None, Verdict.HELD, Verdict.NOT_EXECUTED])
+async def test_why_says_at_once_that_the_log_lacks_a_task_until_it_is_submitted_again(
+    node: FakeNode, call: Caller, verdict: Verdict | None
+) -> None:
+    task_id = keyed_id("default", "order-7")
+    node.settle(node.join(), ids := ids_of([task_id]), Result.DOUBT)
+    if verdict is not None:
+        node.apply(Rule(ids, verdict, HELD_WITHOUT_MESSAGE, WAS_MISSING))
+    told = []
+    for _ in range(2):
+        why = (await call.get(f"/v1/tasks/{id_text(task_id)}/why")).body
+        told.append("only if you submit it again" in " ".join(why["summary"]))
+        await call.post("/v1/tasks", TASK | {"key": "order-7"})
+    assert told == [True, False]

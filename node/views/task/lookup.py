@@ -144,9 +144,11 @@ async def _own_facts(node: NodeApi, task_id: TaskId, scan: bool) -> Facts:
     handler = facts.handler
     info = node.handlers.get(facts.handler)
     run_doubt = node.ledger.run_doubt
+    is_anywhere = found.entries or found.rows or found.parked or any(each.now for each in live)
     was_in_doubt = any(event.kind is EventKind.SUSPECTED for event in facts.events)
     return replace(
         facts,
+        is_missing=scan and facts.standing.state in ("suspect", "waiting") and not is_anywhere,
         activities=tuple(each.activity for each in live if each.now),
         unreachable=tuple(sorted(silent | away)),
         faults=faults_of(silent),

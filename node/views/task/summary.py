@@ -12,9 +12,11 @@ from collections.abc import Iterator
 from oncekeeper.dedup.ids import id_text
 from oncekeeper.node.history.model import Attempt, Ending, EventKind
 from oncekeeper.node.telemetry.activity import NodeStep
+from oncekeeper.node.telemetry.stall import WAS_MISSING
 from oncekeeper.node.views.task.state import ShownState
 from oncekeeper.node.views.task.task_facts import Facts, closing, expired_unpulled, lacks_check
 from oncekeeper.node.views.task.why import (
+    MISSING,
     NO_CONTAINER,
     because,
     by_whom,
@@ -166,6 +168,8 @@ def _in_doubt(facts: Facts) -> Iterator[str]:
             yield f"{facts.lacks_worker}, so nobody can ask its check. {_start_worker(facts)}"
         elif stuck := _stuck(facts):
             yield stuck
+        elif facts.is_missing:
+            yield MISSING
         elif facts.on_doubt == "hold" and now.why == "doubt":
             yield "A person has to decide."
         elif facts.on_doubt == "hold" and is_worker(now.node):
@@ -173,7 +177,9 @@ def _in_doubt(facts: Facts) -> Iterator[str]:
         else:
             yield _DECIDES.get(facts.on_doubt, "The handler's on_doubt will decide whether it runs again.")
         return
-    if facts.on_doubt != "hold" and now.held_reason:
+    if facts.is_missing and now.held_reason == WAS_MISSING:
+        cause += f" {MISSING}"
+    elif facts.on_doubt != "hold" and now.held_reason not in ("", WAS_MISSING):
         cause += f" Then {first_line(now.held_reason)}."
     if facts.awaits_trust:
         cause += (
@@ -270,7 +276,9 @@ def _waiting(facts: Facts) -> Iterator[str]:
     if queue and facts.value is not None and facts.value.waits:
         yield from (facts.value.waits, queue)
         return
-    if any(each.step == NodeStep.ELSEWHERE for each in facts.activities):
+    if facts.is_missing:
+        usual = MISSING
+    elif any(each.step == NodeStep.ELSEWHERE for each in facts.activities):
         how = "replace the containers." if facts.is_diskless else "oncekeeper cluster restart"
         usual = f"It waits for a node that has its handler. If the handler is new: {how}"
     elif facts.limits:  # a limit is free for a moment whenever a task ends

@@ -48,6 +48,7 @@ _NO_JOURNALS = (
     "Its work journals prove nothing after a reboot or a recovery, or on a replaced or remounted disk."
 )
 NO_CONTAINER = "No container runs or answers, so no task starts until one does."
+MISSING = "The task log lacks it, so it can run only if you submit it again with its key."
 _AFTER_CLOSING = "That one will never run, so cancel this one."
 _AFTER_EXPIRY = "A retry would expire, too: cancel the tasks that wait, and submit them anew."
 _FREED = {
@@ -346,6 +347,8 @@ def _now(facts: Facts) -> Iterable[str]:
             ready = (facts.value and facts.value.waits) or facts.limit or ready
             if facts.parked and all(place.passed for place in facts.places):
                 ready = "It is being put back into the log, to be claimed from there."
+            if facts.is_missing:
+                ready = MISSING
             yield f"{freed} {waits_for(facts.before) or ready}{paused}".strip()
         case _:
             yield "The ledger has never heard of it, and it is not in the log."
