@@ -27,6 +27,8 @@ from oncekeeper.dedup.ids import Ids, TaskId
 TESTIMONIES_MAX = 8
 HELD_WITHOUT_MESSAGE = "restore:missing"
 """``Suspect.held_by`` if a recovery from a backup holds a task that the task log lacks."""
+WAS_MISSING = "it had started, but the task log lacked it when the cluster was recovered"
+"""``Suspect.held_reason`` of such a task, unless a running handler had only just submitted it."""
 
 
 def is_parked(held_by: str) -> bool:

@@ -47,7 +47,7 @@ from oncekeeper.dedup.claims import cut
 from oncekeeper.dedup.executed import ExecutedSet
 from oncekeeper.dedup.ids import NO_IDS, Ids, TaskId, ids_of
 from oncekeeper.dedup.runmap import RunMap
-from oncekeeper.dedup.suspects import HELD_WITHOUT_MESSAGE
+from oncekeeper.dedup.suspects import HELD_WITHOUT_MESSAGE, WAS_MISSING
 from oncekeeper.dedup.value_rules import parse_rule
 from oncekeeper.log.delay_port import WHEN_RESUMED_MS, WaitRow
 from oncekeeper.log.former_data import FormerData
@@ -64,7 +64,7 @@ from oncekeeper.node.recovery.lost_merges import ENDED, LostMerges
 from oncekeeper.node.recovery.noted_children import noted_children
 from oncekeeper.node.recovery.parked_permits import admissions_of
 from oncekeeper.node.session.generation import LEASE_MS
-from oncekeeper.node.telemetry.stall import NOT_IN_LOG, WAS_MISSING
+from oncekeeper.node.telemetry.stall import NOT_IN_LOG
 from oncekeeper.raft.ledger.commands import (
     Answered,
     Cancel,

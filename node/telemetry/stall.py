@@ -126,7 +126,6 @@ CAUSES: Final = {
 }
 """The most harmful first."""
 NOT_IN_LOG: Final = "the task log does not have this task any more"
-WAS_MISSING: Final = "it had started, but the task log lacked it when the cluster was recovered"
 WAY_OUT = "Start the nodes that are down; if most are lost for good, run `oncekeeper cluster recover`"
 """What a person can do if no task moves, because there is no majority."""
 NO_LEDGER = "Containers are starting, or cannot use the ledger in the database. Their output says which"

@@ -9,13 +9,12 @@ import pytest
 
 from oncekeeper.context import TaskProgress
 from oncekeeper.dedup.ids import Ids, TaskId, id_text, ids_of, keyed_id
-from oncekeeper.dedup.suspects import HELD_WITHOUT_MESSAGE
+from oncekeeper.dedup.suspects import HELD_WITHOUT_MESSAGE, WAS_MISSING
 from oncekeeper.letters import ON_CANCELLED, ON_RULED
 from oncekeeper.log.port import ParkedTask, UnknownAppend, Unsent
 from oncekeeper.message.wire import encode_task
 from oncekeeper.node.api import PartitionStatus
 from oncekeeper.node.telemetry.activity import TaskActivity
-from oncekeeper.node.telemetry.stall import WAS_MISSING
 from oncekeeper.raft.ledger.commands import (
     AllocateIds,
     Cancel,

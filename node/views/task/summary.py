@@ -10,9 +10,9 @@ import re
 from collections.abc import Iterator
 
 from oncekeeper.dedup.ids import id_text
+from oncekeeper.dedup.suspects import WAS_MISSING
 from oncekeeper.node.history.model import Attempt, Ending, EventKind
 from oncekeeper.node.telemetry.activity import NodeStep
-from oncekeeper.node.telemetry.stall import WAS_MISSING
 from oncekeeper.node.views.task.state import ShownState
 from oncekeeper.node.views.task.task_facts import Facts, closing, expired_unpulled, lacks_check
 from oncekeeper.node.views.task.why import (
