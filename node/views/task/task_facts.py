@@ -82,9 +82,8 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
     places: tuple[LogEntryRef, ...] = ()
     parked: str = ""  # "dead" or "suspect" if its message is parked; ``parked_reason`` says why
     parked_reason: str = ""
-    is_missing: bool = (
-        False  # it is in doubt or waits for another attempt, but no log or node has its message
-    )
+    # It is in doubt or waits for another attempt, but neither the log nor a node has its message.
+    is_missing: bool = False
     attempts: tuple[Attempt, ...] = ()
     events: tuple[RecordedEvent, ...] = ()
     activities: tuple[TaskActivity, ...] = ()  # of each node that has the task in memory
