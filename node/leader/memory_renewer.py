@@ -88,15 +88,15 @@ class MemoryRenewer:
     """The ``after`` of tasks in this pass. Many tasks may wait for the same large group."""
     _failure: Exception | None = field(default=None, init=False)
 
-    _first_ms: int = field(default=FIRST_MS, init=False)
+    _is_overdue: bool = field(default=False, init=False)
+    """Whether a pass became due while no node ran."""
 
     def clock_has_leapt(self, from_ms: int) -> None:
         """Call it before ``run``. Containers that run only for minutes would otherwise never make a pass."""
-        if self._ledger.now_ms // PASS_MS != from_ms // PASS_MS:
-            self._first_ms = AFTER_LEAP_MS
+        self._is_overdue = self._ledger.now_ms // PASS_MS != from_ms // PASS_MS
 
     async def run(self) -> None:
-        wait_ms = self._first_ms
+        wait_ms = AFTER_LEAP_MS if self._is_overdue else FIRST_MS
         while True:
             await asyncio.sleep(wait_ms / 1000)
             wait_ms = PASS_MS if self._is_leader() and await self.renew_all() else FIRST_MS

@@ -175,10 +175,13 @@ class Cluster(NodeProcesses):
 
     def renewed_too_slowly(self) -> bool:
         """Whether the machine was too slow for the short memory: an id must be renewed in the second half of it."""
+        return any(min(end, time.time()) - began > FORGETS_S / 5 for began, end in self.renewals().items())
+
+    def renewals(self) -> dict[float, float]:
+        """Returns when each pass of the renewer has ended, by its start. One that goes on ends at infinity."""
         path = self._folder / "sitecustomize.py.passes"
         lines = path.read_text().splitlines() if path.exists() else []
-        ends = dict(map(str.split, lines))  # by the begin of each pass; "inf" while it goes on
-        return any(min(float(end), time.time()) - float(began) > FORGETS_S / 5 for began, end in ends.items())
+        return {float(began): float(end) for began, end in map(str.split, lines)}
 
     def has_lapses(self) -> bool:
         """Whether one process of a node has opened two sessions, so that it must have lost the first."""

@@ -245,6 +245,8 @@ class _Stage:
                     return self._outcome(failures)
 
     def _outcome(self, failures: list[Failure]) -> Outcome:
+        if self.world.forgets and not self.cluster.renewals():
+            raise AssertionError("no leader has renewed: FORGETFUL in cluster.py no longer fits the nodes")
         tasks = list(self.facts.tasks.values())
         return Outcome(
             failures,
