@@ -49,9 +49,9 @@ def test_nightly_goes_on_after_a_failure_and_later_runs_only_what_has_not_passed
     assert (tmp_path / "ran").read_text().split() == ["first", "second", "third", "second"]
 
 
-def test_a_part_that_needs_the_machine_runs_after_all_others_have_ended(tmp_path):
-    parts = {"alone": "test -f other", "other": "touch other"}
-    assert run_parts(parts, tmp_path / "results", tmp_path, jobs=1, alone={"alone"}) == []
+def test_a_part_that_needs_the_machine_ends_before_the_others_start(tmp_path):
+    parts = {"other": "test -f alone", "alone": "sleep 0.1; touch alone"}
+    assert run_parts(parts, tmp_path / "results", tmp_path, jobs=2, alone={"alone"}) == []
 
 
 def test_a_part_that_only_computes_runs_once_beside_the_jobs_with_the_lowest_priority(tmp_path):

@@ -118,8 +118,9 @@ def run_parts(
 ) -> list[str]:
     """Runs the parts that have not passed, also after one has failed. Returns the names of those that failed.
 
-    The parts in ``alone`` run last, with nothing beside them. Those in ``only_compute`` run one by one in the
-    background, so that they use the processors while others wait. The jobs take what is left of them at the end."""
+    The parts in ``only_compute`` run one by one in the background, so that they use the processors while others
+    wait. The jobs take what is left of them at the end. Those in ``alone`` run first, with only the background
+    beside them."""
     runner = Runner(folder, tree, jobs + 1)
     left = [name for name in parts if not has_passed(folder, name)]
     unbegun = dict(parts)
@@ -138,6 +139,7 @@ def run_parts(
     with ThreadPoolExecutor(jobs + 1) as pool:
         try:
             lanes = [pool.submit(run, computing, in_background=True)]
+            run(name for name in left if name in alone)
             lanes += [pool.submit(run, others + computing) for _ in range(jobs)]
             for lane in lanes:
                 lane.result()
@@ -145,5 +147,4 @@ def run_parts(
             unbegun.clear()
             runner.end_background()
             raise
-    run(name for name in left if name in alone)
     return [name for name in left if not has_passed(folder, name)]
