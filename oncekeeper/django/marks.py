@@ -80,7 +80,8 @@ class DjangoMarks:
     @cached_property
     def _marks(self) -> MarkTable:
         self._database.check_table(TABLE)
-        return MarkTable(TABLE, self._database.dialect, "" if is_testing() else cluster_of_marks())
+        cluster = "" if is_testing() else cluster_of_marks()
+        return MarkTable(TABLE, self._database.dialect, cluster, has_early_marks=True)
 
     def prepare_marks(self) -> None:
         self.with_marks(lambda execute, marks, _: self._witness.renew(execute, marks))

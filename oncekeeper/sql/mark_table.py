@@ -55,6 +55,8 @@ class MarkTable(NamedTuple):
     name: str
     dialect: str
     cluster: str
+    has_early_marks: bool = False
+    """Whether a mark is inserted when its transaction begins, so that it may be committed long after its time."""
 
     def insert(self, execute: Execute, task: CurrentTask) -> None:
         """Raises the library's IntegrityError if the task has a mark. Waits for a transaction that has inserted

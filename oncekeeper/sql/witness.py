@@ -16,7 +16,8 @@ a column of its own, and it also notices a copy of the database's files, which l
 effect, too.
 
 A table may have marks and no witness at all, because an earlier release made it, or because old rows were deleted.
-Then the new witness has the time of the oldest marks.
+Then the new witness has the time of the oldest marks. On PostgreSQL, those of ``checks.django`` prove no age. A
+DELETE spares the mark of an open transaction, and that mark may be much older than others that were deleted.
 
 Earlier releases ignore these rows, because the id of a cluster never begins with "+".
 """
@@ -181,6 +182,8 @@ def _file(marks: MarkTable) -> str:
 
 def _age_ms(execute: Execute, marks: MarkTable) -> int:
     """Returns for how long the table has had one of its marks, at least."""
+    if marks.has_early_marks and marks.dialect == "postgresql":  # in SQLite, a DELETE waits for the commit
+        return 0
     some = f'SELECT "at" FROM {marks.name} LIMIT {_SOME_MARKS}'
     ((age_s,),) = execute(f"SELECT {_AGE_S[marks.dialect]} FROM ({some}) AS marks")
     return max(0, int((age_s or 0) * 1000))

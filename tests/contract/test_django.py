@@ -383,3 +383,59 @@ def test_old_marks_can_be_trimmed(kind: str, request: pytest.FixtureRequest, tmp
     said = project.manage("oncekeeper", "tables", "oncekeeper.django:app", "--trim", "90d")
     assert "oncekeeper_effects in default: 1 deleted, 1 kept" in said
     assert project.query("SELECT task_id FROM oncekeeper_effects WHERE cluster = 'c'") == [("new",)]
+
+
+EMPTIED_DURING_A_TRANSACTION = """
+import threading
+from django.core.management import call_command
+from django.db import connection
+from oncekeeper import CurrentTask, checks
+from oncekeeper.chaos.testing import InMemoryCluster
+from oncekeeper.django import app, task
+from shop.models import Effect
+
+call_command("migrate", verbosity=0)
+has_begun = threading.Event()
+may_commit = threading.Event()
+
+@task(on_doubt=checks.django(), name="sell")
+def sell(text: str) -> None:
+    Effect.objects.create(text=text)
+
+def long_attempt():
+    with sell.handler.running(CurrentTask(99, "sell", 1)):
+        connection.cursor().execute("SELECT pg_sleep(0.05)")  # so that its mark is older than the next submit
+        has_begun.set()
+        may_commit.wait()
+
+with InMemoryCluster() as cluster:
+    cluster.use(app)
+    thread = threading.Thread(target=long_attempt, daemon=True)
+    thread.start()
+    assert has_begun.wait(60)
+    cluster.crash(sell, at="end", node=True)
+    first = sell.submit("first")
+    cluster.run()
+    connection.cursor().execute("SELECT pg_sleep(0.05)")  # so that the loss is later than that submit
+    connection.cursor().execute("DELETE FROM oncekeeper_effects")
+    may_commit.set()
+    thread.join()
+    if TRIMS:
+        call_command("oncekeeper", "tables", "oncekeeper.django:app", "--trim", "90d")
+    cluster.run_until_idle()
+    cluster.crash(sell, at="start")
+    later = sell.submit("later")
+    cluster.run_until_idle()
+    print(cluster.status(first), cluster.status(later), *sorted(each.text for each in Effect.objects.all()))
+"""
+
+
+@NIGHTLY
+@pytest.mark.parametrize("trims", [False, True])
+def test_a_mark_that_was_not_committed_when_its_table_was_emptied_hides_no_loss(
+    trims: bool, request: pytest.FixtureRequest, tmp_path: Path
+) -> None:
+    """That mark is older than the lost one. The next to look at the table is a check, or else a trim."""
+    project = DjangoProject.of_site(tmp_path, database_of("postgresql", request, tmp_path))
+    (tmp_path / "case.py").write_text(f"TRIMS = {trims}\n{EMPTIED_DURING_A_TRANSACTION}")
+    assert project.script("import case").splitlines()[-1] == "suspect executed first later"
