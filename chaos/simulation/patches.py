@@ -15,7 +15,7 @@ import oncekeeper.dedup.key_generation
 import oncekeeper.message.times
 import oncekeeper.node.chaos_hooks
 import oncekeeper.node.coordinator.scheduling.limit_gate
-import oncekeeper.node.coordinator.waiting.delays
+import oncekeeper.node.coordinator.waiting.delay_rules
 import oncekeeper.node.coordinator.waiting.dependents
 import oncekeeper.node.effects.proposer
 import oncekeeper.node.leader.merge_lister
@@ -159,9 +159,9 @@ def patched(seed: int, options: RunOptions) -> Iterator[None]:
     # Tasks with at least this delay go to the log's store of delayed tasks. In some runs the delay is short, and in
     # some of these runs retries go to the store, too.
     store_from_ms = HAND_ON_MS[seed % len(HAND_ON_MS)]
-    places.append((oncekeeper.node.coordinator.waiting.delays, "HAND_ON_MS", store_from_ms))
+    places.append((oncekeeper.node.coordinator.waiting.delay_rules, "HAND_ON_MS", store_from_ms))
     if seed % 4 == 3:
-        places.append((oncekeeper.node.coordinator.waiting.delays, "RETRY_HAND_ON_MS", store_from_ms))
+        places.append((oncekeeper.node.coordinator.waiting.delay_rules, "RETRY_HAND_ON_MS", store_from_ms))
     if seed % 3:  # otherwise hardly any fault would last long enough for a proposal to be repeated
         places.append((oncekeeper.node.effects.proposer, "ASK_MS", 500))
     bounds: dict[str, Any] = {}

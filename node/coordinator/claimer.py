@@ -34,7 +34,7 @@ from oncekeeper.node.coordinator.in_flight import Claiming, Ticket
 from oncekeeper.node.coordinator.intake import Intake
 from oncekeeper.node.coordinator.state import CoordinatorState
 from oncekeeper.node.coordinator.waiting.admissions import Admitting
-from oncekeeper.node.coordinator.waiting.delays import expires_from_ms
+from oncekeeper.node.coordinator.waiting.delay_rules import expires_from_ms
 from oncekeeper.node.coordinator.working import STUCK_MS
 from oncekeeper.raft.ledger.claims import AFTER_SINCE
 from oncekeeper.raft.ledger.commands import (

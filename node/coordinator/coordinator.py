@@ -329,7 +329,7 @@ class Coordinator:
     def idle(self) -> bool:
         """Whether no task of this node is running, or is being claimed, settled, stored or forwarded."""
         state = self._state
-        is_writing = state.delays.is_writing or state.forwarding.tasks or state.parking
+        is_writing = state.store_writer.is_writing or state.forwarding.tasks or state.parking
         return not (is_writing or state.working or state.closings or self._claimer.tickets)
 
     def unsettled(self) -> list[tuple[Result, Ids]]:

@@ -35,7 +35,7 @@ from oncekeeper.node.coordinator.base.slices import (
 from oncekeeper.node.coordinator.dead_letters import ID_TAKEN, ID_USED, KEY_TAKEN, refused
 from oncekeeper.node.coordinator.joined_tasks import join_admitted
 from oncekeeper.node.coordinator.state import CoordinatorState
-from oncekeeper.node.coordinator.waiting.delays import always_goes_to_store, due_by_message, is_far_retry
+from oncekeeper.node.coordinator.waiting.delay_rules import always_goes_to_store, due_by_message, is_far_retry
 from oncekeeper.node.coordinator.waiting.forwarder import LOOK_MS
 from oncekeeper.node.coordinator.waiting.later_submits import Fate
 from oncekeeper.node.coordinator.waiting.value_line import may_be_stale
@@ -89,7 +89,9 @@ class Intake:
         self._suspects = state.suspects  # this node's tasks in doubt
         self._dependents = state.dependents  # the dependents that wait in memory or in the store
         self._lines = state.lines  # the line of each value
-        self._delays = state.delays  # puts tasks into the store, and gets them back
+        self._store_writer = state.store_writer  # puts waiting tasks into the store
+        self._look_ups = state.look_ups  # asks the store whether tasks from the log were rescheduled
+        self._delays = state.delays  # gets tasks back from the store
         self._copies = state.copies
         """Finds second submits of a task that has not been claimed yet, in logs that store every submit."""
         self._later_submits = state.later_submits
@@ -278,7 +280,7 @@ class Intake:
         if self._is_for_store(piece, span):
             is_early = span.outcome is Outcome.EARLY and not self._is_near_retry(piece, span)
             early_ms = self._state.wall_ms + span.detail if is_early else 0
-            self._delays.hand_on(piece, max(early_ms, due_by_message(piece)))
+            self._store_writer.hand_on(piece, max(early_ms, due_by_message(piece)))
             return
         match span.outcome:
             case Outcome.NEW | Outcome.UNALLOCATED | Outcome.GRANTED:
@@ -291,7 +293,7 @@ class Intake:
                     self.wait(piece, min(wait_ms, DUE_LOOK_MS), Outcome.NEW)
                 elif piece.row is None and piece.is_delayed:
                     # Its message says that it is due. But if somebody has rescheduled it, only the store knows.
-                    self._delays.look_up(piece)
+                    self._look_ups.add(piece)
                 else:
                     self.line_up(piece)
             case Outcome.EXECUTED | Outcome.DEAD | Outcome.CANCELLED | Outcome.MERGED:
@@ -303,7 +305,7 @@ class Intake:
                 # created anew, its offsets begin again, and the old rows stay. So the row at this offset may hold
                 # the only copy of a task of the old topic.
                 if due_by_message(piece) and not self._partitions.costs.store_has_copies:
-                    self._delays.ended(piece)
+                    self._store_writer.ended(piece)
             case Outcome.SUSPECT:
                 for part in self._suspects_with_turn(piece):
                     self._suspects.add(part, span.fence, self._state.now_ms)
@@ -338,7 +340,7 @@ class Intake:
                     continue
                 before = self._dependents.before(some)
                 if before.awaited is not None:
-                    self._delays.until_executed(some, before, self.may_have_run(some))
+                    self._store_writer.until_executed(some, before, self.may_have_run(some))
                     continue
                 if before.failed is not None and some.batch.if_fails != "run":
                     yield some  # it will be cancelled, and needs no turn
@@ -503,7 +505,7 @@ class Intake:
             debounce_ms = EARLY_LOOK_MS
         wait_ms = debounce_ms or wait_ms
         if is_far_retry(wait_ms):
-            self._delays.hand_on(
+            self._store_writer.hand_on(
                 piece, wall_ms + (min(wait_ms, RETRY_LOOK_MS) if permit.was_claimed else wait_ms)
             )
         elif wait_ms > 0:
@@ -513,7 +515,7 @@ class Intake:
             # The debounce is over, but a former owner may have stored a row for a longer one. If the task ran now,
             # its retry would wait for that row's time. So it starts only from the store. This write leaves such a
             # row as it is: waiting/value_holders.py finds it later, and has it made due.
-            self._delays.hand_on(piece, due_ms)
+            self._store_writer.hand_on(piece, due_ms)
         else:
             if due_ms:
                 # A debounced task queues as of its due time. Each newer task that replaces it moves that time, but
@@ -555,7 +557,7 @@ class Intake:
                 self.wait(piece, wait_ms, None)
                 return
         if is_paused and self._stores_paused:
-            self._delays.until_resumed(piece, self.may_have_run(piece))
+            self._store_writer.until_resumed(piece, self.may_have_run(piece))
         elif not is_for_others:
             # A piece without a handler becomes a dead letter: its log entry could not be decoded, or its submit was
             # refused (``refuse``). The store could not keep its bytes, so it stays in memory.
@@ -575,7 +577,7 @@ class Intake:
         before = self._dependents.before(piece)
         if before.awaited is not None:
             if piece.row is not None or has_order(piece.batch):
-                self._delays.until_executed(piece, before, self.may_have_run(piece))
+                self._store_writer.until_executed(piece, before, self.may_have_run(piece))
             else:
                 self._dependents.wait(piece, before, self._state.now_ms)
             return True
@@ -597,7 +599,7 @@ class Intake:
             self.back(piece)
         for piece in self._dependents.for_store(self._state.now_ms):
             before = self._dependents.before(piece)
-            self._delays.until_executed(piece, before, self.may_have_run(piece))
+            self._store_writer.until_executed(piece, before, self.may_have_run(piece))
 
     def _is_for_others(self, piece: TaskSlice) -> bool:
         """Whether the piece is left to another node, because this one was told not to serve its queue."""
@@ -647,7 +649,7 @@ class Intake:
     def confirmed(self, ticket: int) -> None:
         """Sorts pieces after a Confirm: our replica now has all that the ledger decided before we read them."""
         pieces = self._confirming.pop(ticket)
-        pieces = [piece for piece in pieces if not self._delays.confirmed(piece)]
+        pieces = [piece for piece in pieces if not self._store_writer.confirmed(piece)]
         for piece in [rest for each in pieces for rest in self._going_on(self._copies.confirmed(each))]:
             piece.enter(SliceState.SORTING)
             for part, span in share_out((piece,), self._ledger.classify(piece.ids)):

@@ -40,7 +40,9 @@ class Reading:
         self._ledger = state.ledger  # this node's replica, which may lag
         self._lines = state.lines  # the line of each value
         self._loads = state.line_loads  # loads lines from the store
-        self._delays = state.delays  # puts tasks into the store, and gets them back
+        self._store_writer = state.store_writer  # puts waiting tasks into the store
+        self._look_ups = state.look_ups  # asks the store whether tasks from the log were rescheduled
+        self._delays = state.delays  # gets tasks back from the store
         self._partitions = state.partitions  # the partitions that this node owns, and how far each is read
         self.unconfirmed: dict[int, m.LinesLoaded] = {}
         """Loads of lines that wait for a Confirm, by its ticket. Each has found an ordered task that waits for
@@ -101,7 +103,7 @@ class Reading:
             # somebody has rescheduled one since, only its row has its time. So ask the store first.
             for part, is_retry in divided(piece, retries):
                 for each in part.unjoined():
-                    (self._delays.look_up if is_retry else self._intake.sort)(each)
+                    (self._look_ups.add if is_retry else self._intake.sort)(each)
 
     def _may_join_unsorted(self, piece: TaskSlice) -> bool:
         return self._lanes.rule_of(piece) is None and self._intake.may_join(piece)
@@ -113,10 +115,10 @@ class Reading:
         match event:
             case m.Deferred(ticket):
                 self._loads.hurry()
-                for piece in self._delays.deferred(ticket):
+                for piece in self._store_writer.deferred(ticket):
                     self._intake.doubt_our_replica(piece)
             case m.DelayedMoved(ticket):
-                self._delays.moved(ticket)
+                self._store_writer.moved(ticket)
             case m.DueLoaded():
                 self._delays.loaded(event)
                 for partition, first_hash in self._delays.found_hash_ranges():
@@ -136,9 +138,9 @@ class Reading:
                 for piece in others:
                     self._intake.doubt_our_replica(piece)
             case m.LookedUp():
-                for piece in self._delays.looked_up(event):
+                for piece in self._look_ups.looked_up(event):
                     (self._intake.line_up if piece.is_delayed else self._intake.back)(piece)
-        for piece in self._delays.written_for_values.take():
+        for piece in self._store_writer.written_for_values.take():
             self._lines.written(piece)
 
     def lines_loaded(self, event: m.LinesLoaded) -> None:
@@ -158,7 +160,7 @@ class Reading:
                 if row.reason is WaitsFor.TIME:
                     # A load brings a row with a due time only if its task has a permit, and the node has looked for
                     # it by id. Its wait (a debounce) is over, whatever time the row has. So make the row due now.
-                    self._delays.hand_on(piece, min(row.due_ms, self._state.wall_ms))
+                    self._store_writer.hand_on(piece, min(row.due_ms, self._state.wall_ms))
                 else:
                     self._bodies.add(piece)
                     self._intake.sort(piece)
@@ -212,7 +214,7 @@ class Reading:
             self._state.effects.extend(
                 self._delays.poll(self._state.now_ms, self._state.wall_ms, is_open, room)
             )
-        room -= self._delays.tasks
+        room -= self._store_writer.tasks + self._look_ups.tasks
         is_open = is_open and self._delays.keeps_up
         if is_open and not is_behind:
             self._state.effects.extend(

@@ -38,7 +38,9 @@ from oncekeeper.node.coordinator.waiting.dependents import Dependents
 from oncekeeper.node.coordinator.waiting.due_queue import DueQueue, DueSettings
 from oncekeeper.node.coordinator.waiting.forwarder import Forwarder
 from oncekeeper.node.coordinator.waiting.later_submits import LaterSubmits
+from oncekeeper.node.coordinator.waiting.row_look_ups import RowLookUps
 from oncekeeper.node.coordinator.waiting.second_copies import SecondCopies
+from oncekeeper.node.coordinator.waiting.store_writer import StoreWriter
 from oncekeeper.node.coordinator.waiting.strays import Strays
 from oncekeeper.node.coordinator.waiting.value_cache import ValueCache
 from oncekeeper.node.coordinator.waiting.value_holders import ValueHolders
@@ -105,8 +107,12 @@ class CoordinatorState:
         self.dependents = Dependents(ledger, self.partitions)
         """The tasks that wait for other tasks (``after``)."""
         due = DueQueue(DueSettings(), 0)
-        self.delays = Delays(self.partitions, self.numbers, due, self.dependents, ledger)
-        """Puts waiting tasks into the log's store, and gets them back."""
+        self.store_writer = StoreWriter(self.partitions, self.numbers, due, self.dependents, ledger)
+        """Puts waiting tasks into the store."""
+        self.look_ups = RowLookUps(self.partitions, self.numbers)
+        """Asks the store whether somebody has rescheduled tasks that were read from the log."""
+        self.delays = Delays(self.partitions, due, self.dependents, self.store_writer, self.look_ups)
+        """Gets tasks back from the store when they are due."""
         self.strays = Strays(ledger, self.partitions, self.numbers, self.dependents.flows)
         """Keeps the order of a value whose tasks stand in several partitions."""
         self.lines = ValueLines(
@@ -114,7 +120,7 @@ class CoordinatorState:
             ledger,
             self.partitions,
             self.dependents,
-            self.delays,
+            self.store_writer,
             self.lanes.rule_of,
             self.strays,
         )

@@ -7,7 +7,7 @@ where it waits for its turn. So:
    answer says whether the task had started. The hold replaces the delay of a retry.
 2. The task's row in the log's store gets the new time, durably. A task without a row (it is due soon, or was not
    read yet) gets one. A node that finds the task in its queue looks for a row before it starts the task
-   (node/coordinator/waiting/delays.py).
+   (node/coordinator/waiting/row_look_ups.py).
 3. Every node with a live session forgets which delayed tasks it has fetched, and confirms it when no claim for them
    is under way. The reschedule waits for a node that does not answer until that node's lease has ended. A node that
    opens a session later reads the new time. The ``barrier`` before this step makes all earlier sessions known here.
@@ -46,7 +46,7 @@ from oncekeeper.log.port import TaskLog, UnknownAppend, Unsent
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.message.times import DUE_MS_MAX, DUE_RULE, duration_text, wall_ms
 from oncekeeper.node.api import ApiError, NodeApi, OutcomeUnknown, PeerUnreachable, Unavailable, fresh
-from oncekeeper.node.coordinator.waiting.delays import is_far_retry
+from oncekeeper.node.coordinator.waiting.delay_rules import is_far_retry
 from oncekeeper.node.operations.cancel_and_retry import refusal, too_late
 from oncekeeper.node.operations.reschedule_rows import (
     FoundCopies,

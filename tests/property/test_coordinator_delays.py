@@ -9,8 +9,8 @@ from oncekeeper.log.delay_port import RUN, Deferral, LogPosition, enqueued, when
 from oncekeeper.message.wire import decode_task
 from oncekeeper.node.coordinator.base import messages as m
 from oncekeeper.node.coordinator.base.slices import TaskSlice
-from oncekeeper.node.coordinator.waiting import delays
-from oncekeeper.node.coordinator.waiting.delays import always_goes_to_store, due_by_message
+from oncekeeper.node.coordinator.waiting import delay_rules
+from oncekeeper.node.coordinator.waiting.delay_rules import always_goes_to_store, due_by_message
 from oncekeeper.node.coordinator.waiting.store_answers import answer_of_store
 from oncekeeper.node.operations.reschedule import (
     NoSuchTask,
@@ -360,7 +360,7 @@ def test_a_rescheduled_retry_keeps_its_time_if_a_new_owner_reads_it_from_the_log
 def test_a_long_hold_gives_a_task_in_its_queue_no_row_that_a_reschedule_could_move(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(delays, "RETRY_HAND_ON_MS", 1_000)
+    monkeypatch.setattr(delay_rules, "RETRY_HAND_ON_MS", 1_000)
     world = started()
     (task_id,) = world.submit("app.checked", 1)
     assert held(world, ids_of([task_id]), 5_000) is Outcome.SETTLED

@@ -26,7 +26,7 @@ from oncekeeper.node.coordinator.base import messages as m
 from oncekeeper.node.coordinator.base.settings import ValueSettings
 from oncekeeper.node.coordinator.base.slices import SliceState, TaskSlice
 from oncekeeper.node.coordinator.coordinator import Coordinator
-from oncekeeper.node.coordinator.waiting import delays, dependents
+from oncekeeper.node.coordinator.waiting import delay_rules, delays, dependents
 from oncekeeper.node.coordinator.waiting.resumed import is_scan
 from oncekeeper.node.coordinator.waiting.store_answers import answer_of_store
 from oncekeeper.node.coordinator.waiting.value_line import slices_of
@@ -297,11 +297,12 @@ class Storm(World):
             self.served["n1"] = frozenset({"other"})  # it forwards the tasks that get a place
         self.read_max = draw.choice((1, 4, 10_000))
         self.fails = draw.choice((0, 0.1, 0.3))
-        self.far_retry_ms = draw.choice((60, delays.RETRY_HAND_ON_MS))
+        self.far_retry_ms = draw.choice((60, delay_rules.RETRY_HAND_ON_MS))
         self.keyed = draw.choice((0, 0, 0.3, 1))
         self.delayed = draw.choice((0, 0.2, 0.5))
         self.dependent = draw.choice((0, 0.5))
-        self.in_memory_ms = draw.choice((20, delays.HAND_ON_MS))  # for tasks that wait for a time or a parent
+        # For tasks that wait for a time or a parent.
+        self.in_memory_ms = draw.choice((20, delay_rules.HAND_ON_MS))
         # By the number of the ledger's entries.
         self.submitted_at = {}
         self.parents_ended = {}
@@ -604,8 +605,8 @@ class Storm(World):
     def run(self):
         """``story`` tells afterwards what has happened."""
         with (
-            patch.object(delays, "RETRY_HAND_ON_MS", self.far_retry_ms),
-            patch.object(delays, "HAND_ON_MS", self.in_memory_ms),
+            patch.object(delay_rules, "RETRY_HAND_ON_MS", self.far_retry_ms),
+            patch.object(delay_rules, "HAND_ON_MS", self.in_memory_ms),
             patch.object(dependents, "HERE_MS", self.in_memory_ms),
             patch.object(TaskSlice, "checks_moves", True),
         ):

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import errno
 
-import oncekeeper.node.coordinator.waiting.delays
+import oncekeeper.node.coordinator.waiting.delay_rules
 from oncekeeper.chaos.recording import events as h
 from oncekeeper.chaos.simulation.faults.aimed_at_clocks import AimedAtClocks
 from oncekeeper.chaos.simulation.faults.aimed_at_letters import LETTERS_FOR_S, AimedAtLetters
@@ -25,7 +25,7 @@ from oncekeeper.chaos.simulation.world import LONG_PAUSE, World
 from oncekeeper.node.cluster.config import CRASH_STEPS, DELAY_STEPS, SCHEDULE_STEPS
 
 # the real value, before chaos/simulation/patches.py changes it
-RETRY_HAND_ON_MS = oncekeeper.node.coordinator.waiting.delays.RETRY_HAND_ON_MS
+RETRY_HAND_ON_MS = oncekeeper.node.coordinator.waiting.delay_rules.RETRY_HAND_ON_MS
 BEGIN_S = 0.6
 LONG_S = 6.0
 """How long clients work in a run in which the ledger forgets tasks."""
@@ -299,7 +299,7 @@ class RandomFaults(AimedFaults, AimedAtClocks, AimedAtLetters, Pauses, Slowness)
         world.walls_jumped = True
         world.walls_wrong += 1
         jump = self.random.choice((3_600_000, -3_600_000, -3_600_000, 50_000))
-        if oncekeeper.node.coordinator.waiting.delays.RETRY_HAND_ON_MS < RETRY_HAND_ON_MS:
+        if oncekeeper.node.coordinator.waiting.delay_rules.RETRY_HAND_ON_MS < RETRY_HAND_ON_MS:
             jump = -abs(jump)  # in this run retries wait by the wall clock, so a wrong clock makes them late
         for clock in clocks:
             clock.wall_jump_ms += jump

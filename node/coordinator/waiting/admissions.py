@@ -30,7 +30,7 @@ from oncekeeper.node.coordinator.base.messages import LedgerReads
 from oncekeeper.node.coordinator.base.settings import ValueSettings
 from oncekeeper.node.coordinator.base.settlements import Closing
 from oncekeeper.node.coordinator.base.slices import TaskSlice, gather_ids, is_keyed
-from oncekeeper.node.coordinator.waiting.delays import expires_from_ms
+from oncekeeper.node.coordinator.waiting.delay_rules import expires_from_ms
 from oncekeeper.node.coordinator.waiting.value_cache import ValueCache
 from oncekeeper.node.coordinator.waiting.value_line import OPEN, InLine, ValueLine, slices_of
 from oncekeeper.node.coordinator.waiting.value_lines import LineGroup, ValueLines

@@ -25,7 +25,8 @@ from oncekeeper.node.coordinator.base.settings import ValueSettings
 from oncekeeper.node.coordinator.base.slices import Mailbox, TaskSlice
 from oncekeeper.node.coordinator.base.store_requests import ALL
 from oncekeeper.node.coordinator.scheduling.lanes import Lanes
-from oncekeeper.node.coordinator.waiting.delays import MOVE_STEP_MS, Delays
+from oncekeeper.node.coordinator.waiting.delays import Delays
+from oncekeeper.node.coordinator.waiting.store_writer import MOVE_STEP_MS
 from oncekeeper.node.coordinator.waiting.value_line import slices_of
 from oncekeeper.node.coordinator.waiting.value_lines import OwnedLines, ValueLines
 from oncekeeper.raft.ledger.commands import ChangeRule, Outcome

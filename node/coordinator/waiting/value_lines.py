@@ -45,9 +45,9 @@ from oncekeeper.node.coordinator.base.partitions import Partitions
 from oncekeeper.node.coordinator.base.settings import ValueSettings
 from oncekeeper.node.coordinator.base.slices import SliceState, TaskSlice, is_keyed, share_out
 from oncekeeper.node.coordinator.base.store_requests import ALL
-from oncekeeper.node.coordinator.waiting.delays import Delays
 from oncekeeper.node.coordinator.waiting.dependents import Dependents
 from oncekeeper.node.coordinator.waiting.hash_range import HashRange
+from oncekeeper.node.coordinator.waiting.store_writer import StoreWriter
 from oncekeeper.node.coordinator.waiting.strays import Strays
 from oncekeeper.node.coordinator.waiting.value_line import (
     ASKING,
@@ -130,7 +130,7 @@ class ValueLines:
     _ledger: LedgerReads
     _partitions: Partitions  # the partitions that this node owns
     _dependents: Dependents  # knows whether a task in the store still waits for other tasks
-    _store: Delays
+    _store: StoreWriter
     """Writes pieces to the log's store."""
     _rule_of: Callable[[TaskSlice], ValueRule | None]
     """Returns the rule for the value of a piece's tasks, if they have one."""

@@ -33,7 +33,7 @@ class ValueOverflows:
     _partitions: Partitions  # knows whether the log's store needs copies
     _lines: ValueLines
     """All lines in memory. Its ``overflows`` lists those that have an overflow, in the order of their turns."""
-    _store: Delays  # writes to the store, and says whether that keeps up
+    _store: Delays  # says whether the writes to the store keep up
 
     _step_ms = 0
     """When the next step of writes may begin (monotonic clock). Too much memory starts writes at once."""

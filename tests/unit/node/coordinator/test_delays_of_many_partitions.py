@@ -13,6 +13,8 @@ from oncekeeper.node.coordinator.waiting.delays import RELOAD_MS, RELOAD_ROWS, D
 from oncekeeper.node.coordinator.waiting.dependents import Dependents
 from oncekeeper.node.coordinator.waiting.due_queue import DueQueue, DueSettings
 from oncekeeper.node.coordinator.waiting.resumed import is_scan
+from oncekeeper.node.coordinator.waiting.row_look_ups import RowLookUps
+from oncekeeper.node.coordinator.waiting.store_writer import StoreWriter
 from oncekeeper.raft.ledger.ledger import Ledger
 
 WALL_MS = 1_800_000_000_000
@@ -25,7 +27,10 @@ def test_pages_are_loaded_anew_a_few_partitions_at_a_time() -> None:
     partitions.assign(dict.fromkeys(range(PARTITIONS), 0))
     ledger = Ledger(1)
     dues = DueQueue(DueSettings(), WALL_MS)
-    delays = Delays(partitions, itertools.count(1), dues, Dependents(ledger, partitions), ledger)
+    numbers = itertools.count(1)
+    dependents = Dependents(ledger, partitions)
+    writer = StoreWriter(partitions, numbers, dues, dependents, ledger)
+    delays = Delays(partitions, dues, dependents, writer, RowLookUps(partitions, numbers))
     delays.assign()
 
     def poll(now_ms: int) -> set[int]:

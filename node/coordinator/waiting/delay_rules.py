@@ -1,0 +1,65 @@
+"""Says from a task's message or delay whether it waits in memory or in the store, and when it is due (pure).
+
+The *store* is a table of waiting tasks beside the log, in which they have *rows*. To *hand on* a task is to let it
+wait there. Then its partition's *position*, the offset at which the next owner would begin to read, may pass it. A
+*piece* is a ``TaskSlice``: some tasks in memory that are in the same state.
+
+A person may *reschedule* a task. That changes its row, and not its message in the log. So a node that reads the
+message again must not run the task by the time in it, even if that has come. Therefore the message alone decides
+whether a task goes to the store (``always_goes_to_store``), and each node that reads such a message hands it on. If
+the store has a row for it already, that row stays as it is. A task that is appended to its queue again when it is
+due (ENQUEUE) also goes there if only its handler, and not its message, has an order (node/coordinator/intake.py).
+
+A task that is due within HAND_ON_MS of its submit waits in memory, unless it must keep an order with other tasks.
+When its time has come, the node asks the store whether somebody has rescheduled it (row_look_ups.py).
+"""
+
+from __future__ import annotations
+
+from oncekeeper.log.delay_port import WaitsFor, has_order
+from oncekeeper.message.envelope import TaskBatch
+from oncekeeper.node.coordinator.base.slices import TaskSlice, is_delayed
+
+HAND_ON_MS = 2_000
+"""A task that is due within this time after it was submitted waits in memory, unless it must keep an order. The
+store would cost two writes."""
+RETRY_HAND_ON_MS = 60_000
+"""Retries with a longer delay go to the store. So do tasks with ``per`` that wait longer for a debounce or limit.
+
+The ledger (the cluster's replicated record of tasks) decides by its own clock whether a retry may run. The store
+knows only the wall clock, so if that was an hour fast when the retry was written, the retry runs an hour late. A
+retry with a shorter delay avoids this: it waits in memory, by the machine's monotonic clock. The price is that the
+position cannot pass it meanwhile.
+"""
+
+
+def always_goes_to_store(batch: TaskBatch) -> bool:
+    """Whether the tasks of this message always go to the store, whichever node reads them, and however late."""
+    return is_delayed(batch) and (is_far(batch.due_ms - batch.submitted_ms) or has_order(batch))
+
+
+def due_by_message(piece: TaskSlice) -> int:
+    """Returns the due time in the message, or 0 if the message does not decide when the piece may run.
+
+    For a piece from the store, only its row says when it is due. A task that was appended to its queue when
+    it was due has waited already. The messages of both may still name a due time from before a reschedule.
+    """
+    return piece.batch.due_ms if piece.row is None and is_delayed(piece.batch) else 0
+
+
+def expires_from_ms(piece: TaskSlice) -> int:
+    """Returns from when the handler's ``expires`` counts for these tasks; 0 if their message has no time."""
+    since_ms = max(piece.batch.submitted_ms, piece.batch.due_ms)
+    if piece.batch.due_ms and piece.row is not None and piece.row.reason is WaitsFor.TIME:
+        return max(since_ms, piece.row.due_ms)  # they may have been rescheduled
+    return since_ms
+
+
+def is_far(delay_ms: int) -> bool:
+    """Whether the delay is long enough to hand the task on to the store."""
+    return delay_ms > HAND_ON_MS
+
+
+def is_far_retry(delay_ms: int) -> bool:
+    """Like ``is_far``, for a wait that the ledger times, such as a retry's."""
+    return delay_ms > RETRY_HAND_ON_MS

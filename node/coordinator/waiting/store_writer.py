@@ -1,0 +1,275 @@
+"""Writes the rows of tasks that shall wait in the log's store (pure). delays.py takes them back.
+
+A *piece* is a ``TaskSlice``: some tasks in memory that are in the same state. The *store* is a table beside the
+log. It has a *row* for some neighbouring tasks, with their ``due_ms``. To *hand on* a piece is to write its row
+(*defer*), or to change the ``due_ms`` of the row that it has (*move*). Once there is a row, the partition's
+*position*, the offset at which its next owner would begin to read, may pass the tasks. A row's *way* (the field
+``then``) says what happens when it is due: RUN here, or ENQUEUE at the end of the tasks' queue.
+
+**``due_ms`` is often not a time.** Numbers from WHEN_RESUMED_MS on name what else the tasks wait for: a paused
+queue (``until_resumed``), other tasks (``until_executed``), or a permit for their *value*, which is what ``per``
+names, such as one customer (``until_admitted``). ``waits_for`` tells which. The permit comes from the *ledger* (the
+cluster's replicated record of tasks). In memory all these would take the room of other tasks, and hold up their
+partition's position.
+
+Here a *ticket* is the number by which the store's answer names its request.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from attrs import define, field
+
+from oncekeeper.log.delay_port import (
+    ENQUEUE,
+    RUN,
+    WHEN_RESUMED_MS,
+    Deferral,
+    LogPosition,
+    WaitRow,
+    WaitsFor,
+    waits_for,
+    when_executed,
+    when_resumed,
+)
+from oncekeeper.message.envelope import TaskBatch
+from oncekeeper.node.coordinator.base import messages as m
+from oncekeeper.node.coordinator.base.flow_walk import Before
+from oncekeeper.node.coordinator.base.partitions import Partitions
+from oncekeeper.node.coordinator.base.slices import Mailbox, SliceState, TaskSlice, share_out
+from oncekeeper.node.coordinator.waiting.dependents import Dependents
+from oncekeeper.node.coordinator.waiting.due_queue import DueQueue
+from oncekeeper.raft.ledger.commands import Outcome
+
+DEFER_ROWS_MAX = 512
+"""Rows of one write to the store. They are made on the event loop, and holding it for long would delay Raft."""
+MOVE_STEP_MS = 100  # a row's new due time is rounded up to this, so that many share one write
+_LATEST_MS = WHEN_RESUMED_MS - MOVE_STEP_MS
+"""The latest due time that a row can have, because higher numbers mean that a task waits for something else. A
+message from another producer may name any year, so its time is cut to this."""
+_Write = tuple[TaskSlice, int]
+"""A piece, and the ``due_ms`` that its row shall have."""
+
+
+@define(eq=False, slots=False)
+class StoreWriter:
+    _partitions: Partitions
+    """The partitions that this node owns. Its ``settled(piece)`` lets the position pass the piece."""
+    _numbers: Iterator[int]
+    """Gives out the tickets."""
+    _due_queue: DueQueue
+    """Keeps rows in memory until they are due. It is told of each row that is written or may be deleted."""
+    _dependents: Dependents
+    """Knows which rows wait for other tasks, and says when to look at them again."""
+    _ledger: m.LedgerReads
+    """This node's replica of the ledger, which may lag."""
+
+    tasks: int = field(default=0, init=False)
+    """How many tasks are being deferred. They count until the position may pass them. Moves do not count."""
+    written_for_values: Mailbox[TaskSlice] = field(factory=Mailbox, init=False)
+    """Pieces of ``until_admitted`` whose rows were just written. The caller of ``deferred`` and ``moved`` takes
+    them out, and tells the *lines* (each has the waiting tasks of one value) that they are in the store now."""
+    paused: frozenset[str] = field(default=frozenset(), init=False)
+    """The queues that are paused now, or that no live node serves."""
+    to_defer: list[_Write] = field(factory=list, init=False)
+    """The pieces that shall get a row, and whose write has not begun."""
+    to_move: list[_Write] = field(factory=list, init=False)
+    """The pieces whose row gets another ``due_ms`` with the next write."""
+    _deferring: dict[int, list[_Write]] = field(factory=dict, init=False)
+    """The pieces whose new rows are being written, by ticket. They have left ``to_defer``."""
+    _moving: dict[int, list[_Write]] = field(factory=dict, init=False)
+    """The pieces whose rows are being moved, by ticket. They have left ``to_move``."""
+    unconfirmed: dict[TaskSlice, None] = field(factory=dict, init=False)
+    """An ordered set of the pieces that have got their row, but that the position may not pass yet. The node must
+    first make sure that they were not cancelled meanwhile (see ``deferred``)."""
+
+    def assign(self) -> None:
+        """Forgets the writes that have not begun, for partitions that are not ours any more."""
+        writes = [write for write in self.to_defer if self._partitions.is_ours(write[0])]
+        self.tasks -= sum(piece.count for piece, _ in self.to_defer) - sum(piece.count for piece, _ in writes)
+        self.to_defer = writes
+        self.to_move = [write for write in self.to_move if self._partitions.is_ours(write[0])]
+
+    # --- handing on -------------------------------------------------------------------------------------------
+
+    def hand_on(self, piece: TaskSlice, due_ms: int) -> None:
+        """Lets the piece wait in the store until ``due_ms`` (wall clock). If this node has lost the partition, it
+        does nothing: the new owner reads and stores the tasks."""
+        piece.enter(SliceState.STORING)
+        if not self._partitions.is_ours(piece):
+            return
+        due_ms = min(due_ms, _LATEST_MS)
+        if piece.row is None:
+            self._defer(piece, due_ms)
+        else:
+            self._move(piece, -(-due_ms // MOVE_STEP_MS) * MOVE_STEP_MS)
+
+    def _move(self, piece: TaskSlice, due_ms: int) -> None:
+        # A piece may have been joined from tasks that were submitted one by one. A row has only neighbours of one
+        # batch, so split the piece again.
+        self.to_move += [(part, due_ms) for part in piece.unjoined()]
+
+    def _defer(self, piece: TaskSlice, due_ms: int) -> None:
+        self.to_defer += [(part, due_ms) for part in piece.unjoined()]
+        self.tasks += piece.count
+
+    def until_resumed(self, piece: TaskSlice, may_have_run: bool) -> None:
+        """Lets the piece wait in the store until its queue is resumed.
+
+        ``may_have_run``: the tasks are so old that they may have run, and the ledger has forgotten it. The row must
+        record that now, because after a long pause all tasks are old, also those that surely have not run. So it
+        gets the queue's ``due_ms``, which is even, plus 1.
+        """
+        self._without_time(piece, when_resumed(piece.batch.queue) + int(may_have_run))
+
+    def until_executed(self, piece: TaskSlice, before: Before, may_have_run: bool) -> None:
+        """Lets the piece wait in the store until a task that must be executed first (``before.awaited``) ends.
+        ``may_have_run``: as in ``until_resumed``."""
+        self._without_time(piece, when_executed(before.key, may_have_run))
+
+    def until_admitted(self, piece: TaskSlice, due_ms: int) -> bool:
+        """Lets the piece wait in the store for a permit of its value of ``per``. ``due_ms`` is a hash of that
+        value. Returns whether that needs a write."""
+        self._without_time(piece, due_ms)
+        return piece.row is None or piece.row.due_ms != due_ms
+
+    def _without_time(self, piece: TaskSlice, due_ms: int) -> None:
+        piece.enter(SliceState.STORING)
+        if not self._partitions.is_ours(piece):
+            return
+        if piece.row is None:
+            self._defer(piece, due_ms)
+        elif piece.row.due_ms == due_ms:
+            # The row has the right ``due_ms`` already, for example because the queue was resumed and is paused
+            # again. So only forget that the tasks are in memory.
+            for offset, count in piece.places():
+                self._due_queue.release(piece.row, offset, count)
+            self._note_dependents([(piece, due_ms)])
+        else:
+            self._move(piece, due_ms)
+
+    # --- the store's requests and answers ---------------------------------------------------------------------
+
+    def writes(self) -> Iterator[m.Effect]:
+        """Yields a request for up to DEFER_ROWS_MAX new rows, and one for all moves that have gathered. Only one
+        write of each kind runs at a time, because few large writes are faster than many small ones."""
+        if self.to_defer and not self._deferring:
+            ticket = next(self._numbers)
+            self._deferring[ticket] = self.to_defer[:DEFER_ROWS_MAX]
+            self.to_defer = self.to_defer[DEFER_ROWS_MAX:]
+            yield m.Defer(ticket, tuple(_deferral(*write) for write in self._deferring[ticket]))
+        if self.to_move and not self._moving:
+            ticket = next(self._numbers)
+            self._moving[ticket] = self.to_move
+            self.to_move = []
+            groups: dict[tuple[int, int], list[LogPosition]] = {}
+            for piece, due_ms in self._moving[ticket]:
+                assert piece.row is not None
+                place = LogPosition(piece.partition, piece.offset, piece.count)
+                groups.setdefault((due_ms, piece.row.due_ms), []).append(place)
+            moves = tuple((tuple(places), due_ms, was_ms) for (due_ms, was_ms), places in groups.items())
+            yield m.MoveDelayed(ticket, moves)
+
+    def _written(self, written: list[_Write]) -> None:
+        """Tells the parts that look after rows without a time that these rows are written. Rows of a queue that is
+        not paused become due at once: the scan for such rows (resumed.py) may have run before the write, and missed
+        them."""
+        self._note_dependents(written)
+        self.written_for_values += [
+            piece
+            for piece, due_ms in written
+            if waits_for(due_ms) is WaitsFor.VALUE and self._partitions.is_ours(piece)
+        ]
+        self._due_queue.resumed(
+            WaitRow(due_ms, piece.partition, piece.offset, piece.count)
+            for piece, due_ms in written
+            if waits_for(due_ms) is WaitsFor.QUEUE
+            and piece.batch.queue not in self.paused
+            and self._partitions.is_ours(piece)
+        )
+
+    def _note_dependents(self, written: list[_Write]) -> None:
+        for piece, due_ms in written:
+            if waits_for(due_ms) is WaitsFor.TASKS and self._partitions.is_ours(piece):
+                self._dependents.stored(WaitRow(due_ms, piece.partition, piece.offset, piece.count), piece)
+
+    def deferred(self, ticket: int) -> list[TaskSlice]:
+        """The store has written the rows of this request. Returns the pieces that the position may not pass yet.
+        The caller lets our replica of the ledger catch up, and then gives each to ``confirmed``.
+
+        A task may have been cancelled just before its row was written. That row would stay until its wait is over,
+        which may be never, so ``confirmed`` deletes it. A lagging replica cannot decide that: it may lack the
+        cancel, or show a task as cancelled that a person has retried since.
+        """
+        unsure: list[TaskSlice] = []
+        written = self._deferring.pop(ticket)
+        for piece, due_ms in written:
+            if not self._partitions.is_ours(piece):
+                self.tasks -= piece.count
+                continue
+            self._due_queue.stored(
+                (WaitRow(due_ms, piece.partition, piece.offset, piece.count, _way(piece.batch)),)
+            )
+            self.unconfirmed[piece] = None
+            reason = waits_for(due_ms)
+            is_paused = reason is WaitsFor.QUEUE and piece.batch.queue in self.paused
+            if is_paused or reason in (WaitsFor.TIME, WaitsFor.TASKS) or any(self._ended_parts(piece)):
+                unsure.append(piece)
+            else:
+                self._pass(piece)
+        self._written(written)
+        return unsure
+
+    def confirmed(self, piece: TaskSlice) -> bool:
+        """Call it when our replica has caught up after ``deferred``. Lets the position pass the piece, and deletes
+        the rows of its tasks that have ended. Returns False if the piece was not waiting for this."""
+        if piece not in self.unconfirmed:
+            return False
+        self._pass(piece)
+        for part in self._ended_parts(piece):
+            self.ended(part)
+        return True
+
+    def _pass(self, piece: TaskSlice) -> None:
+        del self.unconfirmed[piece]
+        self.tasks -= piece.count
+        self._partitions.settled(piece)
+
+    def _ended_parts(self, piece: TaskSlice) -> Iterator[TaskSlice]:
+        for part, span in share_out((piece,), self._ledger.classify(piece.ids)):
+            if span.outcome in (Outcome.EXECUTED, Outcome.CANCELLED, Outcome.MERGED):
+                yield part
+
+    def ended(self, piece: TaskSlice) -> None:
+        """These tasks have ended. If they have rows, the store will delete them."""
+        self._due_queue.forget(LogPosition(piece.partition, piece.offset, piece.count))
+
+    def moved(self, ticket: int) -> None:
+        """The store has changed the ``due_ms`` of the rows of this request."""
+        written = self._moving.pop(ticket)
+        for piece, due_ms in written:
+            if piece.row is not None and self._partitions.is_ours(piece):
+                self._due_queue.moved(piece.row, piece.offset, piece.count, due_ms)
+        self._written(written)
+
+    # --- what people see --------------------------------------------------------------------------------------
+
+    @property
+    def is_writing(self) -> bool:
+        return bool(self.to_defer or self.to_move or self._deferring or self._moving)
+
+    def pieces(self) -> list[TaskSlice]:
+        """Returns the pieces whose rows are being written or moved, or wait for such a write."""
+        writes = (self.to_defer, self.to_move, *self._deferring.values(), *self._moving.values())
+        return [piece for some in writes for piece, _ in some]
+
+
+def _way(batch: TaskBatch) -> str:
+    return ENQUEUE if batch.then == ENQUEUE else RUN
+
+
+def _deferral(piece: TaskSlice, due_ms: int) -> Deferral:
+    # A task that waits for anything but a time has waited in its queue already, so it is not enqueued again.
+    way = RUN if waits_for(due_ms) is not WaitsFor.TIME else _way(piece.batch)
+    return Deferral(piece.partition, piece.offset, due_ms, way, piece.own_batch)
