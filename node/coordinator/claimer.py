@@ -82,6 +82,8 @@ class Claimer:
         self._borrower = state.borrower
         """Hears which tasks other nodes offer, asks for some, and keeps the guests until they are claimed."""
         self._intake = intake  # gets the tasks that were not granted, and decides where they wait next
+        self._line_up = intake.line_up
+        """Queues tasks for a later claim, and says which tasks may be claimed without waiting in a lane."""
         self._dispatcher = dispatcher
         """Gets the granted tasks for the workers, and the answers to settlements."""
         self.tickets: dict[int, Ticket] = {}
@@ -310,7 +312,7 @@ class Claimer:
             pieces = admitting.pieces
             if admitting.rule.merges or not self._lanes.takes_now(pieces, self._gate, self._state.now_ms):
                 continue
-            for piece in self._intake.ready_at_once(pieces):
+            for piece in self._line_up.ready_at_once(pieces):
                 admitting.is_claimed = True
                 self._add_to(claims, piece)
         for claiming in claims.values():
@@ -325,8 +327,8 @@ class Claimer:
             return []
         claims: _Claims = {}
         done = [each.piece.ids for each in self._closings if each.result is Result.DONE]
-        for piece in self._dependents.take_next(done, self._intake.may_go_next):
-            self._intake.ready_as_next(piece)
+        for piece in self._dependents.take_next(done, self._line_up.may_go_next):
+            self._line_up.ready_as_next(piece)
             self._add_to(claims, piece)
         for claiming in claims.values():
             claiming.after = merged([piece.batch.after for piece in claiming.pieces])
@@ -424,7 +426,7 @@ class Claimer:
             if span.outcome is Outcome.SETTLED:
                 admitted.append(piece)
             elif span.outcome is Outcome.LIMITED:
-                self._intake.line_up(piece)
+                self._line_up.add(piece)
             elif span.outcome is Outcome.UNALLOCATED:
                 self._intake.refuse(piece, NEVER_GIVEN_OUT)
             else:
@@ -437,7 +439,7 @@ class Claimer:
         if claiming.is_at_once:
             # The admit in the same proposal may have failed, too. Then the task has no permit, and its line cannot
             # go on without it. So it must not wait elsewhere.
-            self._intake.line_up(piece)
+            self._line_up.add(piece)
         else:
             self._intake.wait(piece, self._settings.held_look_ms, Outcome.HELD)
 
@@ -465,7 +467,7 @@ class Claimer:
             # the id is a number that the cluster has never given out. LAPSED: the session or the remote worker's
             # lease has ended.
             if span.outcome is Outcome.LIMITED:
-                self._intake.line_up(piece)
+                self._line_up.add(piece)
                 continue
             if span.outcome is Outcome.UNALLOCATED:
                 self._intake.refuse(piece, NEVER_GIVEN_OUT)

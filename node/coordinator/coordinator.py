@@ -21,7 +21,7 @@ that needs a person is *parked*: stored outside of the partitions.
 events. This class only passes each event on to one of five duties, which share a ``CoordinatorState``:
 
 - ``Reading`` reads the log and the store;
-- ``Intake`` decides where each task waits;
+- ``Intake`` decides where each task waits, and its ``LineUp`` queues those that are due;
 - ``Claimer`` proposes claims, settlements and rulings to the ledger;
 - ``Dispatcher`` hands granted tasks to the workers, and turns their reports into settlements;
 - ``Lender`` lends ready tasks to nodes with free slots. Those that this node borrows go to the ``Claimer``.

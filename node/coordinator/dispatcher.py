@@ -109,7 +109,7 @@ class Dispatcher:
             self._closings.append(closing.ended(Result.DONE))
         elif reason := end_before_start(span.detail, past, info, self._settings.lost_attempts_max):
             self._dead(closing, reason)
-        elif span.detail == 1 and self._intake.may_have_run(piece):
+        elif span.detail == 1 and self._partitions.may_have_run(piece):
             # The ledger calls this the first attempt, but the task is so old that an earlier run may be forgotten.
             # Put it in doubt, so that its handler's ``on_doubt`` decides.
             closing.error = FORGOTTEN
@@ -324,7 +324,7 @@ class Dispatcher:
         for piece, reason, fence in self._suspects.to_park.take():
             self.park("suspect", piece, reason, fence)
         for piece in self._suspects.held.take():
-            self._intake.doubt_our_replica(piece)
+            self._state.confirmations.wait(piece)
 
     # --- what the ledger answers --------------------------------------------------------------------------------
 

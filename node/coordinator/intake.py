@@ -1,17 +1,17 @@
-"""Decides where each task that was read (reading.py) waits until it is claimed (pure).
+"""Decides from the ledger's record of each task that was read (reading.py) where it goes next (pure).
 
-``sort`` routes each slice by what our replica of the *ledger* (the cluster's replicated record of tasks) says of
-it: it has ended, it is in doubt, it waits for a time or in the store, or it is queued (``line_up``) for a *claim*,
-the ledger's grant to run it. A slice that has waited, or that the ledger has refused, comes ``back`` and is sorted
-again. A *guest* (a task that another node has lent) is forgotten instead, because its owner has it, too.
+``sort`` routes each piece by what our replica of the *ledger* (the cluster's replicated record of tasks) says of
+it: it has ended, it is in doubt, it waits for a time, or it is due. line_up.py queues those that are due for a
+*claim*, the ledger's grant to run them. A piece that has waited, or that the ledger has refused, comes ``back`` and
+is sorted again. So are waiting pieces when handlers, workers or pauses change. A *guest* (a task that another node
+has lent) is forgotten instead, because its owner has it, too.
 
-A *piece* or *slice* is some neighbouring tasks of one batch. The *store* is a table of waiting tasks beside the
-log; ``piece.row`` is set for tasks that came from there. A partition's *position* is the offset at which its next
-owner would begin to read, so it passes only tasks that have ended, or are on disk elsewhere. A *lane* has the tasks
-that wait for one pool of workers. A *dependent* waits for other tasks (``after``). With ``per``, a task needs a
-*permit* for its *value*, such as one customer, and waits for it in the value's *line*. With ``debounce``, it then
-waits a while, in which a newer task may replace it. A *suspect* is a task in doubt: it may or may not have taken
-effect. A *Confirm* waits until our replica is up to date.
+A *piece* is some neighbouring tasks of one batch. The *store* is a table of waiting tasks beside the log;
+``piece.row`` is set for tasks that came from there. A partition's *position* is the offset at which its next owner
+would begin to read, so it passes only tasks that have ended, or are on disk elsewhere. A *lane* has the tasks that
+wait for one pool of workers. A *dependent* waits for other tasks (``after``). With ``per``, a task needs a *permit*
+for its *value*, such as one customer, and waits for it in the value's *line*. A *suspect* is a task in doubt: it
+may or may not have taken effect. A *Confirm* waits until our replica is up to date.
 """
 
 from __future__ import annotations
@@ -21,38 +21,23 @@ from collections.abc import Iterable, Iterator, Sequence
 
 from oncekeeper.dedup.suspects import is_parked
 from oncekeeper.dedup.value_rules import ValueRule
-from oncekeeper.log.delay_port import ENQUEUE, WaitsFor, has_order
+from oncekeeper.log.delay_port import ENQUEUE, has_order
 from oncekeeper.node.coordinator.base import messages as m
-from oncekeeper.node.coordinator.base.pasts import by_past, divided
-from oncekeeper.node.coordinator.base.slices import (
-    GUEST,
-    JoinedSlice,
-    SliceState,
-    TaskSlice,
-    is_keyed,
-    share_out,
-)
+from oncekeeper.node.coordinator.base.slices import GUEST, SliceState, TaskSlice, share_out
 from oncekeeper.node.coordinator.dead_letters import ID_TAKEN, ID_USED, KEY_TAKEN, refused
 from oncekeeper.node.coordinator.joined_tasks import join_admitted
+from oncekeeper.node.coordinator.line_up import LineUp
 from oncekeeper.node.coordinator.state import CoordinatorState
-from oncekeeper.node.coordinator.waiting.delay_rules import always_goes_to_store, due_by_message, is_far_retry
-from oncekeeper.node.coordinator.waiting.forwarder import LOOK_MS
+from oncekeeper.node.coordinator.waiting.delay_rules import (
+    DUE_LOOK_MS,
+    EARLY_LOOK_MS,
+    always_goes_to_store,
+    due_by_message,
+    is_far_retry,
+)
 from oncekeeper.node.coordinator.waiting.later_submits import Fate
-from oncekeeper.node.coordinator.waiting.value_line import may_be_stale
 from oncekeeper.raft.ledger.commands import Outcome, Span
-from oncekeeper.raft.ledger.value_table import RATE_LOOK_MS_MAX, Permit
-from oncekeeper.runs.names import MESSAGE
 
-DUE_LOOK_MS = 10_000
-"""A task that waits in memory for a time of the wall clock is looked at again after at most so long."""
-RETRY_LOOK_MS = 20_000
-"""A retry may wait in the store for a limit of its value. It comes back at least this often, because a deploy may
-change that limit. Nothing else would fetch it early: its row looks like one that a person has rescheduled."""
-EARLY_LOOK_MS = 50
-"""A node looks at retries that wait for their time only at multiples of this, so that it handles many together.
-
-The ledger decides by its own clock whether a retry is due, and that clock moves in steps of up to about a second.
-Without this rounding, a node would look at a retry again and again until the next step, even each millisecond."""
 STORES_PAUSED = 2
 """From this version of the ledger on, tasks of paused queues go to the store. Nodes that speak only an older
 version do not know how to get them back."""
@@ -62,14 +47,8 @@ which a lagging replica does not show. So the node believes them only after a Co
 
 MERGED: another task runs in its place. Nobody can retry a merged task, but it is cancelled if that other one fails,
 and can be retried then."""
-
-
-def _make_ready(piece: TaskSlice) -> None:
-    """Prepares a claim for this node's own workers, of tasks that have not waited in a lane."""
-    piece.enter(SliceState.SORTING)
-    piece.enter(SliceState.READY)
-    piece.seat = None
-    piece.is_apart = False
+_ENDED = (Outcome.EXECUTED, *_NOT_FINAL)
+"""The outcomes of tasks that have ended, for good or not."""
 
 
 class Intake:
@@ -98,23 +77,20 @@ class Intake:
         """Once an id was claimed, compares each task that has it with the ledger's checksum. An equal task goes on,
         and the ledger lets only one run. One with other options is skipped, and one with other arguments is usually
         refused. This is needed in any log, because another producer may have invented an id."""
-        self._gate = state.gate  # knows which queues and handlers have a limit of rate or concurrency
+        self._gate = state.gate  # is told which limits of rate and concurrency the handlers declare
         self._backlog = state.backlog  # decides which ready tasks stay in memory
-        self._stores_paused = False
-        """Whether the ledger's version lets tasks wait in the store for a paused queue, or for room in memory."""
-        self._unsure: list[TaskSlice] = []
-        """The pieces that wait for the next Confirm."""
-        self._confirming: dict[int, list[TaskSlice]] = {}
-        """The pieces of the Confirm that is under way, by its ticket."""
+        self._confirmations = state.confirmations  # the pieces that wait for a Confirm
+        self.line_up = LineUp(state)
+        """Queues the tasks that are due for a claim, or lets them wait for what else they need."""
 
     def poll(self) -> None:
         """Sorts pieces again if their time has come, if they were cancelled, or if they have waited in a lane for
-        so long (a day) that they must go to the store."""
+        so long (a day at most) that they must go to the store."""
         now_ms = self._state.now_ms
         for piece in (*self._partitions.due(now_ms), *self._lanes.drop_cancelled(now_ms)):
             self.back(piece)
         for piece in self._backlog.take_old(now_ms, self._state.wall_ms):
-            self.line_up(piece)
+            self.line_up.add(piece)
         self._look_at_dependents()
         self._state.strays.poll(now_ms, self._state.wall_ms, self._lines.wake_value)
         self._lines.has_met_rules |= self._state.strays.wants_search
@@ -156,6 +132,7 @@ class Intake:
                 self.back(piece)
 
     def forwarded(self, ticket: int) -> None:
+        """The tasks of this request were moved to a node that serves their queue."""
         for piece in self._forwarding.moved(ticket):
             self.settled(piece)
 
@@ -182,18 +159,18 @@ class Intake:
         """
         paused = self._ledger.paused_queues() | self._forwarding.unserved
         stores = self._ledger.version >= STORES_PAUSED
-        if paused == self._state.paused and stores == self._stores_paused:
+        if paused == self._state.paused and stores == self.line_up.stores_paused:
             return
         self._state.paused = paused
         moves_partitions = self._partitions.pause(paused)
-        self._stores_paused = stores
+        self.line_up.stores_paused = stores
         self._backlog.store = self._delays if stores else None
         self._delays.pause(paused)
         if moves_partitions:
             self._lines.freed(None)
         if stores:
             for piece in self._lanes.take_out(lambda piece: piece.batch.queue in paused):
-                self.line_up(piece)
+                self.line_up.add(piece)
 
     # --- sorting ------------------------------------------------------------------------------------------------
 
@@ -203,31 +180,13 @@ class Intake:
             piece.enter(SliceState.SORTING)
             self.sort(piece)
 
-    def may_join(self, piece: TaskSlice) -> bool:
-        """Whether tasks like these, if they were submitted one by one, may be joined into one slice. That saves
-        work, but is allowed only if nothing depends on their submit times or their exact order."""
-        queue = piece.batch.queue
-        handler = piece.batch.handler
-        info = self._lanes.info(piece)
-        if info is None or info.expires_ms or self.may_have_run(piece):
-            return False
-        if handler.endswith(MESSAGE):
-            # A message to a workflow. Its own submit time tells whether it has come before the workflow's wait for
-            # it timed out.
-            return False
-        if piece.batch.traceparent and not info.takes:
-            # A worker that tells no parameter types is in another language. It takes only one trace for all tasks
-            # that it gets together.
-            return False
-        return not (self._lanes.is_slow(handler) or self._gate.is_limited(queue, handler))
-
     def sort(self, piece: TaskSlice) -> None:
         """Sorts a piece by what the local replica knows. The replica may be behind: the claim's answer decides."""
         piece.is_sure = False
         spans = self._ledger.classify(piece.ids)
         for part, span in ((piece, spans[0]),) if len(spans) == 1 else share_out((piece,), spans):
             if span.outcome in _NOT_FINAL:
-                self.doubt_our_replica(part)
+                self._confirmations.wait(part)
             else:
                 self.route(part, span)
 
@@ -266,6 +225,7 @@ class Intake:
             self.refuse(piece, KEY_TAKEN if any(piece.keys) else ID_TAKEN)
 
     def compared(self, event: m.ArgumentsFound) -> None:
+        """The log was searched for the first submits of some ids. Skips or refuses their later submits."""
         for piece, fate in self._later_submits.compared(event):
             if self._partitions.is_ours(piece):
                 self._put_away(piece, fate)
@@ -295,7 +255,7 @@ class Intake:
                     # Its message says that it is due. But if somebody has rescheduled it, only the store knows.
                     self._look_ups.add(piece)
                 else:
-                    self.line_up(piece)
+                    self.line_up.add(piece)
             case Outcome.EXECUTED | Outcome.DEAD | Outcome.CANCELLED | Outcome.MERGED:
                 # A dead task was stored for a person before it was settled, so the position may pass it.
                 self.settled(piece)
@@ -340,7 +300,7 @@ class Intake:
                     continue
                 before = self._dependents.before(some)
                 if before.awaited is not None:
-                    self._store_writer.until_executed(some, before, self.may_have_run(some))
+                    self._store_writer.until_executed(some, before, self._partitions.may_have_run(some))
                     continue
                 if before.failed is not None and some.batch.if_fails != "run":
                     yield some  # it will be cancelled, and needs no turn
@@ -368,16 +328,15 @@ class Intake:
             # run, so there a reschedule has set the time. If the task were stored with that later time, the tasks
             # behind it would overtake it.
             return not has_order(piece.batch) or any(self._ledger.values.of(piece.ids))
-        closed = span.outcome is Outcome.EXECUTED or span.outcome in _NOT_FINAL
         if (
             piece.row is not None
-            or closed
+            or span.outcome in _ENDED
             or not (always_goes_to_store(piece.batch) or self._changes_place(piece))
         ):
             return False
         # A row with a due time is taken as proof that its task has not run. So a task that is due, and may have run
         # long ago, must not get one.
-        return due_by_message(piece) > self._state.wall_ms or not self.may_have_run(piece)
+        return due_by_message(piece) > self._state.wall_ms or not self._partitions.may_have_run(piece)
 
     def _changes_place(self, piece: TaskSlice) -> bool:
         """Whether the tasks must keep an order, and are appended to the log again when they are due (ENQUEUE).
@@ -399,7 +358,8 @@ class Intake:
         else:
             self._delays.again(piece)
 
-    def wait(self, piece: TaskSlice, wait_ms: int, why: Outcome | None) -> None:
+    def wait(self, piece: TaskSlice, wait_ms: int, why: Outcome) -> None:
+        """Lets the piece wait in memory. It comes ``back`` after ``wait_ms`` at the latest."""
         self._partitions.wait(piece, self._state.now_ms + wait_ms, why)
 
     def settled(self, piece: TaskSlice) -> None:
@@ -410,186 +370,23 @@ class Intake:
         else:
             self._delays.settled(piece)
 
-    # --- lining up ----------------------------------------------------------------------------------------------
-
-    def line_up(self, piece: TaskSlice) -> None:
-        """Queues the piece for a claim, unless it must wait for other tasks, its value, its paused queue or room in
-        memory, or another node must run it."""
-        if piece.epoch == GUEST:
-            return
-        if not piece.batch.after:
-            self._line_up_for_value(piece)
-            return
-        # A dependent that has a permit was free to start when it got it, so it does not wait for other tasks again.
-        # If somebody has retried one of those since, that one may need the same permit, and each would wait for the
-        # other.
-        lined_up = self._ledger.values.have_lined_up(piece.ids, bool(piece.batch.per))
-        for part, has_permit in divided(piece, lined_up):
-            if has_permit or not self._waits_for_tasks(part):
-                self._line_up_for_value(part)
-
-    def _line_up_for_value(self, piece: TaskSlice) -> None:
-        if (rule := self._lanes.rule_of(piece)) is None:
-            self._line_up_free(piece)
-            return
-        for some in piece.unjoined():
-            for part, permit in self._lines.enter(some, rule):
-                self._line_up_admitted(part, permit)
+    # --- waits that have ended ----------------------------------------------------------------------------------
 
     def admitted(self, pieces: list[TaskSlice], rule: ValueRule) -> None:
         """The ledger has just given these tasks of one partition and handler permits for their values."""
-        if rule.merges or any(map(self.may_have_run, pieces)):
+        if rule.merges or any(map(self._partitions.may_have_run, pieces)):
             # With ``unique`` or ``debounce`` (``merges``), a task gets its permit even if a limit of its value
             # still holds it back. A debounced task must also wait for its time, and may have been replaced already.
             self.sort_now(pieces)
             return
-        for piece in join_admitted(pieces, self.may_join):
-            self._line_up_free(piece)
+        for piece in join_admitted(pieces, self.line_up.may_join):
+            self.line_up.add_free(piece)
 
     def freed(self, keys: tuple[bytes, ...]) -> None:
         """The limits of these values may let a further task have a permit, or start."""
         self._lines.freed(keys)
         for piece in self._partitions.take_freed(keys):
             self.back(piece)
-
-    def ready_at_once(self, pieces: list[TaskSlice]) -> list[TaskSlice]:
-        """These tasks of one partition and handler are asking for permits. Prepares them for a claim in the same
-        proposal, and returns them. Returns none of them if one may have to wait for more than its permit."""
-        if self._other_apps.unfit or any(map(self.may_have_run, pieces)):
-            return []
-        joined = join_admitted(pieces, self.may_join)
-        if any(piece.batch.after or not self._is_plain(piece) for piece in joined):
-            return []
-        for piece in joined:
-            _make_ready(piece)
-        return joined
-
-    def may_go_next(self, piece: TaskSlice) -> bool:
-        """Whether a dependent waits for nothing but the tasks before it, not even for a worker."""
-        if self._other_apps.unfit or self._lanes.rule_of(piece) is not None or not self._is_plain(piece):
-            return False
-        return self._lanes.takes_now([piece], self._gate, self._state.now_ms)
-
-    def ready_as_next(self, piece: TaskSlice) -> None:
-        piece.ready_ms = self._state.wall_ms
-        _make_ready(piece)
-
-    def _is_plain(self, piece: TaskSlice) -> bool:
-        """Whether nothing special keeps the tasks from starting here, such as a due time, a pause, a limit, or the
-        need for a process of their own."""
-        batch = piece.batch
-        if batch.due_ms or batch.queue in self._state.paused or self._is_for_others(piece):
-            return False
-        return self.may_join(piece) and not any(past.runs_apart for _, past in by_past(self._ledger, piece))
-
-    def _line_up_admitted(self, piece: TaskSlice, permit: Permit) -> None:
-        """Goes on with a task that has its permit. It may still have to wait for a debounce, or a limit of its
-        value."""
-        piece.enter(SliceState.SORTING)
-        wall_ms = self._state.wall_ms
-        is_due_by_row = piece.row is not None and piece.row.reason is WaitsFor.TIME
-        debounce_ms = permit.debounce_left_ms(wall_ms, self._ledger.now_ms)
-        due_ms = min(permit.due_ms, wall_ms)
-        # Two cases need an up-to-date replica. The permit may be from before a cancel and a retry. Or the task's
-        # row was due, but our replica's permit says that the debounce goes on: another node may know of a shorter
-        # one.
-        if may_be_stale(permit, piece, piece.offset) or (is_due_by_row and debounce_ms and not piece.is_sure):
-            self.doubt_our_replica(piece)
-            return
-        if wait_ms := self._ledger.values.wait_ms(permit):
-            # A limit of the value holds the task back. Look at it less often the longer it has waited, so that in
-            # the end it waits in the store. In memory, ``freed`` usually ends the wait before that time.
-            wait_ms = max(wait_ms, min((self._ledger.now_ms - permit.since_ms) // 10, RATE_LOOK_MS_MAX))
-        if not debounce_ms and self._lines.may_replace(permit):
-            # The debounce is over, but newer tasks wait in the line to replace this one. Give them a moment.
-            debounce_ms = EARLY_LOOK_MS
-        wait_ms = debounce_ms or wait_ms
-        if is_far_retry(wait_ms):
-            self._store_writer.hand_on(
-                piece, wall_ms + (min(wait_ms, RETRY_LOOK_MS) if permit.was_claimed else wait_ms)
-            )
-        elif wait_ms > 0:
-            look_ms = self._state.now_ms + min(wait_ms, DUE_LOOK_MS)
-            self._partitions.wait(piece, look_ms, Outcome.NEW, b"" if debounce_ms else permit.key)
-        elif due_ms and not (is_due_by_row or permit.was_claimed or self.may_have_run(piece)):
-            # The debounce is over, but a former owner may have stored a row for a longer one. If the task ran now,
-            # its retry would wait for that row's time. So it starts only from the store. This write leaves such a
-            # row as it is: waiting/value_holders.py finds it later, and has it made due.
-            self._store_writer.hand_on(piece, due_ms)
-        else:
-            if due_ms:
-                # A debounced task queues as of its due time. Each newer task that replaces it moves that time, but
-                # only up to ``debounce_max`` after the first submit. If each queued as of now, it would begin at
-                # the end, and under steady submits none would ever get a busy worker.
-                piece.ready_ms = due_ms
-                piece.sort_key = self._gate.own_ms(due_ms), -piece.offset
-            self._line_up_free(piece)
-
-    def _line_up_free(self, piece: TaskSlice) -> None:
-        """Goes on with tasks that wait neither for other tasks nor for their value."""
-        if isinstance(piece, JoinedSlice) and not self.may_join(piece):
-            # The handler or its limits have changed since the tasks were joined. Each gets its own place now.
-            piece.sort_key = None
-            for part in piece.unjoined():
-                self.line_up(part)
-            return
-        # Divide the piece by two things: whether its tasks need a process of their own, after a crash, and whether
-        # a worker that got them from this node, its own or a remote one, has refused their arguments (``unfit``).
-        unfit = self._other_apps.unfit
-        for some, past in by_past(self._ledger, piece):
-            some.is_apart = past.runs_apart and self._lanes.info(some) is not None
-            for part, _ in divided(some, unfit.spans(some.ids)) if unfit else ((some, None),):
-                self._line_up_alike(part)
-
-    def _line_up_alike(self, piece: TaskSlice) -> None:
-        """The last step: the tasks go into a lane, to the store, or to a node that serves their queue. Or they wait
-        for another node that has their handler."""
-        handler = piece.batch.handler
-        queue = piece.batch.queue
-        is_paused = queue in self._state.paused and queue not in self._partitions.unread_queues
-        is_for_others = bool(handler) and self._is_for_others(piece)
-        if handler and not is_for_others:
-            if self._lanes.info(piece) is None:
-                wait_ms = self._other_apps.wait_ms(handler, self._state.now_ms)
-            else:
-                wait_ms = self._other_apps.unfit_wait_ms(handler, piece.ids, self._state.now_ms)
-            if wait_ms:
-                self.wait(piece, wait_ms, None)
-                return
-        if is_paused and self._stores_paused:
-            self._store_writer.until_resumed(piece, self.may_have_run(piece))
-        elif not is_for_others:
-            # A piece without a handler becomes a dead letter: its log entry could not be decoded, or its submit was
-            # refused (``refuse``). The store could not keep its bytes, so it stays in memory.
-            here, stored = self._backlog.divide(piece) if handler else (piece, None)
-            if here is not None:
-                self._lanes.push(here, self._state.now_ms, self._gate.since_ms(here, self._state.wall_ms))
-            if stored is not None:
-                self._delays.until_needed(stored, self.may_have_run(stored))
-        elif is_paused or not self._forwarding.forward(piece):
-            self.wait(piece, LOOK_MS, None)
-
-    def _waits_for_tasks(self, piece: TaskSlice) -> bool:
-        """Returns False if ``after`` lets the piece go on. True: this method has taken it over. It now waits for
-        other tasks or for a Confirm, or is cancelled because one of those tasks has failed."""
-        if self._dependents.holds(piece, self._state.now_ms):
-            return True
-        before = self._dependents.before(piece)
-        if before.awaited is not None:
-            if piece.row is not None or has_order(piece.batch):
-                self._store_writer.until_executed(piece, before, self.may_have_run(piece))
-            else:
-                self._dependents.wait(piece, before, self._state.now_ms)
-            return True
-        if before.failed is None:
-            return False
-        if not piece.is_sure:
-            self.doubt_our_replica(piece)  # somebody may have retried the task that failed
-            return True
-        if piece.batch.if_fails == "run":
-            return False
-        self._dependents.cancel(piece, before.failed)
-        return True
 
     def _look_at_dependents(self) -> None:
         """Sorts dependents again if their awaited task has ended, and stores those that have waited for two
@@ -599,45 +396,20 @@ class Intake:
             self.back(piece)
         for piece in self._dependents.for_store(self._state.now_ms):
             before = self._dependents.before(piece)
-            self._store_writer.until_executed(piece, before, self.may_have_run(piece))
-
-    def _is_for_others(self, piece: TaskSlice) -> bool:
-        """Whether the piece is left to another node, because this one was told not to serve its queue."""
-        # If partitions have queues of their own, that of the partition counts.
-        if self._forwarding.serves(self._partitions.queue_of(piece.partition, piece.batch.queue)):
-            return False
-        # A task may be so old that the ledger has forgotten its run. If we forwarded it, the copy would look new to
-        # the next node. So this node claims it, and puts it in doubt. When the doubt is over, the ledger knows the
-        # task, and another node may run it.
-        if not self.may_have_run(piece):
-            return True
-        return all(self._ledger.describe(task_id).state != "new" for task_id in piece.ids)
-
-    def may_have_run(self, piece: TaskSlice) -> bool:
-        """Whether the tasks may have run so long ago that the ledger has forgotten it. It forgets only tasks that
-        have an idempotency key."""
-        return is_keyed(piece) and self._partitions.may_have_run(piece)
+            self._store_writer.until_executed(piece, before, self._partitions.may_have_run(piece))
 
     # --- asking whether our replica is up to date ---------------------------------------------------------------
-
-    def doubt_our_replica(self, piece: TaskSlice) -> None:
-        """Sorts the piece after a Confirm, because our replica may be behind."""
-        piece.enter(SliceState.CONFIRMING)
-        self._unsure.append(piece)
 
     def confirm(self) -> None:
         """Asks for a Confirm for the pieces that need one, and for a search of the log for those that may repeat an
         earlier submit. Only one of each is under way."""
         if self._later_submits.tasks:
             self._state.effects += self._later_submits.searches()
-        if self._unsure and not self._confirming:
-            number = next(self._state.numbers)
-            self._confirming[number] = self._unsure
-            self._unsure = []
-            self._state.effects.append(m.Confirm(number))
+        if self._confirmations.unasked:
+            self._state.effects += self._confirmations.requests()
 
     def pieces(self) -> Iterator[TaskSlice]:
-        confirming = itertools.chain(self._unsure, *self._confirming.values())
+        confirming = self._confirmations.pieces()
         return itertools.chain(confirming, self._state.orphans, self._later_submits.pieces())
 
     def unconfirmed(self) -> list[TaskSlice]:
@@ -648,7 +420,7 @@ class Intake:
 
     def confirmed(self, ticket: int) -> None:
         """Sorts pieces after a Confirm: our replica now has all that the ledger decided before we read them."""
-        pieces = self._confirming.pop(ticket)
+        pieces = self._confirmations.answered(ticket)
         pieces = [piece for piece in pieces if not self._store_writer.confirmed(piece)]
         for piece in [rest for each in pieces for rest in self._going_on(self._copies.confirmed(each))]:
             piece.enter(SliceState.SORTING)

@@ -100,7 +100,7 @@ class Lender:
     def _may_lend(self, piece: TaskSlice) -> bool:
         """A task may be so old that the ledger has forgotten whether it ran. Then it must be put in doubt, and not
         run. A borrower could not see that, so such tasks are not lent."""
-        if self._intake.may_have_run(piece):
+        if self._state.partitions.may_have_run(piece):
             return False
         # A delayed task may be rescheduled while it is lent. An older ledger does not know the new time, and only
         # the task's owner is told, so the borrower would run it early.

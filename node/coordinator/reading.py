@@ -30,6 +30,7 @@ class Reading:
     def __init__(self, state: CoordinatorState, intake: Intake) -> None:
         self._state = state
         self._intake = intake  # gets the tasks that were read, and decides where each waits
+        self._line_up = intake.line_up  # queues the tasks that are due
         self._backlog = state.backlog
         """Decides how many tasks there is room for, and leaves the others on disk."""
         self._bodies = state.bodies  # counts the bytes of tasks with large arguments
@@ -106,7 +107,7 @@ class Reading:
                     (self._look_ups.add if is_retry else self._intake.sort)(each)
 
     def _may_join_unsorted(self, piece: TaskSlice) -> bool:
-        return self._lanes.rule_of(piece) is None and self._intake.may_join(piece)
+        return self._lanes.rule_of(piece) is None and self._line_up.may_join(piece)
 
     # --- the store of waiting tasks -----------------------------------------------------------------------------
 
@@ -116,7 +117,7 @@ class Reading:
             case m.Deferred(ticket):
                 self._loads.hurry()
                 for piece in self._store_writer.deferred(ticket):
-                    self._intake.doubt_our_replica(piece)
+                    self._state.confirmations.wait(piece)
             case m.DelayedMoved(ticket):
                 self._store_writer.moved(ticket)
             case m.DueLoaded():
@@ -136,10 +137,10 @@ class Reading:
                 firsts, others = self._copies.looked_up(event)
                 self._join_and_sort(firsts)
                 for piece in others:
-                    self._intake.doubt_our_replica(piece)
+                    self._state.confirmations.wait(piece)
             case m.LookedUp():
                 for piece in self._look_ups.looked_up(event):
-                    (self._intake.line_up if piece.is_delayed else self._intake.back)(piece)
+                    (self._line_up.add if piece.is_delayed else self._intake.back)(piece)
         for piece in self._store_writer.written_for_values.take():
             self._lines.written(piece)
 
@@ -172,7 +173,7 @@ class Reading:
             if self._backlog.admit_due(piece):
                 pieces.append(piece)
             else:
-                self._delays.until_needed(piece, self._intake.may_have_run(piece))
+                self._delays.until_needed(piece, self._partitions.may_have_run(piece))
         self._join_and_sort(pieces)
 
     def delays_changed(self, partitions: frozenset[int]) -> None:

@@ -33,6 +33,7 @@ from oncekeeper.node.coordinator.sharing.offering import Offering
 from oncekeeper.node.coordinator.stops import Stops
 from oncekeeper.node.coordinator.suspects import Suspects
 from oncekeeper.node.coordinator.waiting.admissions import Admissions
+from oncekeeper.node.coordinator.waiting.confirmations import Confirmations
 from oncekeeper.node.coordinator.waiting.delays import Delays
 from oncekeeper.node.coordinator.waiting.dependents import Dependents
 from oncekeeper.node.coordinator.waiting.due_queue import DueQueue, DueSettings
@@ -104,6 +105,8 @@ class CoordinatorState:
         self.later_submits = LaterSubmits(ledger)
         """Does the job of ``copies`` from the first claim on: keeps a later submit of an id from running in place
         of the first."""
+        self.confirmations = Confirmations(self.numbers)
+        """The tasks that wait until our replica of the ledger is up to date."""
         self.dependents = Dependents(ledger, self.partitions)
         """The tasks that wait for other tasks (``after``)."""
         due = DueQueue(DueSettings(), 0)

@@ -35,7 +35,7 @@ from oncekeeper.log.tables import delays as delay_table
 from oncekeeper.log.tables.log import TableLog
 from oncekeeper.node.agent.agent import Agent
 from oncekeeper.node.agent.held_works import HeldWorks
-from oncekeeper.node.coordinator import intake, joined_tasks
+from oncekeeper.node.coordinator import intake, joined_tasks, line_up
 from oncekeeper.node.coordinator.backlog import Backlog
 from oncekeeper.node.coordinator.base import partitions
 from oncekeeper.node.coordinator.base.flow_walk import FlowWalk
@@ -43,6 +43,7 @@ from oncekeeper.node.coordinator.base.slices import JoinedSlice
 from oncekeeper.node.coordinator.claimer import Claimer
 from oncekeeper.node.coordinator.dispatcher import Dispatcher
 from oncekeeper.node.coordinator.intake import Intake
+from oncekeeper.node.coordinator.line_up import LineUp
 from oncekeeper.node.coordinator.suspects import Suspects
 from oncekeeper.node.coordinator.waiting import dependents
 from oncekeeper.node.coordinator.waiting.due_queue import DueQueue
@@ -280,7 +281,7 @@ PLANTS = (
     Plant(
         "links-ignored",
         "a task does not wait for the tasks before it",
-        returns(Intake, "_waits_for_tasks", False),
+        returns(LineUp, "_waits_for_tasks", False),
         {"dependents": True},
     ),
     Plant(
@@ -517,13 +518,13 @@ PLANTS = (
     Plant(
         "due-time-looked-at-once",
         "how long a delayed task waits is computed only once, also if the clock is wrong then",
-        swap(intake, "DUE_LOOK_MS", 1 << 60),
+        several(swap(intake, "DUE_LOOK_MS", 1 << 60), swap(line_up, "DUE_LOOK_MS", 1 << 60)),
         {"fault": "wall clock"},
     ),
     Plant(
         "dead-is-for-good",
         "a node skips tasks that its ledger calls dead, although its ledger may be old",
-        edit(Intake, "sort", "if span.outcome in _NOT_FINAL:", "if False:"),
+        swap(intake, "_NOT_FINAL", ()),
         {"fault": LAGGING_RETRY},
     ),
     Plant(
@@ -557,12 +558,8 @@ PLANTS = (
         "message-has-the-last-word",
         "a task that was moved to an earlier time, and is in its queue, waits for its old time",
         several(
-            edit(
-                intake,  # this module has imported the function by its name
-                "due_by_message",
-                "piece.row is None and is_delayed(piece.batch)",
-                "piece.row is None",
-            ),
+            # This module has imported the function by its name.
+            swap(intake, "due_by_message", lambda piece: piece.batch.due_ms if piece.row is None else 0),
             edit(delay_table, "enqueued", "due_ms=due_ms or batch.due_ms", "due_ms=batch.due_ms"),
         ),
         CUT_RESCHEDULE,

@@ -3,11 +3,12 @@ coordinator."""
 
 from __future__ import annotations
 
-from oncekeeper.chaos.simulation.mutants.plant import Plant, PutIn, edit, returns, rule, several
+from oncekeeper.chaos.simulation.mutants.plant import Plant, PutIn, edit, returns, rule, several, swap
 from oncekeeper.chaos.simulation.world import LINE_IS_CUT
 from oncekeeper.node.coordinator.base.flow_walk import FlowWalk
 from oncekeeper.node.coordinator.claimer import Claimer
 from oncekeeper.node.coordinator.intake import Intake
+from oncekeeper.node.coordinator.line_up import LineUp
 from oncekeeper.node.coordinator.scheduling.lanes import Lanes
 from oncekeeper.node.coordinator.waiting import strays
 from oncekeeper.node.coordinator.waiting.admissions import Admitting
@@ -112,7 +113,7 @@ _IN_COORDINATOR = (
     _plant(
         "holder-waits-again",
         "a task that has its turn waits again for a retried task, which waits for the turn",
-        edit(Intake, "line_up", "if has_permit or not", "if not"),
+        edit(LineUp, "add", "if has_permit or not", "if not"),
         ORDERED,
     ),
     _plant(
@@ -163,7 +164,7 @@ _IN_COORDINATOR = (
     Plant(
         "recovery-forgets-the-order",
         "after a recovery, ordered tasks run in the order in which their doubts are decided",
-        edit(Intake, "_suspects_with_turn", "not rule.keeps_order", "True"),
+        swap(Intake, "_suspects_with_turn", lambda _, piece: (piece,)),
         {"values": True, "fault": "cluster restored", "only_rule_of": ORDERED_AND_HELD},
     ),
     _plant(
@@ -195,7 +196,7 @@ _IN_COORDINATOR = (
     _plant(
         "debounce-not-awaited",
         "a debounced task starts as soon as it has a permit",
-        edit(Intake, "_line_up_admitted", "debounce_ms or wait_ms", "wait_ms"),
+        edit(LineUp, "_add_admitted", "debounce_ms or wait_ms", "wait_ms"),
     ),
     Plant(
         "stored-lines-not-found",

@@ -28,7 +28,7 @@ from oncekeeper.node.coordinator.base.left_tasks import LeftStream, LeftTasks
 from oncekeeper.node.coordinator.base.messages import PartitionView
 from oncekeeper.node.coordinator.base.offsets import Offsets
 from oncekeeper.node.coordinator.base.settings import CoordinatorSettings
-from oncekeeper.node.coordinator.base.slices import SliceState, StreamName, TaskSlice, stream_name
+from oncekeeper.node.coordinator.base.slices import SliceState, StreamName, TaskSlice, is_keyed, stream_name
 from oncekeeper.node.coordinator.base.store_requests import PageLoad
 from oncekeeper.node.coordinator.base.timed_waits import TimedWaits
 from oncekeeper.raft.ledger.commands import Outcome
@@ -199,11 +199,14 @@ class Partitions:
         partition.old_end = max(partition.old_end, item.end)
 
     def may_have_run(self, piece: TaskSlice) -> bool:
-        """Whether a task that the ledger calls new may have run so long ago that the ledger has forgotten it.
+        """Whether a task that the ledger calls new may have run so long ago that the ledger has forgotten it. It
+        forgets only tasks that have an idempotency key.
 
         For a task from the store, its age does not count. Its row says whether that was possible when the row was
         written, and a run since then would have deleted the row.
         """
+        if not is_keyed(piece):
+            return False
         if piece.row is not None:
             return piece.row.may_have_run
         return self.is_ours(piece) and piece.offset < self._owned[piece.partition].old_end

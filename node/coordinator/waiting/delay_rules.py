@@ -31,6 +31,13 @@ knows only the wall clock, so if that was an hour fast when the retry was writte
 retry with a shorter delay avoids this: it waits in memory, by the machine's monotonic clock. The price is that the
 position cannot pass it meanwhile.
 """
+DUE_LOOK_MS = 10_000
+"""A task that waits in memory for a time of the wall clock is looked at again after at most so long."""
+EARLY_LOOK_MS = 50
+"""A node looks at retries that wait for their time only at multiples of this, so that it handles many together.
+
+The ledger decides by its own clock whether a retry is due, and that clock moves in steps of up to about a second.
+Without this rounding, a node would look at a retry again and again until the next step, even each millisecond."""
 
 
 def always_goes_to_store(batch: TaskBatch) -> bool:

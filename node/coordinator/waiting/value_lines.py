@@ -296,7 +296,7 @@ class ValueLines:
         """Sends absent tasks of the line to the store, under the line's short hash. That hash is even. Tasks that
         may have run so long ago that the ledger has forgotten it are marked by adding 1."""
         for piece in pieces:
-            may_have_run = is_keyed(piece) and self._partitions.may_have_run(piece)
+            may_have_run = self._partitions.may_have_run(piece)
             if self._store.until_admitted(piece, line.short_hash + may_have_run):
                 self.owned[line.partition].writing[piece] = line.key
             else:

@@ -1,0 +1,260 @@
+"""Queues tasks that are due for a *claim*, the ledger's grant to run them, unless something else holds them (pure).
+
+The *ledger* is the cluster's replicated record of tasks. ``add`` takes a *piece* (some neighbouring tasks of one
+batch) through these steps, and the piece waits at the first one that it cannot pass:
+
+1. A *dependent* waits for other tasks (``after``).
+2. With ``per``, a task needs the ledger's *permit* for its *value*, such as one customer, and waits for it in the
+   value's *line*. With ``debounce``, it then waits a while, in which a newer task may replace it.
+3. The tasks wait if their queue is paused, or if only another node can run them.
+4. They go into a *lane*, which has the tasks that wait for one pool of workers, as far as there is room in memory.
+
+Long waits are spent in the *store*, a table of waiting tasks beside the log; ``piece.row`` is set for tasks that
+came from there. A *Confirm* waits until our replica of the ledger is up to date. After any wait, intake.py looks at
+the piece anew. A *guest* (a task that another node has lent) never waits here, because its owner has it, too.
+"""
+
+from __future__ import annotations
+
+from oncekeeper.log.delay_port import WaitsFor, has_order
+from oncekeeper.node.coordinator.base.pasts import by_past, divided
+from oncekeeper.node.coordinator.base.slices import GUEST, JoinedSlice, SliceState, TaskSlice
+from oncekeeper.node.coordinator.joined_tasks import join_admitted
+from oncekeeper.node.coordinator.state import CoordinatorState
+from oncekeeper.node.coordinator.waiting.delay_rules import DUE_LOOK_MS, EARLY_LOOK_MS, is_far_retry
+from oncekeeper.node.coordinator.waiting.forwarder import LOOK_MS
+from oncekeeper.node.coordinator.waiting.value_line import may_be_stale
+from oncekeeper.raft.ledger.commands import Outcome
+from oncekeeper.raft.ledger.value_table import RATE_LOOK_MS_MAX, Permit
+from oncekeeper.runs.names import MESSAGE
+
+RETRY_LOOK_MS = 20_000
+"""A retry may wait in the store for a limit of its value. It comes back at least this often, because a deploy may
+change that limit. Nothing else would fetch it early: its row looks like one that a person has rescheduled."""
+
+
+def _make_ready(piece: TaskSlice) -> None:
+    """Prepares a claim for this node's own workers, of tasks that have not waited in a lane."""
+    piece.enter(SliceState.SORTING)
+    piece.enter(SliceState.READY)
+    piece.seat = None
+    piece.is_apart = False
+
+
+class LineUp:
+    def __init__(self, state: CoordinatorState) -> None:
+        self._state = state
+        self._lanes = state.lanes
+        """The tasks that are ready for a claim, by pool of workers. It also knows the handlers."""
+        self._ledger = state.ledger  # this node's replica, which may lag
+        self._partitions = state.partitions
+        """The partitions that this node owns, with the pieces that wait in memory for a time."""
+        self._other_apps = state.other_apps
+        """Knows whether another node has a handler that this one lacks, or has with other parameters."""
+        self._forwarding = state.forwarding
+        """Moves the tasks of queues that this node does not serve to nodes that do."""
+        self._dependents = state.dependents  # the dependents that wait in memory or in the store
+        self._lines = state.lines  # the line of each value
+        self._store_writer = state.store_writer  # puts waiting tasks into the store
+        self._delays = state.delays  # keeps tasks in the store until there is room for them in memory
+        self._confirmations = state.confirmations  # the pieces that wait for a Confirm
+        self._gate = state.gate  # knows which queues and handlers have a limit of rate or concurrency
+        self._backlog = state.backlog  # decides which ready tasks stay in memory
+        self.stores_paused = False
+        """Whether the ledger's version lets tasks wait in the store for a paused queue. ``Intake`` sets it."""
+
+    def add(self, piece: TaskSlice) -> None:
+        """Queues the piece for a claim, unless it must wait for other tasks, its value, its paused queue or room in
+        memory, or another node must run it."""
+        if piece.epoch == GUEST:
+            return
+        if not piece.batch.after:
+            self._add_for_value(piece)
+            return
+        # A dependent that has a permit was free to start when it got it, so it does not wait for other tasks again.
+        # If somebody has retried one of those since, that one may need the same permit, and each would wait for the
+        # other.
+        lined_up = self._ledger.values.have_lined_up(piece.ids, bool(piece.batch.per))
+        for part, has_permit in divided(piece, lined_up):
+            if has_permit or not self._waits_for_tasks(part):
+                self._add_for_value(part)
+
+    def _add_for_value(self, piece: TaskSlice) -> None:
+        if (rule := self._lanes.rule_of(piece)) is None:
+            self.add_free(piece)
+            return
+        for some in piece.unjoined():
+            for part, permit in self._lines.enter(some, rule):
+                self._add_admitted(part, permit)
+
+    def _add_admitted(self, piece: TaskSlice, permit: Permit) -> None:
+        """Goes on with a task that has its permit. It may still have to wait for a debounce, or a limit of its
+        value."""
+        piece.enter(SliceState.SORTING)
+        wall_ms = self._state.wall_ms
+        is_due_by_row = piece.row is not None and piece.row.reason is WaitsFor.TIME
+        debounce_ms = permit.debounce_left_ms(wall_ms, self._ledger.now_ms)
+        due_ms = min(permit.due_ms, wall_ms)
+        # Two cases need an up-to-date replica. The permit may be from before a cancel and a retry. Or the task's
+        # row was due, but our replica's permit says that the debounce goes on: another node may know of a shorter
+        # one.
+        if may_be_stale(permit, piece, piece.offset) or (is_due_by_row and debounce_ms and not piece.is_sure):
+            self._confirmations.wait(piece)
+            return
+        if wait_ms := self._ledger.values.wait_ms(permit):
+            # A limit of the value holds the task back. Look at it less often the longer it has waited, so that in
+            # the end it waits in the store. In memory, ``Intake.freed`` usually ends the wait sooner.
+            wait_ms = max(wait_ms, min((self._ledger.now_ms - permit.since_ms) // 10, RATE_LOOK_MS_MAX))
+        if not debounce_ms and self._lines.may_replace(permit):
+            # The debounce is over, but newer tasks wait in the line to replace this one. Give them a moment.
+            debounce_ms = EARLY_LOOK_MS
+        wait_ms = debounce_ms or wait_ms
+        if is_far_retry(wait_ms):
+            self._store_writer.hand_on(
+                piece, wall_ms + (min(wait_ms, RETRY_LOOK_MS) if permit.was_claimed else wait_ms)
+            )
+        elif wait_ms > 0:
+            look_ms = self._state.now_ms + min(wait_ms, DUE_LOOK_MS)
+            self._partitions.wait(piece, look_ms, Outcome.NEW, b"" if debounce_ms else permit.key)
+        elif due_ms and not (is_due_by_row or permit.was_claimed or self._partitions.may_have_run(piece)):
+            # The debounce is over, but a former owner may have stored a row for a longer one. If the task ran now,
+            # its retry would wait for that row's time. So it starts only from the store. This write leaves such a
+            # row as it is: waiting/value_holders.py finds it later, and has it made due.
+            self._store_writer.hand_on(piece, due_ms)
+        else:
+            if due_ms:
+                # A debounced task queues as of its due time. Each newer task that replaces it moves that time, but
+                # only up to ``debounce_max`` after the first submit. If each queued as of now, it would begin at
+                # the end, and under steady submits none would ever get a busy worker.
+                piece.ready_ms = due_ms
+                piece.sort_key = self._gate.own_ms(due_ms), -piece.offset
+            self.add_free(piece)
+
+    def add_free(self, piece: TaskSlice) -> None:
+        """Goes on with tasks that wait neither for other tasks nor for their value."""
+        if isinstance(piece, JoinedSlice) and not self.may_join(piece):
+            # The handler or its limits have changed since the tasks were joined. Each gets its own place now.
+            piece.sort_key = None
+            for part in piece.unjoined():
+                self.add(part)
+            return
+        # Divide the piece by two things: whether its tasks need a process of their own, after a crash, and whether
+        # a worker that got them from this node, its own or a remote one, has refused their arguments (``unfit``).
+        unfit = self._other_apps.unfit
+        for some, past in by_past(self._ledger, piece):
+            some.is_apart = past.runs_apart and self._lanes.info(some) is not None
+            for part, _ in divided(some, unfit.spans(some.ids)) if unfit else ((some, None),):
+                self._add_alike(part)
+
+    def _add_alike(self, piece: TaskSlice) -> None:
+        """The last step: the tasks go into a lane, to the store, or to a node that serves their queue. Or they wait
+        for another node that has their handler."""
+        handler = piece.batch.handler
+        queue = piece.batch.queue
+        is_paused = queue in self._state.paused and queue not in self._partitions.unread_queues
+        is_for_others = bool(handler) and self._is_for_others(piece)
+        if handler and not is_for_others:
+            if self._lanes.info(piece) is None:
+                wait_ms = self._other_apps.wait_ms(handler, self._state.now_ms)
+            else:
+                wait_ms = self._other_apps.unfit_wait_ms(handler, piece.ids, self._state.now_ms)
+            if wait_ms:
+                self._partitions.wait(piece, self._state.now_ms + wait_ms, None)
+                return
+        if is_paused and self.stores_paused:
+            self._store_writer.until_resumed(piece, self._partitions.may_have_run(piece))
+        elif not is_for_others:
+            # A piece without a handler becomes a dead letter: its log entry could not be decoded, or its submit was
+            # refused (``Intake.refuse``). The store could not keep its bytes, so it stays in memory.
+            here, stored = self._backlog.divide(piece) if handler else (piece, None)
+            if here is not None:
+                self._lanes.push(here, self._state.now_ms, self._gate.since_ms(here, self._state.wall_ms))
+            if stored is not None:
+                self._delays.until_needed(stored, self._partitions.may_have_run(stored))
+        elif is_paused or not self._forwarding.forward(piece):
+            self._partitions.wait(piece, self._state.now_ms + LOOK_MS, None)
+
+    def _waits_for_tasks(self, piece: TaskSlice) -> bool:
+        """Returns False if ``after`` lets the piece go on. True: this method has taken it over. It now waits for
+        other tasks or for a Confirm, or is cancelled because one of those tasks has failed."""
+        if self._dependents.holds(piece, self._state.now_ms):
+            return True
+        before = self._dependents.before(piece)
+        if before.awaited is not None:
+            if piece.row is not None or has_order(piece.batch):
+                self._store_writer.until_executed(piece, before, self._partitions.may_have_run(piece))
+            else:
+                self._dependents.wait(piece, before, self._state.now_ms)
+            return True
+        if before.failed is None:
+            return False
+        if not piece.is_sure:
+            self._confirmations.wait(piece)  # somebody may have retried the task that failed
+            return True
+        if piece.batch.if_fails == "run":
+            return False
+        self._dependents.cancel(piece, before.failed)
+        return True
+
+    def _is_for_others(self, piece: TaskSlice) -> bool:
+        """Whether the piece is left to another node, because this one was told not to serve its queue."""
+        # If partitions have queues of their own, that of the partition counts.
+        if self._forwarding.serves(self._partitions.queue_of(piece.partition, piece.batch.queue)):
+            return False
+        # A task may be so old that the ledger has forgotten its run. If we forwarded it, the copy would look new to
+        # the next node. So this node claims it, and puts it in doubt. When the doubt is over, the ledger knows the
+        # task, and another node may run it.
+        if not self._partitions.may_have_run(piece):
+            return True
+        return all(self._ledger.describe(task_id).state != "new" for task_id in piece.ids)
+
+    # --- short cuts ---------------------------------------------------------------------------------------------
+
+    def may_join(self, piece: TaskSlice) -> bool:
+        """Whether tasks like these, if they were submitted one by one, may be joined into one piece. That saves
+        work, but is allowed only if nothing depends on their submit times or their exact order."""
+        queue = piece.batch.queue
+        handler = piece.batch.handler
+        info = self._lanes.info(piece)
+        if info is None or info.expires_ms or self._partitions.may_have_run(piece):
+            return False
+        if handler.endswith(MESSAGE):
+            # A message to a workflow. Its own submit time tells whether it has come before the workflow's wait for
+            # it timed out.
+            return False
+        if piece.batch.traceparent and not info.takes:
+            # A worker that tells no parameter types is in another language. It takes only one trace for all tasks
+            # that it gets together.
+            return False
+        return not (self._lanes.is_slow(handler) or self._gate.is_limited(queue, handler))
+
+    def ready_at_once(self, pieces: list[TaskSlice]) -> list[TaskSlice]:
+        """These tasks of one partition and handler are asking for permits. Prepares them for a claim in the same
+        proposal, and returns them. Returns none of them if one may have to wait for more than its permit."""
+        if self._other_apps.unfit or any(map(self._partitions.may_have_run, pieces)):
+            return []
+        joined = join_admitted(pieces, self.may_join)
+        if any(piece.batch.after or not self._is_plain(piece) for piece in joined):
+            return []
+        for piece in joined:
+            _make_ready(piece)
+        return joined
+
+    def may_go_next(self, piece: TaskSlice) -> bool:
+        """Whether a dependent waits for nothing but the tasks before it, not even for a worker."""
+        if self._other_apps.unfit or self._lanes.rule_of(piece) is not None or not self._is_plain(piece):
+            return False
+        return self._lanes.takes_now([piece], self._gate, self._state.now_ms)
+
+    def ready_as_next(self, piece: TaskSlice) -> None:
+        """Prepares a dependent for a claim in the proposal that settles the task before it."""
+        piece.ready_ms = self._state.wall_ms
+        _make_ready(piece)
+
+    def _is_plain(self, piece: TaskSlice) -> bool:
+        """Whether nothing special keeps the tasks from starting here, such as a due time, a pause, a limit, or the
+        need for a process of their own."""
+        batch = piece.batch
+        if batch.due_ms or batch.queue in self._state.paused or self._is_for_others(piece):
+            return False
+        return self.may_join(piece) and not any(past.runs_apart for _, past in by_past(self._ledger, piece))

@@ -1,0 +1,46 @@
+"""Keeps tasks until this node's replica of the *ledger* (the cluster's replicated record of tasks) is up to date
+(pure).
+
+The replica may lag. It may show a task as dead, for example, although a person has retried it since. A *Confirm* is
+a request that is answered when the replica has all that the ledger decided before the request. So a *piece* (some
+neighbouring tasks of one batch) cannot share a Confirm that is under way already, and waits for the next one.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Iterator
+
+from oncekeeper.node.coordinator.base import messages as m
+from oncekeeper.node.coordinator.base.slices import SliceState, TaskSlice
+
+
+class Confirmations:
+    def __init__(self, numbers: Iterator[int]) -> None:
+        self._numbers = numbers
+        """Gives out the *tickets*, the numbers by which an answer names its request."""
+        self.unasked: list[TaskSlice] = []
+        """The pieces that wait for the next Confirm."""
+        self._asked: dict[int, list[TaskSlice]] = {}
+        """The pieces of the Confirm that is under way, by its ticket."""
+
+    def wait(self, piece: TaskSlice) -> None:
+        """Lets the piece wait for the next Confirm."""
+        piece.enter(SliceState.CONFIRMING)
+        self.unasked.append(piece)
+
+    def requests(self) -> list[m.Confirm]:
+        """Returns a Confirm for the pieces in ``unasked``, unless one is under way."""
+        if not self.unasked or self._asked:
+            return []
+        ticket = next(self._numbers)
+        self._asked[ticket] = self.unasked
+        self.unasked = []
+        return [m.Confirm(ticket)]
+
+    def answered(self, ticket: int) -> list[TaskSlice]:
+        """Returns the pieces that have waited for this Confirm, and forgets them."""
+        return self._asked.pop(ticket)
+
+    def pieces(self) -> Iterator[TaskSlice]:
+        return itertools.chain(self.unasked, *self._asked.values())
