@@ -442,9 +442,9 @@ class Client(TaskQueries):
         keys_max = AFTER_MAX if block is None else block.keys_max
         if owned is not None and not keys and len(bodies) <= keys_max:
             if route.needs_keys:
-                keys, numbers = owned.keys_of(self, handler, bodies)
+                keys, numbers = owned.keys.make(self, handler, bodies)
             else:
-                keys, numbers = owned.former_keys(self, keeper, queue, handler, bodies)
+                keys, numbers = owned.keys.former(self, keeper, queue, handler, bodies)
         if ids is None and keys:
             ids = Ids(keys=tuple(keyed_id(queue, key) for key in keys))
         elif ids is None and owned is not None and route.is_held:

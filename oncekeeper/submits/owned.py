@@ -58,19 +58,16 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import cache, partial
-from heapq import heappop, heappush
 from typing import Any, NamedTuple, cast
 
 from oncekeeper.context import CurrentTask, Holding, Phase, attempt_of
-from oncekeeper.dedup.ids import Ids, TaskId, ids_of, keyed_id
+from oncekeeper.dedup.ids import Ids, TaskId
 from oncekeeper.errors import AlreadyExecuted, InvalidHandler, LogUnusable, SubmitFailed, UnknownSubmit
 from oncekeeper.host import fork_safety
-from oncekeeper.log.children import keyed_children
 from oncekeeper.log.keys import known_keys
-from oncekeeper.log.port import UnknownAppend, Unsent
 from oncekeeper.message.envelope import TaskBatch
+from oncekeeper.submits.derived_keys import DerivedKeys, free_numbers
 from oncekeeper.submits.held import (
-    Numbers,
     Submit,
     SubmitState,
     batches_of,
@@ -81,7 +78,8 @@ from oncekeeper.submits.held import (
     outliving,
     pop_after,
 )
-from oncekeeper.submits.owned_records import EarlyTasks, OwnedStore, digest_of, mark_of, note_of
+from oncekeeper.submits.owned_notes import OwnedNotes
+from oncekeeper.submits.owned_records import EarlyTasks, OwnedStore, mark_of
 from oncekeeper.submits.patience import patiently
 from oncekeeper.submits.value_order import ahead_of
 
@@ -89,7 +87,7 @@ TOGETHER_MAX = 65_536
 """The most tasks that one transaction stores. Nodes write to the same log, and must wait until it has ended."""
 BYTES_MAX = 256 << 20
 """The most bytes of arguments that a worker holds back for one handler. More would take long to store at once."""
-_LATE_S = 60.0
+_LATE_S = 60.0  # a handler that goes on submitting for longer is warned that its tasks have not started
 _NOT_HELD = (
     "nothing was stored, because the task log cannot hold back what a handler submits, and strict=True forbids to "
     "store it at once. Finish the cluster's upgrade"
@@ -108,7 +106,7 @@ class Transaction:
     def __init__(self, owned: OwnedTasks) -> None:
         self.owned = owned
         self.submits: list[Submit] = []
-        self.has_written = False
+        self.has_written = False  # whether it may have changed the database, and not only read it
 
     def takes_submit(self) -> bool:
         """Whether a submit that is made here and now is a part of this transaction."""
@@ -126,8 +124,9 @@ class OwnedTasks:
     def __init__(self, task: CurrentTask) -> None:
         self.task = task
         self.database: Any = None
-        """The engine whose transactions count."""
+        """The engine of ``checks.sql``, whose transactions count; None until that check has set it."""
         self.transactions: dict[Transaction, None] = {}
+        """An ordered set of the handler's transactions on that engine."""
         self.needs_keys = False
         """Whether all tasks must have keys, because they may go through the outbox of a database."""
         self.took_effect = False
@@ -136,25 +135,26 @@ class OwnedTasks:
         """The fence of an earlier attempt which has committed the effect; 0: none is known."""
         self.undone: Counter[str] = Counter()
         """How many tasks of each handler were dropped with a transaction."""
-        self._attempt = attempt_of(task)
-        self._pid = os.getpid()
-        self._waiting: dict[Submit, None] = {}  # held or unknown, in their order
-        self._tasks = self._size = 0  # the totals of _waiting
-        self._late_s = 0.0  # after this time of the monotonic clock, the next submit is worth a warning
-        self._by_id: dict[TaskId, Submit] | None = None  # made when the handler first asks about a task
-        self._by_key: dict[bytes, tuple[Submit, TaskBatch]] = {}  # the tasks that got a key from the program
-        self._existing: set[TaskId] = set()  # the tasks in _by_key that were submitted before
-        self._keyed_before: set[bytes] | None = None
-        """The tasks that earlier attempts have submitted with keys; None: not read yet."""
-        self._notes = 0  # how many were written, and so the number of the next
-        self._noting: OwnedStore | None = None  # a client of our own cluster
-        self._stale_notes: list[int] = []  # of submits that were stored or dropped
-        self._lost_commit: list[Submit] | None = None  # the submits in a transaction whose fate is unknown
-        self._in_outbox: dict[Submit, None] = {}  # they exist, but the cluster may not know them yet
-        self._early: dict[object, EarlyTasks] = {}  # by cluster
-        self._free_numbers: dict[str, list[int]] = {}
-        """For each digest, a heap of the numbers that are free for equal tasks. All numbers after the last one are
-        free, too."""
+        self._attempt = attempt_of(task)  # says how far the handler is, and whether its submits need notes
+        self.keys = DerivedKeys(task, self._attempt)
+        """Makes the keys of tasks that must have one, and that the program has given none."""
+        self._pid = os.getpid()  # to notice that the handler has forked
+        self._waiting: dict[Submit, None] = {}  # an ordered set of the submits that are held or unknown
+        self._tasks = self._size = 0  # how many tasks _waiting has, and how many bytes of arguments
+        self._late_s = 0.0
+        """After this time of the monotonic clock, the next submit is worth a warning. 0: nothing was held yet."""
+        self._by_id: dict[TaskId, Submit] | None = None
+        """The submit of each task, by the task's id. None until the handler first asks about a task."""
+        self._by_key: dict[bytes, tuple[Submit, TaskBatch]] = {}
+        """The tasks that got a key from the program, each with its submit, by the task's id."""
+        self._existing: set[TaskId] = set()  # the tasks in _by_key that the log had already
+        self._notes = OwnedNotes(task, self._attempt)  # writes and erases the notes of held submits
+        self._lost_commit: list[Submit] | None = None
+        """The submits of the transaction whose connection was lost during the commit; None: there is none."""
+        self._in_outbox: dict[Submit, None] = {}
+        """The submits that were committed to the outbox. They exist, but the cluster may not know them yet."""
+        self._early: dict[object, EarlyTasks] = {}
+        """For each cluster: the tasks without a key that this or an earlier attempt has stored before its end."""
         # Held during writes to the log. Changes of state take fork_safety.none_meanwhile() instead, because the
         # event loop makes some of them, and must not wait for the log.
         self._writing = threading.RLock()
@@ -192,7 +192,7 @@ class OwnedTasks:
                     self._tasks -= each.tasks
                     self._size -= each.size
                 if each.note is not None:
-                    self._stale_notes.append(each.note)
+                    self._notes.stale.append(each.note)
         return changed
 
     def _in_state(self, state: SubmitState) -> list[Submit]:
@@ -242,46 +242,6 @@ class OwnedTasks:
             return client
         is_ours = patiently(self.task, client._ask_for_cluster_id) == self._home
         return cast(OwnedStore, host.results.client) if is_ours else client
-
-    def keys_of(self, client: OwnedStore, handler: str, bodies: Sequence[bytes]) -> tuple[list[str], Numbers]:
-        """Returns keys that are the same in each attempt, if the arguments are the same."""
-        keys = []
-        numbered = []
-        # Handlers of several clusters may submit to the cluster of ``client``, and their task ids may be equal.
-        ours = self.task.id_text if client.cluster_id == self._home else f"{self._home}/{self.task.id_text}"
-        with fork_safety.none_meanwhile():
-            for body in bodies:
-                digest = digest_of(handler, body)
-                # Number equal tasks, so that each gets its own key.
-                numbers = self._free_numbers.setdefault(digest, [1])
-                number = heappop(numbers)
-                if not numbers:
-                    numbers.append(number + 1)
-                numbered.append((numbers, number))
-                keys.append(f"{ours}/{digest}/{number}")
-        return keys, numbered
-
-    def former_keys(
-        self, client: OwnedStore, keeper: OwnedStore, queue: str, handler: str, bodies: Sequence[bytes]
-    ) -> tuple[list[str], Numbers]:
-        """Does ``keys_of`` only if an attempt before an upgrade has stored some of these tasks with such keys.
-        With new ids they would run a second time."""
-        if self._keyed_before is None:
-            had_marks = keeper is client and keeper.with_log(lambda log: log.costs.has_index)
-            self._keyed_before = set() if had_marks else self._keyed_children(keeper)
-        if not self._keyed_before:
-            return [], []
-        keys, numbers = self.keys_of(client, handler, bodies)
-        if any(keyed_id(queue, key) in self._keyed_before for key in keys):
-            return keys, numbers
-        self.give_back([Submit(keeper, (), numbers)])
-        return [], []
-
-    def _keyed_children(self, keeper: OwnedStore) -> set[bytes]:
-        try:
-            return patiently(self.task, partial(keeper.with_log, partial(keyed_children, self.task.id)))
-        except LogUnusable as error:
-            raise SubmitFailed(f"nothing was stored: {error}") from error
 
     def ids_of(
         self,
@@ -388,49 +348,20 @@ class OwnedTasks:
                 if each.is_given_back:
                     continue
                 each.is_given_back = True
-                for numbers, number in each.numbers:
-                    heappush(numbers, number)
+                free_numbers(each.numbers)
                 if (early := self._early.get(cluster_of(each.client))) is not None:
                     early.give_back(each.batches)
 
     # --- notes ------------------------------------------------------------------------------------------------
 
-    def _lacking_notes(self, submits: Iterable[Submit]) -> list[Submit]:
-        if self._attempt.holding is not Holding.NOTED:
-            return []
-        return [each for each in submits if each.note is None and each.client.has_marks]
-
     def _write_notes(self, submits: Iterable[Submit]) -> None:
-        """Notes those of ``submits`` that need it, and erases stale notes, all or none."""
-        new = self._lacking_notes(submits)
-        stale = list(self._stale_notes)
-        if not new and not stale:
-            return
-        notes = [note_of(self.task, number, ()) for number in stale]
-        for each in new:
-            each.note = self._notes
-            self._notes += 1
-            notes.append(note_of(self.task, each.note, each.batches))
-        if new:
-            self._noting = new[0].client
-        assert self._noting is not None, "a stale note was written before"
-        try:
-            self._noting.with_log(lambda log: log.keep_results(notes))
-        except (Unsent, UnknownAppend, LogUnusable, SubmitFailed) as error:
-            for each in new:
-                each.note = None
-            if not isinstance(error, UnknownAppend):
-                self._notes -= len(new)
-                raise SubmitFailed(f"nothing was stored: {error}") from error
-            self._stale_notes += range(self._notes - len(new), self._notes)
-            ids = ids_of(task_id for batch in batches_of(new) for task_id in batch.ids)
-            raise UnknownSubmit(f"the tasks may or may not exist: {error}", ids) from error
-        del self._stale_notes[: len(stale)]
+        """All notes are written here, because the test kit replaces this method to see what is held."""
+        self._notes.write(submits)
 
     @property
     def has_stale_notes(self) -> bool:
         """Whether the log's notes differ from what is held."""
-        return bool(self._stale_notes or self._lacking_notes(self._in_state(SubmitState.HELD)))
+        return bool(self._notes.stale or self._notes.lacking(self._in_state(SubmitState.HELD)))
 
     def update_notes(self) -> None:
         """Updates the notes to list the held submits. Call it before the effect is committed. Raises as
@@ -610,7 +541,7 @@ class OwnedTasks:
                 is_home = self._is_home(client)
                 if (early := self._early.get(cluster_of(client))) is not None:
                     batches = early.not_stored(batches)
-                home, notes = ("", self._notes) if is_home else (self._home, 0)
+                home, notes = ("", self._notes.count) if is_home else (self._home, 0)
                 mark = mark_of(self.task.id, self.task.handler, home, self.task.fence, notes)
                 # If the mark exists already in another cluster, the worker of an earlier attempt has died before it
                 # stored the rest here.
@@ -633,7 +564,7 @@ class OwnedTasks:
         early = self._early.get(cluster_of(submits[0].client))
         if ahead_of(batches, batches_of(self._in_outbox)):
             return None
-        return batches if early is None else early.not_stored(batches), self._notes
+        return batches if early is None else early.not_stored(batches), self._notes.count
 
     def _is_home(self, client: OwnedStore) -> bool:
         return self._attempt.host is not None and self._attempt.host.results.is_home(client)
@@ -650,10 +581,11 @@ class SubmitRoute(NamedTuple):
     """What happens with the tasks that a client submits here."""
 
     owned: OwnedTasks | None = None
+    """The submits of the running attempt. None if the tasks do not belong to one."""
     is_held: bool = False
     """Whether ``owned`` holds them. If not, they are stored at once."""
     needs_keys: bool = False
-    """Whether they need keys from ``owned``."""
+    """Whether they need keys from ``owned.keys``."""
     is_dropped: bool = False
     """Whether they are a late part of a handler or block that has raised."""
     keeper: OwnedStore | None = None

@@ -78,7 +78,7 @@ from oncekeeper.raft.storage import store
 from oncekeeper.raft.storage.journal import RaftJournal
 from oncekeeper.raft.storage.segments import Segments
 from oncekeeper.storing import committer
-from oncekeeper.submits.owned import OwnedTasks
+from oncekeeper.submits import owned
 from oncekeeper.worker import attempt_runner
 from oncekeeper.worker.results import KeptResults
 
@@ -323,7 +323,7 @@ PLANTS = (
     Plant(
         "failed-handler-submits",
         "what a handler submitted is stored, although it raised",
-        edit(OwnedTasks, "fail", "if self.took_effect else", "if True else"),
+        swap(owned, "outliving", list),
         {"dependents": True},
     ),
     Plant(
