@@ -19,7 +19,6 @@ from typing import NamedTuple
 from oncekeeper.host.systems import IS_LINUX
 from oncekeeper.worker import strays
 
-_RLIMIT_LOCKS = 10  # asm-generic/resource.h
 _WAIT_S = 60.0
 
 
@@ -38,7 +37,7 @@ class Lineage(NamedTuple):
 
     def is_alive(self) -> bool:
         if self.is_exact:
-            return _has(self.mark, self.pid)
+            return strays.has_limit(self.mark, self.pid)
         with suppress(OSError):
             os.kill(self.pid, 0)
             return True
@@ -47,7 +46,7 @@ class Lineage(NamedTuple):
     def kill(self, trusts_pid: bool = True) -> None:
         """Blocks until all have ended. The process dies first, or its task could see a program fail, and say that
         it had no effect. ``trusts_pid``: the process was alive a short time ago."""
-        has = partial(_has, self.mark)
+        has = partial(strays.has_limit, self.mark)
         ended: set[int] = set()  # zombies keep their limits
         found = [self.pid] if self.is_exact else []
         while found:
@@ -62,8 +61,8 @@ class Lineage(NamedTuple):
 
 def mark_this_process() -> Lineage:
     mark = 1 << 62 | int.from_bytes(os.urandom(7)) | 1
-    _set_limit(mark)
-    mark -= not _has(mark, os.getpid())
+    strays.set_limit(mark)
+    mark -= not strays.has_limit(mark, os.getpid())
     os.environ[strays.VARIABLE] = str(mark)
     return Lineage(os.getpid(), mark)
 
@@ -110,18 +109,4 @@ def may_have_children() -> bool:
 
 
 def drop_inherited_mark() -> None:
-    _set_limit(resource.RLIM_INFINITY)
-
-
-def _set_limit(soft: int) -> None:
-    if IS_LINUX:
-        with suppress(OSError, ValueError):  # an administrator has set a hard limit
-            resource.setrlimit(_RLIMIT_LOCKS, (soft, resource.RLIM_INFINITY))
-
-
-def _has(mark: int, pid: int) -> bool:
-    try:
-        with open(f"/proc/{pid}/limits", "rb") as file:
-            return b" %d " % mark in file.read()
-    except (FileNotFoundError, ProcessLookupError, PermissionError):
-        return False
+    strays.set_limit(resource.RLIM_INFINITY)

@@ -73,6 +73,7 @@ def fork_worker(journal: str, node: int, output: int, while_alive: int) -> None:
     worker = os.fork()
     if worker == 0:
         if IS_LINUX:
+            strays.set_limit(strays.limit_of(strays.variable_of(lock)))  # in case the reaper is killed
             os.close(lock)
         else:
             os.set_inheritable(lock, True)  # the worker may be another program

@@ -1,8 +1,11 @@
 """Kills the programs of a worker whose reaper (worker/reaper.py) was killed before it could do so.
 
-Such programs have lost their parents, and may be in sessions of their own. But they have inherited a variable of
-the environment that names the worker's journal, and /proc shows it. A program that was started with an environment
-of its own, or that has overwritten it, is not found.
+Such programs have lost their parents, and may be in sessions of their own. But they have inherited two marks that
+name the worker's journal, and /proc shows both:
+
+- A variable of the environment. A program loses it if it gets another environment, or overwrites its own.
+- On Linux, a number as the soft limit on file locks, which the kernel does not enforce. That survives any
+  environment. It cannot be set if an administrator has set a hard limit.
 
 The node looks for them when the reaper has ended, and again at its next start.
 """
@@ -10,17 +13,18 @@ The node looks for them when the reaper has ended, and again at its next start.
 from __future__ import annotations
 
 import os
+import resource
 import select
 import signal
 import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
-from functools import partial
 
 from oncekeeper.host.pidfds import open_process, signal_process
 from oncekeeper.host.systems import IS_LINUX, kill_marked
 
 VARIABLE = "OK_WORK_JOURNAL"
+_RLIMIT_LOCKS = 10  # asm-generic/resource.h
 
 
 def variable_of(journal: str | int) -> str:
@@ -30,18 +34,47 @@ def variable_of(journal: str | int) -> str:
     return f"{found.st_dev}:{found.st_ino}"
 
 
+def limit_of(variable: str) -> int:
+    """Returns the limit on file locks that stands for this value of the variable."""
+    from hashlib import blake2b  # not at the top: each reaper imports this file, and must stay small
+
+    return 1 << 61 | int.from_bytes(blake2b(variable.encode(), digest_size=7).digest())
+
+
+def set_limit(soft: int) -> None:
+    """Sets the limit on file locks of this process, and so of the programs that it starts from now on."""
+    if IS_LINUX:
+        with suppress(OSError, ValueError):  # an administrator has set a hard limit
+            resource.setrlimit(_RLIMIT_LOCKS, (soft, resource.RLIM_INFINITY))
+
+
+def has_limit(limit: int, pid: int) -> bool:
+    try:
+        with open(f"/proc/{pid}/limits", "rb") as file:
+            return b" %d " % limit in file.read()
+    except (FileNotFoundError, ProcessLookupError, PermissionError):
+        return False
+
+
 def kill_strays(variable: str, wait_s: float) -> bool:
-    """Kills all processes with this mark, and blocks until they have ended. Returns False if some are left after
-    ``wait_s``. Call it only while the journal has no worker."""
+    """Kills all processes with this value of the variable, or with its limit, and blocks until they have ended.
+    Returns False if some are left after ``wait_s``. Call it only while the journal has no worker."""
     if not IS_LINUX:
         return kill_marked(f"{VARIABLE}={variable}", wait_s=wait_s)
-    has = partial(_has, entry=f"\0{VARIABLE}={variable}\0".encode())
+    entry = f"\0{VARIABLE}={variable}\0".encode()
+    limit = limit_of(variable)
+
+    def is_marked(pid: int) -> bool:
+        return _has_entry(entry, pid) or has_limit(limit, pid)
+
+    ended: set[int] = set()  # zombies keep their limits, and nobody may ever reap them
     deadline = time.monotonic() + wait_s
     # Look again after each round, because a process may have forked meanwhile.
-    while found := list(filter(has, processes())):
-        ended = [kill_if(pid, has, deadline - time.monotonic()) for pid in found]
-        if not all(ended) or time.monotonic() > deadline:
+    while found := [pid for pid in processes() if pid not in ended and is_marked(pid)]:
+        has_ended = [kill_if(pid, is_marked, deadline - time.monotonic()) for pid in found]
+        if not all(has_ended) or (ended and time.monotonic() > deadline):
             return False
+        ended.update(found)
     return True
 
 
@@ -49,7 +82,7 @@ def processes() -> Iterator[int]:
     return map(int, filter(str.isdecimal, os.listdir("/proc")))
 
 
-def _has(pid: int, entry: bytes) -> bool:
+def _has_entry(entry: bytes, pid: int) -> bool:
     try:
         with open(f"/proc/{pid}/environ", "rb") as file:
             return entry in b"\0" + file.read()

@@ -10,6 +10,7 @@ import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -17,6 +18,7 @@ import pytest
 from oncekeeper import App
 from oncekeeper.chaos.harness.waiting import eventually_async
 from oncekeeper.node.pools.events import HandlerMoved, WorkerEnded
+from oncekeeper.worker import strays
 from oncekeeper.worker.messages import Ended
 from tests.support.programs import run_program
 from tests.support.recorder import lines, wait_for_file
@@ -86,7 +88,9 @@ def has_happened() -> bool:
 
 @app.task(kind="io")
 def start_daemon(path: str) -> None:
-    daemon = subprocess.Popen(["sleep", "100"], start_new_session=True)
+    """The daemon has another environment. Its effect is a line in ``path``, once the pipe ``path.go`` has one."""
+    script = ["/bin/sh", "-c", 'read go <> "$0.go"; echo effect >> "$0"', path]
+    daemon = subprocess.Popen(script, start_new_session=True, env={})
     Path(path).write_text(f"{os.getppid()}\n{daemon.pid}\n")
     time.sleep(100)
 
@@ -178,13 +182,17 @@ async def test_the_programs_of_a_task_have_ended_before_it_is_in_doubt_also_if_i
     tmp_path: Path,
 ) -> None:
     pids = tmp_path / "pids"
+    os.mkfifo(go := tmp_path / "pids.go")
     async with bench(tmp_path / "work", app=APP) as it:
         number = it.submit("limits.start_daemon", [body(path=str(pids))])
         await eventually_async("the program runs", lambda: len(lines(pids)) == 2)
         reaper, daemon = map(int, lines(pids))
         os.kill(reaper, signal.SIGKILL)
         assert [end.ended for end in await it.ends(number, 1)] == [Ended.CRASHED]
-        assert not is_running(daemon)
+        with open(go, "r+b", buffering=0) as pipe:
+            pipe.write(b"\n")
+            await eventually_async("the program has ended", lambda: not is_running(daemon))
+        assert lines(pids)[2:] == []
 
 
 async def test_the_node_says_once_that_a_handler_moves_to_other_processes(tmp_path: Path) -> None:
@@ -193,3 +201,11 @@ async def test_the_node_says_once_that_a_handler_moves_to_other_processes(tmp_pa
             await it.ends(it.submit("limits.leak", [body(mebibytes=0)], computes=computes), 1)
         moves = [event for event in it.events if isinstance(event, HandlerMoved)]
         assert moves == [HandlerMoved("limits.leak", True), HandlerMoved("limits.leak", False)]
+
+
+def test_a_marked_program_that_nobody_reaps_does_not_hold_up_the_node() -> None:
+    variable = f"test:{os.getpid()}"
+    mark = partial(strays.set_limit, strays.limit_of(variable))
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE, env={}, preexec_fn=mark) as program:
+        assert [strays.kill_strays(variable, wait_s) for wait_s in (60, 0)] == [True, True]
+    assert program.returncode == -signal.SIGKILL

@@ -211,9 +211,9 @@ def no_json() -> object:
 
 @app.task(kind="cpu", ttr=600)
 def spawn_child(path: str) -> None:
-    """In three ways; the last one is a daemon, whose parent has ended."""
+    """In three ways; the last one is a daemon with another environment, whose parent has ended."""
     pids = [subprocess.Popen(["sleep", "600"], start_new_session=own).pid for own in (False, True)]
-    daemon = subprocess.check_output(["setsid", "sh", "-c", "sleep 600 >&- 2>&- & echo $!"])
+    daemon = subprocess.check_output(["setsid", "env", "-i", "sh", "-c", "sleep 600 >&- 2>&- & echo $!"])
     record(path, "\n".join(map(str, [*pids, int(daemon)])))
     time.sleep(600)
 
