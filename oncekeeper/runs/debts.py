@@ -8,6 +8,9 @@ undos that are *done*, until such a call or a debt of its parent has been set of
 *inherits* those that its parent has done, and tells its parent which of them it has spent. After a commit of the
 whole run, a call is new work.
 
+A run that does not know of an undo may take its step again, and commit. Nobody hands that step over, so the undo
+may be *stale*: a call by hand may be needed after all. The history cannot tell, so a person hears of that call.
+
 That memory has limits. Of the undos beyond them, a run keeps only the handler: they are *forgotten*. It stops
 before a call that may repeat one.
 """
@@ -15,7 +18,7 @@ before a call that may repeat one.
 from __future__ import annotations
 
 import copy
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator
 from itertools import chain
 from typing import Final
 
@@ -33,7 +36,7 @@ _fields_of = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 
 
 class RunDebts:
-    def __init__(self, steps: Mapping[int, RunStep], earlier: Iterable[e.Undo] = ()) -> None:
+    def __init__(self, steps: dict[int, RunStep], earlier: Iterable[e.Undo] = ()) -> None:
         self.owed: dict[DebtKey, e.Undo] = {(0, at): undo for at, undo in enumerate(earlier)}
         self.payers: dict[DebtKey, int] = {}
         """The serial of the last step that was started to pay a debt."""
@@ -50,11 +53,14 @@ class RunDebts:
         """Those that are forgotten or spent. They are few and short, so no limit drops them."""
         self.repeated: list[e.DoneUndo] = []
         """A child has called these by hand, and the run has called them, too, or may have."""
+        self._stale_serial = 0
+        """The undos of the steps and children up to this one may be stale as soon as they are done. While they were
+        open, this run or another child has made steps final."""
         self._heard: set[str] = set()  # a child that is retried tells the same undos again
         self._steps = steps
         self._is_sorted = True
 
-    def copy_for(self, steps: Mapping[int, RunStep]) -> RunDebts:
+    def copy_for(self, steps: dict[int, RunStep]) -> RunDebts:
         other = copy.copy(self)
         other.owed = dict(self.owed)
         other.payers = dict(self.payers)
@@ -83,11 +89,17 @@ class RunDebts:
         assert step.finished is not None
         self._repay(step)
         serial = step.called.serial
+        is_stale = serial <= self._stale_serial
+        if step.finished.outcome.staying:
+            self._doubt_all_but(step.finished.outcome.done)
         for done in step.finished.outcome.done:
             if done.is_spent:
                 self.spend(done.name.removeprefix(OF_PARENT))
             elif not done.name.startswith(OF_PARENT):
-                self._hear(msgspec.structs.replace(done, name=f"{serial}/{done.name}"), serial)
+                heard = msgspec.structs.replace(
+                    done, name=f"{serial}/{done.name}", may_be_stale=is_stale or done.may_be_stale
+                )
+                self._hear(heard, serial)
         if step.undo is None or self.is_final(step):
             self._offer(step)
         undos = step.finished.outcome.undos
@@ -99,6 +111,15 @@ class RunDebts:
         if not self.is_final(step):
             self.owed.update(((step.called.serial, at), undo) for at, undo in enumerate(undos))
 
+    def _doubt_all_but(self, of_child: Iterable[e.DoneUndo]) -> None:
+        """A child has made steps final. It has told if they take back one of the undos that it knew to its end.
+        All others may be stale."""
+        known = {each.name for each in of_child if not each.may_be_stale}
+        for name, done in self.done.items():
+            if not (done.may_be_stale or OF_PARENT + name in known):
+                self.done[name] = msgspec.structs.replace(done, may_be_stale=True)
+        self._stale_serial = next(reversed(self._steps))
+
     def _offer(self, step: RunStep) -> None:
         """A child's step may pay a debt of its parent. Call it only if the step will not be undone itself."""
         if (offer := step.offer) is not None and step.took_effect and step.repays is None:
@@ -108,7 +129,9 @@ class RunDebts:
         if step.repays is None or not step.took_effect:
             return
         if step.repays in self.owed and not step.position:
-            self.remember(e.DoneUndo(str(step.called.serial), step.called.handler, step.called.body))
+            called = step.called
+            is_stale = called.serial <= self._stale_serial
+            self.remember(e.DoneUndo(str(called.serial), called.handler, called.body, may_be_stale=is_stale))
         self._settle(step.repays)
 
     def _settle(self, key: DebtKey) -> None:
@@ -186,6 +209,7 @@ class RunDebts:
         owing = [self._steps[key[0]] for key in keys if key[0] and key in self.owed]
         self._make_final(made, last_serial)
         for step in filter(self.is_final, owing):
+            self._stale_serial = last_serial
             self._offer(step)
 
     def _make_final(self, made: e.MadeFinal, last_serial: int) -> None:
@@ -228,11 +252,15 @@ class RunDebts:
         """Whether a call of this handler by hand may repeat an undo, whatever its arguments are."""
         return any(each.is_forgotten and each.handler == handler for each in self.paid())
 
-    def inheritance(self, cleans_up: bool) -> tuple[e.DoneUndo, ...]:
-        """Returns what a child that starts now must know of the undos that are done."""
+    def inheritance(self, cleans_up: bool, may_be_stale: bool) -> tuple[e.DoneUndo, ...]:
+        """Returns what a child that starts now must know of the undos that are done. ``may_be_stale``: another
+        child may have taken their steps again."""
         return tuple(
             msgspec.structs.replace(
-                each, name=OF_PARENT + each.name, is_for_clean_up=cleans_up or each.is_for_clean_up
+                each,
+                name=OF_PARENT + each.name,
+                is_for_clean_up=cleans_up or each.is_for_clean_up,
+                may_be_stale=may_be_stale or each.may_be_stale,
             )
             for each in self.to_pass_on()
             if not (each.by_hand or each.is_spent)

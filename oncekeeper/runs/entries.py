@@ -81,6 +81,9 @@ class DoneUndo(msgspec.Struct, frozen=True, omit_defaults=True):
     is_before_commit: bool = False
     """It is the parent's, and this run has committed since. So it holds back no call here, but the parent must
     still learn if its step runs again."""
+    may_be_stale: bool = False
+    """Its step may have been taken again since, by a run that did not know of this undo. An equal call is still
+    left out, but a dead letter says so, even in a clean-up."""
 
 
 class Conclusion(msgspec.Struct, frozen=True, omit_defaults=True):

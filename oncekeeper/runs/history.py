@@ -354,11 +354,13 @@ class RunHistory:
             step.cancel = self.cancel
             step.is_held = True
         if called.inherits:
-            step.inheritance = self.debts.inheritance(step.is_clean_up)
+            step.inheritance = self.debts.inheritance(step.is_clean_up, self._has_child_beside(step))
             step.is_held = True
         if called.done_by:
             done = self.debts.done.get(called.done_by)
-            step.may_be_new_work = not (step.is_clean_up or (done is not None and done.is_for_clean_up))
+            cleans_up = step.is_clean_up or (done is not None and done.is_for_clean_up)
+            may_be_stale = (done is not None and done.may_be_stale) or self._has_child_beside(step)
+            step.may_be_new_work = may_be_stale or not cleans_up
             self.debts.spend(called.done_by)
             lost = e.Conclusion(
                 "lost", error="the run had called this undo already, and keeps no result of that"
@@ -367,6 +369,13 @@ class RunHistory:
                 e.Finished(called.serial, e.Conclusion("succeeded") if called.returns_nothing else lost)
             )
         return step
+
+    def _has_child_beside(self, step: RunStep) -> bool:
+        """Whether another child is open, and is no clean-up. It tells only at its end which steps it has taken."""
+        return any(
+            each.called.kind == "child" and not each.is_clean_up and each is not step
+            for each in self.pending.values()
+        )
 
     def _finish(self, finished: e.Finished) -> None:
         step = self.steps[finished.serial]

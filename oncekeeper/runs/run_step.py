@@ -40,7 +40,8 @@ class RunStep(msgspec.Struct, eq=False):
     """A child whose task is submitted only when its history has the cancel, and the ``inheritance``."""
     inheritance: tuple[e.DoneUndo, ...] = ()
     may_be_new_work: bool = False
-    """It was left out as the repetition of an undo, although it stands in no clean-up."""
+    """It was left out as the repetition of an undo, although it stands in no clean-up, or the undone step may have
+    been taken again."""
     reopening: e.Reopening | None = None
     may_have_run: bool = False
     """One of its attempts has failed, and may have taken effect."""

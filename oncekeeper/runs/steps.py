@@ -42,8 +42,8 @@ from oncekeeper.runs.undo_notes import debt_of, done_before, may_repeat_forgotte
 from oncekeeper.submits.options import Options
 
 _LEFT_OUT = (
-    "it had called that undo with the same arguments. If this call is new work, do it by hand, and put "
-    "workflows.commit() before it. If it is not, delete it"
+    "it had called that undo with the same arguments. If this call is new work, or the undone step was taken "
+    "again, do it by hand, and put workflows.commit() before it. If the call is never needed, delete it"
 )
 _FORGOTTEN = (
     "and cannot tell whether that would repeat one, because it has more finished undos than it can remember. "

@@ -374,3 +374,113 @@ def test_after_its_commit_a_child_calls_any_undo_that_its_parent_has_done(
 def test_two_calls_by_hand_are_two_steps(cluster, shop, ways):
     shop.workflow(lambda: [shop.book("a"), ways["call"]("a"), ways["call"]("a")]).submit().result()
     assert (shop.done, letters(cluster)) == (["a", "undo A", "undo A"], [])
+
+
+def left_out(cluster):
+    return ["it has left out shop.unbook" in each for each in letters(cluster)]
+
+
+@pytest.fixture
+def book_later(shop):
+    @shop.app.workflow
+    def book_later(books: bool = True, then_s: int = 0) -> None:
+        workflows.sleep("1h")
+        if books:
+            shop.book("a")
+        workflows.commit()
+        workflows.sleep(then_s)
+
+    return book_later
+
+
+def clean_up(ways, way):
+    try:
+        pass
+    finally:
+        ways[way]("a")
+
+
+@pytest.mark.parametrize("way", ["call", "child"])
+@pytest.mark.parametrize("child_is", ["over", "open"])
+def test_a_clean_up_is_named_if_it_is_left_out_after_an_earlier_child_has_taken_the_step_again(
+    cluster, shop, ways, book_later, way, child_is
+):
+    def code():
+        child = book_later.submit(then_s=86_400)
+        with suppress(StepFailed):
+            ways["in a block"]()
+        child.result() if child_is == "over" else workflows.sleep("2h")
+        clean_up(ways, way)
+
+    shop.workflow(code).submit().result()
+    assert (shop.done, left_out(cluster)) == (["a", "undo A", "a"], [True])
+
+
+@pytest.mark.parametrize("taker", ["parent", "child"])
+def test_it_is_named_if_the_step_is_taken_again_before_the_run_has_heard_of_the_undo(
+    cluster, shop, ways, book_later, taker
+):
+    @shop.app.workflow
+    def undo_and_wait() -> None:
+        with suppress(StepFailed):
+            ways["in a block"]()
+        workflows.sleep("1d")
+
+    def code():
+        child = undo_and_wait.submit()
+        if taker == "child":
+            book_later()
+        else:
+            workflows.sleep("1h")
+            shop.book("a")
+            workflows.commit()
+        child.result()
+        clean_up(ways, "call")
+
+    shop.workflow(code).submit().result()
+    assert (shop.done, left_out(cluster)) == (["a", "undo A", "a"], [True])
+
+
+def test_it_is_named_if_the_undo_was_not_passed_on_to_that_child(
+    cluster, shop, ways, book_later, monkeypatch
+):
+    monkeypatch.setattr(debts, "DONE_BYTES_MAX", 40)
+    shop.workflow(lambda: [book_and_undo_two(shop), book_later(), clean_up(ways, "call")]).submit().result()
+    assert (shop.done, left_out(cluster)) == ([*BOTH_UNDONE, "a"], [True])
+
+
+def test_it_is_named_after_a_restart_too(cluster, shop, ways, book_later):
+    @shop.app.workflow
+    def rounds(is_first: bool = True) -> None:
+        if is_first:
+            child = book_later.submit()
+            with suppress(StepFailed):
+                ways["in a block"]()
+            child.result()
+            rounds.restart(is_first=False)
+        clean_up(ways, "call")
+
+    rounds.submit().result()
+    assert (shop.done, left_out(cluster)) == (["a", "undo A", "a"], [True])
+
+
+@pytest.mark.parametrize("child", ["has ended before the undo", "has taken no step", "knows the undo"])
+def test_it_is_not_named_if_no_child_can_have_taken_the_step_again(cluster, shop, ways, book_later, child):
+    @shop.app.workflow
+    def book_another() -> None:
+        shop.book("b")
+        workflows.commit()
+
+    def code():
+        if child == "has ended before the undo":
+            book_another()
+        idle = book_later.submit(books=False)
+        with suppress(StepFailed):
+            ways["in a block"]()
+        idle.result()
+        if child == "knows the undo":
+            book_another()
+        clean_up(ways, "call")
+
+    shop.workflow(code).submit().result()
+    assert ([each for each in shop.done if each != "b"], letters(cluster)) == (["a", "undo A"], [])
