@@ -56,10 +56,17 @@ def effects_of(path: Path) -> list[int]:
 def test_after_kill_9_of_the_node_its_journal_agrees_with_the_effects(tmp_path: Path, start: Start) -> None:
     node = start(lease_ms=600_000)
     effects = tmp_path / "effects"
-    for number in range(20):
-        bodies = [{"path": str(effects), "n": 1 + 100 * number + n} for n in range(100)]
-        node.submit(number, "bad.effect", bodies, 1 + 100 * number, fence=1000 + number)
-    eventually("300 effects", lambda: len(lines(effects)) > 300, pause_s=0.005)
+    works = []
+
+    def are_well_under_way() -> bool:
+        # Work that waits too long is given back, so keep the workers supplied.
+        while sum(len(node.ends(each)) < 100 for each in works) < 8:
+            works.append(number := len(works))
+            bodies = [{"path": str(effects), "n": 1 + 100 * number + n} for n in range(100)]
+            node.submit(number, "bad.effect", bodies, 1 + 100 * number, fence=1000 + number)
+        return len(lines(effects)) > 300
+
+    node.hear(are_well_under_way, "300 effects")
     node.kill()
     evidence = read_testimony(tmp_path / "work", 1)
     took = effects_of(effects)
