@@ -37,8 +37,9 @@ class OpenClaim(msgspec.Struct, frozen=True, array_like=True, tag="o", gc=False)
     """The number of the claim's holder: the session of a node, or the lease of a remote worker."""
     attempt: int
     grace_ms: int = 0
-    """If the holder goes silent: how long after the end of its lease the task may still run. Only then is the task
-    in doubt. Snapshots have this field from version 7 of the ledger on."""
+    """If the holder goes silent: how long the task may still run after that session or lease has expired; 0: not at
+    all. The task is in doubt after this time, or as soon as the holder is known to have ended. Snapshots have this
+    field from version 7 of the ledger on."""
 
 
 class Waiting(msgspec.Struct, frozen=True, array_like=True, tag="w", gc=False):
@@ -65,7 +66,8 @@ class Dead(msgspec.Struct, frozen=True, array_like=True, tag="d", gc=False):
 
 
 class Cancelled(msgspec.Struct, frozen=True, array_like=True, tag="x", gc=False):
-    """The task was cancelled or has expired. It may not start unless a person retries it."""
+    """The task was cancelled, has expired, or was merged into a task that has failed or was cancelled
+    (``MergedTask``). It may not start unless a person retries it."""
 
     fence: int
     by: str
@@ -74,16 +76,18 @@ class Cancelled(msgspec.Struct, frozen=True, array_like=True, tag="x", gc=False)
 
 
 class Closed(Cancelled, frozen=True, array_like=True, tag="z", gc=False):
-    """The task was a dead letter, and a person has given it up for good. It counts as cancelled, and a person can
-    no longer retry it."""
+    """The task was a dead letter, and was given up for good: by a person, by the workflow whose step it is, or by a
+    recovery from a backup. It counts as cancelled, and cannot be retried, except that the retry of a workflow
+    reopens its steps."""
 
     reason: str
-    """Why the person has closed it."""
+    """Why it was closed."""
 
 
 class MergedTask(msgspec.Struct, frozen=True, array_like=True, tag="m", gc=False):
     """The task never runs, because another one of the same customer or the like runs in its place (the options
-    ``unique`` and ``debounce``). It ends when that task does."""
+    ``unique`` and ``debounce``). It counts as executed when that task is, and is cancelled if that task becomes a
+    dead letter or is cancelled."""
 
     fence: int
     merge: int

@@ -41,6 +41,7 @@ class Likeness(Enum):
     UNKNOWN = auto()
     """No fingerprint of the first submit is known."""
     SAME = auto()
+    """No difference is known. If the task was executed, only handler and arguments are compared."""
     OTHER_OPTIONS = auto()
     """Handler and arguments are the same, but the options differ."""
     OTHER_ARGUMENTS = auto()

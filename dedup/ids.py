@@ -6,7 +6,8 @@ A task id is fixed before the first send and never reused. There are two kinds:
   Ids that were allocated together stay together, so thousands of them are sent and stored as one run
   ``(start, count)``;
 - a *keyed id* is 16 ``bytes``: the BLAKE2b digest of queue and idempotency key. A faster, non-cryptographic hash
-  would let somebody craft a key with the id of another task, and that task would then never run.
+  would let somebody craft a key with the id of another task, and that task would then never run. A client
+  that has no range ids also uses such ids for tasks without a key, and draws them at random (SERIAL_BYTES).
 
 Text form (JSON, command line): decimal digits for a range id, ``k`` and 32 hexadecimal digits for a keyed id.
 """

@@ -19,7 +19,7 @@ PASTS_SINCE: Final = 6
 class Past(msgspec.Struct, frozen=True, array_like=True, gc=False):
     lost: int = 0
     """How many attempts were in doubt, and were then resolved as "not executed" without a failure of the handler.
-    They use up no retry."""
+    They use up no retry, but a task that is lost too often becomes a dead letter, too."""
     runs_apart: bool = False
     """The task ran together with others in a process that died. It may have been the cause, so from now on it gets
     a process of its own."""

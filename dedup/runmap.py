@@ -68,7 +68,8 @@ class RunMap(Generic[V]):
         return None
 
     def spans(self, ids: Ids) -> list[tuple[int, V | None]]:
-        """Returns the values of ``ids`` in their order, as (count, value). Neighbouring spans differ in value."""
+        """Returns the values of ``ids`` in their order, as (count, value), with None for ids that have none.
+        Neighbouring spans differ in value."""
         spans = self._read_runs(ids.runs)
         if not ids.keys:
             return spans
@@ -136,7 +137,8 @@ class RunMap(Generic[V]):
     @contextmanager
     def _section(self, runs: Runs) -> Iterator[RunMap[V]]:
         """Yields a small map with the entries that lie among these runs. The caller changes that map, and its
-        entries then replace the original ones. So the later entries move only once."""
+        entries then replace the original ones. So the later entries move only once. If too many entries lie among
+        the runs, yields this map itself."""
         low = bisect_left(self._ends, min(runs)[0])
         high = bisect_right(self._starts, max(map(sum, runs)))
         if high - low > MANY_RUNS * len(runs):  # the copies would cost more than they save

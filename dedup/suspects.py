@@ -7,9 +7,10 @@ has lost its registration. *Ledger time* is the clock that all replicas share. A
 
 A suspect stays until evidence closes it: *testimony* (the holder's report from its own records), the handler's
 check (a user's function that looks for the effect) or its policy for doubts, or a person's decision. The
-testimonies "started", "unknown" and "ran past its deadline" close nothing, so they are recorded in the suspect.
-"Finished" and "failed" close it, and so does "never started" if no testimony was recorded before. Each incarnation
-of a node can testify only once about an id and fence; its later testimonies change nothing.
+testimonies "started", "unknown" and "ran past its deadline" close nothing, and the suspect only records which
+incarnation gave them. "Finished" and "failed" close it, and so does "never started" if no testimony was recorded
+before. Each incarnation of a node can testify only once about an id and fence; its later testimonies change
+nothing.
 """
 
 from __future__ import annotations
@@ -66,7 +67,8 @@ class Suspect(msgspec.Struct, frozen=True, array_like=True, tag="s"):
     """Why a person must decide."""
 
     def started_by(self, incarnation: int) -> Suspect:
-        """Returns the suspect with this incarnation's testimony "started" added, unless it has TESTIMONIES_MAX."""
+        """Returns the suspect with this incarnation added to ``testified``, unless that has TESTIMONIES_MAX
+        already. Despite its name, it is used for each testimony that closes nothing."""
         if len(self.testified) >= TESTIMONIES_MAX:
             return self
         return msgspec.structs.replace(self, testified=(*self.testified, incarnation))

@@ -1,8 +1,8 @@
 """The state of each task that is neither new nor executed (dedup/claims.py has the states).
 
 The kind of its state decides which of two maps has an id. Tasks that have not ended are few, and change often:
-``unended`` keeps their states as objects. Failed tasks may be millions, and hardly ever change: ``failed`` keeps
-theirs as bytes.
+``unended`` keeps their states as objects. Dead letters and cancelled tasks may be millions, and hardly ever change:
+``failed`` keeps theirs as bytes.
 """
 
 from __future__ import annotations

@@ -31,7 +31,7 @@ class ValueRule(msgspec.Struct, frozen=True, array_like=True, cache_hash=True, d
 
     per: str
     """The fields of the body that make up the value, with commas between them, or ALL_ARGUMENTS. A dot leads into
-    an object or a list. "a|b" is the field a, or b if there is no a."""
+    an object or a list. "x.a|b" is the field a of x, or its field b if there is no a."""
     concurrency: _Count = 0
     """How many tasks of one value may run at the same time."""
     starts: _Count = 0
@@ -139,7 +139,7 @@ def rule_in_force(declared: str, carried: str) -> str:
     rule that the submitter has put into the task's message.
 
     During a deploy nobody knows which of the two is newer. So the code's rule counts, unless it promises less: an
-    order is more than a debounce, and a debounce more than any other rule."""
+    order is more than a debounce, a debounce more than any other rule, and each rule more than none."""
     return declared if carried == declared or _strictness(carried) <= _strictness(declared) else carried
 
 

@@ -1,8 +1,8 @@
 """Views: another thread reads an object as it was at one moment, while the object goes on changing.
 
-Taking a view costs the same at any size, because nothing is copied then. Instead, the object tells its views
-what it is about to change, and a view keeps the old value. So a snapshot of fifty million keys does not stop
-the thread that adds keys, and needs memory only for what changes meanwhile.
+Taking a view is quick, because the keys are not copied then. Instead, the object tells its views what it is about
+to change, and a view keeps the old value. So a snapshot of fifty million keys does not stop the thread that adds
+keys, and needs memory only for what changes meanwhile, and for a copy of the Bloom filters that still get keys.
 
 This is safe between two threads, because CPython runs each list, dict and bitarray operation as one step. The
 object must call its views *before* it changes a value. The reader must first copy the present value, and only then
@@ -28,8 +28,8 @@ PIECE_BYTES = 1 << 20
 
 
 def in_pieces(parts: Iterable[bytes]) -> Iterator[bytes]:
-    """Joins many small parts into pieces of an eighth of PIECE_BYTES. A byte of small parts takes longer to make,
-    and a piece of the full size would keep other threads waiting."""
+    """Joins many small parts into pieces of an eighth of PIECE_BYTES. Making so many parts takes long, so a piece
+    of the full size would keep other threads waiting."""
     piece = bytearray()
     for part in parts:
         piece += part

@@ -10,8 +10,8 @@ yet.
 A name that was removed is never used again. The removed node may still run somewhere, and give votes under that
 name.
 
-An observer has no vote. It does everything else that other members do, and no command has to wait for it. Each
-new node is an observer until it has caught up, and some stay observers permanently.
+An observer has no vote, and never leads. It does everything else that other members do, and no command has to wait
+for it. Each new node is an observer until it has caught up, and some stay observers permanently.
 
 People do not give or take votes themselves. They write into the list what shall happen (``Member.wish``), and the
 leader does it, one step after the other (``next_step``). So a change goes on if its leader dies.
@@ -165,8 +165,8 @@ def next_step(
     """Returns the leader's next step towards what the members' ``wish`` fields ask for.
 
     None: there is nothing to do now. ``can_vote``: whether a node has caught up: it answers, and has nearly all
-    entries. ``is_gone``: whether a node without a vote has ended its work, and so has no live session in the
-    ledger."""
+    entries. ``is_gone``: whether a node without a vote is no longer registered as working, because it has signed
+    off or gone silent."""
     for member in members.all:
         if member.wish in (GET_VOTE, OBSERVE) and not member.votes and can_vote(member.name):
             votes = member.wish == GET_VOTE

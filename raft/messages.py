@@ -12,7 +12,8 @@ message says otherwise, ``term`` is the sender's term, ``commit_index`` is the l
 proposer's random number (*origin*), and a sequence number. So a refusal need not repeat the command.
 
 In the handshake, ``node_id`` is the sender's name, and ``nonce`` its random bytes, which make each ``proof`` (an
-HMAC with the cluster's secret) good for one connection only. ``role`` is always "voter", and nobody reads it.
+HMAC with the cluster's secret) good for one connection only. ``role`` is always "voter", also for a member without
+a vote; it only goes into the proofs.
 
 The *journal* is a replica's Raft log on disk, and the *ledger* is the replicated state machine.
 """
@@ -82,13 +83,13 @@ class AppendEntries(msgspec.Struct, frozen=True, array_like=True, tag="a"):
     prev_term: Index
     entries: list[tuple[int, bytes]]  # (term, command), for prev_index + 1, prev_index + 2, ...
     beat: bool
-    """Whether this is a heartbeat. The receiver must then answer, even if there are no entries, or if they are
-    ``stored``."""
+    """Whether the receiver must answer, even if there are no entries, or if they are ``stored``. It is set in
+    heartbeats, and when a leader in economy (see ``saves``) needs an acknowledgement."""
     saves: bool = False
     """The leader is in economy: it holds back messages that nobody waits for (raft/consensus/economy.py)."""
     stored: bool = False
-    """The leader has synced these entries, and is a majority together with the receiver. So the receiver may count
-    them as committed once it has synced them, and need not answer."""
+    """The leader has synced these entries (without any: its log up to ``prev_index``), and is a majority together
+    with the receiver. So the receiver may count them as committed once it has synced them, and need not answer."""
     storing: bool = False
     """The leader is syncing these entries, and will say ``stored`` next. So a voter need not answer."""
 
@@ -112,7 +113,7 @@ class AppendReply(msgspec.Struct, frozen=True, array_like=True, tag="r"):
 class SnapshotChunk(msgspec.Struct, frozen=True, array_like=True, tag="s"):
     """A part of a snapshot. It also serves as a heartbeat.
 
-    With empty ``data`` it asks the receiver how much it has."""
+    ``data`` is empty if the receiver has all bytes, but has not said yet that it has installed them."""
 
     term: Index
     commit_index: Index

@@ -18,6 +18,8 @@ class ReplicaPort(Protocol):
     async def stop(self) -> None:
         """Unsent proposals become ``ProposalRefused``, sent ones ``Unknown``."""
 
+    # Proposes a command for the ledger. The outcome is ``Applied`` with the ledger's answer, ``ProposalRefused``
+    # (it surely has no effect) or ``Unknown``. ``kind`` is the first byte of its entry (raft/messages.py).
     async def propose(self, payload: bytes, *, timeout_ms: int = 5000, kind: int = PAYLOAD) -> Outcome: ...
 
     async def barrier(self, timeout_ms: int = 5000) -> bool:

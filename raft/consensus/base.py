@@ -254,7 +254,8 @@ class EngineBase(LibraryCore):
         """Whether this replica has once applied all that a leader of its present term had committed. It stays True
         after that."""
         self.sync_s = 0.0
-        """How long a sync takes at present (the median of the last three), if the disk is slow; otherwise 0."""
+        """How long a sync takes at present (the median of the last three, but 2 s at most), if the disk is slow;
+        otherwise 0."""
         self.election_deadline = float("inf")
         """When this replica asks for pre-votes, unless it hears from a leader before."""
         self._leader_heard_at = float("-inf")
@@ -283,7 +284,8 @@ class EngineBase(LibraryCore):
 
     @property
     def votes(self) -> bool:
-        """Whether this replica is a full voter, and so may become a candidate or commit an entry by itself.
+        """Whether this replica is a full voter, and so may become a candidate. Only such a follower may also count
+        an entry as committed before the leader does, if the two have synced it and are a majority.
 
         An observer is not. Nor is a voter that ``learns``, because it has forgotten votes and entries on which
         others rely. Both may still give a vote in some cases (``Elections.gives_vote``)."""
@@ -304,7 +306,7 @@ class EngineBase(LibraryCore):
 
     def reply(self, match: int, next_index: int = 0) -> AppendReply:
         """Returns our answer to the leader: our log equals its log up to ``match``, or it must send from
-        ``next_index`` on."""
+        ``next_index`` on. The one that does not apply is 0."""
         return AppendReply(self.term, match, next_index, self.learns, self.is_patient)
 
     def restart_election_timer(self) -> None:

@@ -15,8 +15,8 @@ has asked for the entry, waits for the commit. Here a *follower* is always a vot
 This module decides only when a message is sent, so it cannot make Raft unsafe. But a replica that has proposed
 nothing may learn of a commit up to three rounds later. So there is economy only while all connected voters say that
 they can wait (``patient``), and no snapshot is being sent. A node stops saying so when some code on it waits for
-another node's entries, or it has lost its Raft log. That ends the economy at once. Older releases do not know
-economy, and never say that they are patient.
+another node's entries, or it has lost its Raft log. That ends the economy at once. Older releases of Oncekeeper do
+not know economy, and never say that they are patient.
 """
 
 from __future__ import annotations
@@ -46,14 +46,15 @@ class Economy:
     """The followers whose last answer said that they can wait for the entries of other nodes."""
     able: set[Node] = field(factory=set, init=False)
     """The followers that have ever said that they are patient, on their present link. That shows that their release
-    can commit an entry by itself."""
+    of Oncekeeper knows how a follower commits an entry itself."""
     needed = 0
     """The index of the last entry that needs helpers: the leader has proposed it, or a node that is no majority
     together with the leader."""
     _index_at_beat = inf
     """The last index of the log at the last heartbeat. It shows how many entries have come since."""
     _order: list[Node] = field(factory=list, init=False)
-    """The connected followers. The first ones are the helpers, and a late helper moves to the end."""
+    """The connected followers. The first ones are the helpers. When these are late, the very first moves to the
+    end."""
     _late_at = inf
     """When the helpers count as late, unless ``_late_index`` is committed by then. Infinite if they are late
     already, or nothing is awaited."""

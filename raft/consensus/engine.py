@@ -13,8 +13,9 @@ other layers (raft/consensus/base.py).
 
 The *host* is the object that owns the engine and its event loop (raft/replica.py). It calls ``receive``,
 ``connected`` and ``disconnected`` when these things happen, ``step`` soon after the engine has called
-``Host.wake``, and ``step`` again at the time ``deadline``. A call waits for the disk only if that is quick, if too
-much waits for a sync (raft/consensus/durability.py), or to install or read a snapshot.
+``Host.wake``, and ``step`` again at the time ``deadline``. A call waits for a sync of entries only if the disk is
+quick, or if too much waits for one (raft/consensus/durability.py). It also waits for the disk in rare steps, such
+as installing or reading a snapshot, or stopping.
 
 All that came in between two steps is appended, synced and sent together. A step does this, in order:
 

@@ -75,7 +75,8 @@ class Memberships(Durability):
         self._configured = (0, ports.members)
         """The list in the node's configuration, with the index 0."""
         self._lists: list[tuple[int, Members]] = [self._configured]
-        """The lists that are in force, or may be again, each with the index of its entry. The last one counts."""
+        """The list of the snapshot that was loaded last (or the configured one), and all later ones, each with the
+        index of its entry. The last one is in force."""
         super().__init__(ports)
 
     # --- the lists ----------------------------------------------------------------------------------------------

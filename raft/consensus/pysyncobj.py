@@ -231,7 +231,8 @@ class LibraryCore(SyncObj):  # type: ignore[misc]  # the library has no types
 
         1. It makes this replica a candidate if ``stands`` is true, and never otherwise.
         2. On a leader it commits what a majority has, up to ``synced_index``.
-        3. It calls our ``_checkCommandsToApply`` and ``_SyncObj__tryLogCompaction``.
+        3. It calls our ``_checkCommandsToApply``, which appends or forwards proposals, and our
+           ``_SyncObj__tryLogCompaction``, which begins a snapshot if one is due.
 
         The tick compares its clock with four times: for an election, a heartbeat, a leader's resignation and a
         sync. All four are infinite. With a real deadline, the library could find an election due that was not yet

@@ -143,8 +143,9 @@ class RaftJournal:
         self._failed: str | None = None
         """Why the journal refuses everything: it has failed, or is closed. None while it works."""
         self._rejoining = files.exists(f"{directory}/{REJOINING_NAME}")
-        """Whether this node has lost an earlier journal, and must not vote until it has caught up. A marker file
-        keeps this over a restart."""
+        """Whether this node has lost an earlier journal, and has not proved yet that this one is complete: the
+        other nodes must first commit a new entry that this node has proposed. A marker file keeps this over a
+        restart."""
         self.newborn = False
         """Whether the node found its whole directory empty, and has not learned yet whether it is new or its disk
         was replaced (raft/storage/store.py sets it). Such a node takes part only in a cluster's first election. If
@@ -383,7 +384,8 @@ class RaftJournal:
 
     @property
     def rejoining(self) -> bool:
-        """Whether this node has lost its journal. It has forgotten its votes, so it may learn but not vote."""
+        """Whether this node has lost its journal. It has forgotten its votes, so it gets entries, but must not vote
+        until ``finish_rejoining``. A cluster of two voters is the exception (raft/consensus/election.py)."""
         return self._rejoining
 
     def begin_rejoining(self) -> None:

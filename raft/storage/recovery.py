@@ -45,8 +45,9 @@ from oncekeeper.raft.storage.format import (
 
 SYNC_POINT_NAME = "synced"
 REJOINING_NAME = "rejoining"
-"""The marker file of a node that has lost its journal, and must not vote until it has caught up. It says "moving"
-while ``quarantine`` is at work, and "empty" after that."""
+"""The marker file of a node that has lost its journal, and is no full voter until it has caught up, and the others
+have committed a new entry that it has proposed (raft/consensus/election.py). The file says "moving" while
+``quarantine`` is at work, and "empty" after that."""
 _SEGMENT_NAME = re.compile(r"[0-9]{16}\.segment")
 
 Entry = tuple[bytes, int, int]
@@ -312,9 +313,9 @@ def quarantine(directory: str | os.PathLike[str], files: Files = OS_FILES) -> st
     folder's path.
 
     ``RaftJournal.open`` will then find an empty store and a marker, and set ``rejoining``: the node has forgotten
-    its votes, so it must not vote until it has caught up. The marker is durable before the first file is moved.
-    Otherwise a crash in between could leave a store that looks like that of a new node, which may vote. After a
-    crash, call this again.
+    its votes, so it is no full voter for now (see REJOINING_NAME). The marker is durable before the first file is
+    moved. Otherwise a crash in between could leave a store that looks like that of a new node, which may vote.
+    After a crash, call this again.
     """
     path = os.fspath(directory)
     marker = f"{path}/{REJOINING_NAME}"

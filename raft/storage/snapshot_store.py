@@ -111,7 +111,8 @@ class SnapshotHeader(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Snapshot:
-    """The state machine's ``state`` after all entries up to ``index``. ``term`` is the term of that last entry."""
+    """``state`` is the file's body: the list of members if that was ever changed, and the ledger's state, after all
+    entries up to ``index``. ``term`` is the term of that last entry."""
 
     index: int
     term: int
@@ -294,7 +295,8 @@ def check_alignment(journal: RaftJournal, snapshot: SnapshotHeader | None) -> No
 
     A journal that begins before the end of the snapshot is sound: entries that the snapshot covers are deleted
     later. A journal that was ever used holds at least one entry. So if it is empty beside a snapshot, its content
-    was lost, and perhaps a vote too.
+    was lost, and perhaps a vote too. A ``rejoining`` journal is known to have lost its content, so any snapshot may
+    stand beside it.
     """
     first = journal[0][1] if len(journal) else 0
     if snapshot is None and first > 1:

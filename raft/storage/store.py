@@ -2,17 +2,18 @@
 
 The *journal* is the Raft log on disk, with term and vote. A damaged store is never repaired in place. It is moved
 away as a whole, and the replica starts with an empty store: it learns everything from its peers, and gives no vote
-until it has caught up with them (``RaftJournal.rejoining``). So a flipped bit on one disk costs a
-resynchronisation. If the disks of a majority are damaged at the same time, nobody votes and the cluster stands
-still, because going on could lose entries that were acknowledged. A cluster of one node has no peers to learn from,
-so there the error is raised.
+until it has caught up, and they have committed a new entry that it has proposed (``RaftJournal.rejoining``; with
+two voters it may vote for the other one before that). So a flipped bit on one disk costs a resynchronisation. If
+the disks of a majority are damaged at the same time, no leader can be elected and the cluster stands still, because
+going on could lose entries that were acknowledged. A cluster of one node has no peers to learn from, so there the
+error is raised.
 
 A replica whose store was deleted has forgotten its votes too, and must not be taken for a new one. So two files
 record whether a replica has been in use:
 
-- ``initialised`` lies beside the store, and is written when the replica has first caught up with a leader. It must
-  not exist before the store holds something durable. After a power loss in the first moments of a cluster, all
-  stores may be empty. They must then count as new, or no node would ever vote.
+- ``initialised`` lies in the store's directory, beside journal and snapshot, and is written when the replica has
+  first caught up with a leader. It must not exist before the store holds something durable. After a power loss in
+  the first moments of a cluster, all stores may be empty. They must then count as new, or no node would ever vote.
 - ``unborn`` lies outside of the store's directory, because ``initialised`` is lost with that directory. It is
   removed when ``initialised`` is written. If the store is empty and ``unborn`` is missing too, the store has lost
   its content.

@@ -8,7 +8,8 @@ so an append waits for one part at most. Part 0 is its *head*, which is written 
 The column ``mark`` holds a row's nonce: a random number that tells it from another row with the same number, after
 the database was restored. ``standing`` is how far the list was read, and what follows from those rows. The *known
 row* is the last one that the caller has read. An *act* is what a row tells the list besides commands, such as "stop
-for good".
+for good". After the database has lost rows, a *recovery* puts the tasks in doubt that may have run in the lost
+time.
 """
 
 from __future__ import annotations

@@ -3,8 +3,8 @@
 Nodes without disks (*containers*) append their commands for the *ledger* (the replicated record of tasks) as *rows*
 to one table, *the list*. The database only numbers the rows, and stamps each with its time and its origin. Every
 replica draws the same conclusions from them, so none of this needs a lock or an election. A row *counts* if
-replicas apply its commands; they ignore all others. The *leader* writes the snapshots, and does the cluster's
-periodic jobs.
+replicas apply its commands; a row that does not may still begin a recovery, or change the trusted origin. The
+*leader* writes the snapshots, and does the cluster's periodic jobs.
 
 The *origin* is a text that changes when the database is restored, copied or fails over. Rows may have been lost
 then. A new origin is *trusted*, and its rows count, once a container or a person confirms that none were lost.
@@ -30,8 +30,8 @@ LEAD_MS: Final = 3_000
 RECOVERY_LEAD_MS: Final = 15_000
 """The same during a recovery. It is longer, because a new leader must begin the recovery anew."""
 ACTIVE_WITHIN_MS: Final = 3_000
-"""After a failover, only a container that wrote at most this long before the last row can confirm that no rows were
-lost. An idle one may never have seen them."""
+"""After a failover, only a container that wrote at most this long before the last row of the former origin can
+confirm that no rows were lost. An idle one may never have seen them."""
 ANY_ERA: Final = 2**62
 """The era in a row whose writer has not read the list, such as a person's ACCEPT or SEAL. It is above all real
 eras, so the row is never outdated."""
@@ -106,8 +106,8 @@ class ListState(msgspec.Struct, array_like=True):
     origin: str = ""
     """The origin that is trusted. Empty before the first row."""
     era: int = 0
-    """Grows when a recovery begins, and with each new leader during it. Rows that were written for an earlier era
-    do not count."""
+    """Grows when a recovery begins, and with each new leader during it. It is a time in ms, not a count; 0 before
+    the first recovery. Rows that were written for an earlier era do not count."""
     restored_ms: int = 0
     """During a recovery: the time of the last row with the act RECOVER. 0 at all other times."""
     term: int = 0
