@@ -122,8 +122,8 @@ def occasions_of(put: Closing | TaskSlice, fence: int, ledger: m.LedgerReads) ->
 
     For a dead letter, a new occasion begins only when a person retries it. A node may also park it and then lose
     its claim before the ledger knows, so that the next node parks it again. So the occasion is the first claim that
-    was lost, or else the present one (raft/ledger/lost_fences.py). Older ledgers do not remember that, so there the
-    task's place in the log counts.
+    was lost or given back, or else the present one (raft/ledger/lost_fences.py). Older ledgers do not remember
+    that, so there the task's place in the log counts.
     """
     if not isinstance(put, Closing):
         return [str(fence)] * put.count
@@ -183,7 +183,8 @@ def notices(
 
 
 def is_false_alarm(batch: TaskBatch, ledger: m.LedgerReads) -> bool:
-    """Whether this is the notice of a dead letter, and its task was executed or cancelled instead."""
+    """Whether this is the notice of a dead letter, and its task was executed or cancelled instead. A dead letter
+    that somebody has given up ("closed") is cancelled, too, but its notice is no false alarm."""
     if not _is_waiting_notice(batch):
         return False
     if (rule := parse_rule(batch.per)) is not None and rule.merges:

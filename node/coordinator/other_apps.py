@@ -6,8 +6,8 @@ that is about to be deployed, or the next remote worker, may have the handler. A
 here. Otherwise the task becomes a dead letter.
 
 The same holds for a task whose arguments a worker here has refused, as long as another node has the handler with
-other arguments. Such a task has not started, so it uses up no retry. Such tasks are *unfit*. Times are by the
-monotonic clock.
+other arguments. "Here" includes a remote worker that got the task from this node. Such a task has not started, so
+it uses up no retry. Such tasks are *unfit*. Times are by the monotonic clock.
 """
 
 from __future__ import annotations

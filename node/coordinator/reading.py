@@ -160,7 +160,8 @@ class Reading:
                 piece = whole.part(part.offset - row.offset, part.count)
                 if row.reason is WaitsFor.TIME:
                     # A load brings a row with a due time only if its task has a permit, and the node has looked for
-                    # it by id. Its wait (a debounce) is over, whatever time the row has. So make the row due now.
+                    # it by id. It does so only when the task's wait, such as a debounce, is over by the permit,
+                    # whatever time the row has. So make the row due now.
                     self._store_writer.hand_on(piece, min(row.due_ms, self._state.wall_ms))
                 else:
                     self._bodies.add(piece)

@@ -104,7 +104,7 @@ class CoordinatorState:
         """Decides which waiting tasks stay in memory."""
         self.later_submits = LaterSubmits(ledger)
         """Does the job of ``copies`` from the first claim on: keeps a later submit of an id from running in place
-        of the first."""
+        of the first. Every log needs it, because another producer may name a number that is in use as its id."""
         self.confirmations = Confirmations(self.numbers)
         """The tasks that wait until our replica of the ledger is up to date."""
         self.dependents = Dependents(ledger, self.partitions)
@@ -154,8 +154,8 @@ class CoordinatorState:
         self.working = Working(self.numbers)
         """The tasks that workers have got, and not reported on yet."""
         self.orphans: Mailbox[TaskSlice] = Mailbox()
-        """Tasks of our partitions that a remote worker has claimed through another node. That node may be gone, so
-        this one asks the worker how they end."""
+        """Tasks of our partitions whose claim a remote worker holds. The node that made the claim may be gone, or
+        may have stopped waiting for the report. So this node asks the worker how they end."""
         self.stops = Stops(ledger)
         """Claimed tasks that must not start any more, because somebody has cancelled them or their further
         attempts."""

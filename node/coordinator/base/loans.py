@@ -26,8 +26,8 @@ for the claim's answer, and then queues the task for its own workers again."""
 ASK_MS: Final = 2_000
 """How long a node waits for the answer to a wish."""
 OLDER_MS: Final = 1_000
-"""Another node's task goes ahead of a node's own only if it has waited this much longer. Without such a margin,
-nodes with equal backlogs would swap tasks all the time."""
+"""Among tasks of one queue and priority, another node's task goes ahead of a node's own only if it has waited this
+much longer. Without such a margin, nodes with equal backlogs would swap tasks all the time."""
 
 Kind = tuple[str, str]
 """A queue and a handler."""
@@ -51,8 +51,9 @@ class Offer(msgspec.Struct, frozen=True, array_like=True):
     count: int
     """How many such tasks wait."""
     waited_ms: int
-    """How urgent the first of them is. For an ordinary task that is how long it has waited; a priority adds to it
-    (node/coordinator/scheduling/urgency.py). It is a duration, so the nodes' clocks need not agree."""
+    """How urgent the first of them is; higher is more urgent. For an ordinary task that is how long it has waited.
+    A higher priority adds far more than any wait, and a lower one subtracts as much (scheduling/urgency.py). It is
+    a duration, so the nodes' clocks need not agree."""
 
     @property
     def kind(self) -> Kind:

@@ -67,7 +67,8 @@ class SessionLost(msgspec.Struct, frozen=True):
 
 
 class Assigned(msgspec.Struct, frozen=True):
-    """The partitions that this node owns now, each with its committed position. That counts only for new ones."""
+    """The partitions that this node owns now, each with its committed position. The coordinator uses the position
+    only for a partition that it did not own already."""
 
     positions: Mapping[int, int]
     queues: Mapping[int, str] = msgspec.field(default_factory=dict)
@@ -111,7 +112,8 @@ class RemoteWorker(msgspec.Struct, frozen=True):
 
 
 class WorkerReached(msgspec.Struct, frozen=True):
-    """This node reaches the remote worker with this lease, or no longer (None)."""
+    """This node now reaches the remote worker with this lease, or that worker's ``rooms`` or ``is_near`` have
+    changed. None: this node no longer reaches it, although it may still be running."""
 
     lease: int
     worker: RemoteWorker | None
@@ -163,8 +165,9 @@ class Unfollowed(msgspec.Struct, frozen=True):
 
 
 class OthersAsked(msgspec.Struct, frozen=True):
-    """The answer to AskOthers: for each handler, whether another node has it. None: no node that answered has it,
-    and some did not answer."""
+    """The answer to AskOthers: for each handler, whether another node has it (with other arguments, if this node
+    has it, too). It is also True if code that is about to be deployed, or the next remote worker, may have it.
+    None: no node that answered has it, and some did not answer."""
 
     known: Mapping[str, bool | None]
 
@@ -206,7 +209,8 @@ class TasksCancelled(msgspec.Struct, frozen=True):
 
 
 class TasksEnded(msgspec.Struct, frozen=True):
-    """The ledger has these tasks executed or dead, or perhaps so. Tasks may wait for them (``after``)."""
+    """The ledger has applied a command that may have made these tasks executed or dead. So the tasks that wait for
+    them (``after``) must be looked at again."""
 
     ids: Ids
 
@@ -374,7 +378,7 @@ class Dispatch(msgspec.Struct, frozen=True):
     """None: that time is unknown, or the tasks ran before, or the worker only checks them."""
     seat: Seat | None = None
     """The remote worker that gets the tasks, and whose lease holds the claim. None: this node's own workers get
-    them."""
+    them. Only a check, which needs no claim, may then go to any remote worker, if this node lacks the handler."""
     is_adopted: bool = False
     """Whether the remote worker has the claim from earlier, usually through another node. Then it is only asked
     what became of the tasks."""
@@ -409,7 +413,8 @@ class Park(msgspec.Struct, frozen=True):
     tasks: tuple[ParkedTask, ...]
     handler: str
     has_attempt: bool
-    """Whether the tasks were claimed. Then a later ``Remember`` writes their attempt to the history."""
+    """True for dead letters: their claim is still open, and a later ``Remember`` reports their attempt. False for
+    tasks in doubt, for which none follows, so the node logs and counts them now."""
     notices: tuple[TaskBatch, ...] = ()
     """Tasks that tell the application about the parked tasks. They are appended to the log once ``tasks`` are
     stored. After a crash they may be appended again, but their keys make them run only once."""
@@ -524,7 +529,8 @@ class PartitionView(msgspec.Struct, frozen=True):
 
     partition: int
     position: int
-    """All tasks below this offset have ended, wait for a person outside of the partition, or are in the store."""
+    """All tasks below this offset have ended, or are on disk elsewhere: in the store, parked for a person, or moved
+    to another partition."""
     frontier: int
     """The offset up to which the partition was read."""
     waiting: int = 0

@@ -52,16 +52,16 @@ class CoordinatorSettings(msgspec.Struct, frozen=True):
     keeps_journals: bool = True  # whether workers' records of tasks survive a crash; not in a container
     has_links: bool = True
     """Whether this node reaches the remote workers that are connected to other nodes. Containers do not."""
-    claim_max: int = 32_768  # tasks of one pool of workers that are claimed and have not ended
+    claim_max: int = 32_768  # tasks that are claimed for one of this node's own pools, and have not ended
     work_ms: int = 20
     """About how long the tasks run that a worker gets in one message (a Work)."""
     work_tasks_max: int = 1_024
     """How many tasks one Work may have."""
     proposals_max: int = 2
     """How many proposals may wait for the ledger's answer."""
-    # Each proposal costs a disk write. So while proposals come steadily (raft/consensus/economy.py), settlements
-    # wait for the next claim, until this long after the last claim. A busy node claims about every WAIT_MS_MAX of
-    # node/effects/wake_pacer.py.
+    # Each proposal costs a disk write. So while proposals come steadily (raft/consensus/economy.py), the
+    # settlements of successful tasks may wait for the next claim, until this long after the last claim. It is a
+    # little more than a busy node usually waits between two reads of the log (node/effects/wake_pacer.py).
     next_claim_ms: int = 40
     ready_max: int = 65_536  # tasks in memory that wait for a worker; further ones stay on disk
     bodies_bytes_max: int = 512 << 20  # of all large tasks in memory (node/coordinator/base/body_room.py)

@@ -92,7 +92,8 @@ MOVES: Final[Mapping[SliceState, frozenset[SliceState]]] = {
     _S.FORWARDING: frozenset({_S.PASSED}),
     _S.IN_DOUBT: frozenset({_S.SORTING, _S.PARKING, _S.CONFIRMING}),
     _S.STORING: _LEFT | _LINKED | {_S.READY, _S.HELD, _S.STORING, _S.SORTING, _S.PASSED},
-    _S.PARKING: frozenset({_S.SETTLING, _S.IN_DOUBT, _S.PASSED}),  # settle only what is stored
+    # To SETTLING: the ledger hears that a task is dead only after its message is stored.
+    _S.PARKING: frozenset({_S.SETTLING, _S.IN_DOUBT, _S.PASSED}),
     _S.CONFIRMING: frozenset({_S.SORTING, _S.PASSED}),
     _S.PASSED: frozenset(),
 }

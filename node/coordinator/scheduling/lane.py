@@ -19,10 +19,10 @@ Handlers with ``on_doubt="rerun"`` get a longer horizon, because their tasks in 
 check.
 
 A handler's tasks count as *short* or *long* by their measured times (learned_classes.py). Long tasks are claimed
-only for a slot that is free, and never for the last slots of a pool: these slots are kept for short tasks, so that
-they never wait behind long ones. A small pool whose size the application has chosen keeps none. While a task is
-*stuck*, which means that it does not come back from the workers in time (node/coordinator/working.py), its handler
-counts as long, too.
+only for a slot that is free, and not for the last slots of a pool: these are kept for short tasks, so that they
+need not wait behind long ones. A pool of one slot keeps none, nor does a small pool of threads whose size the
+application has chosen. While a task is *stuck*, which means that it does not come back from the workers in time
+(node/coordinator/working.py), its handler counts as long, too.
 """
 
 from __future__ import annotations
@@ -66,7 +66,8 @@ class LaneHandlerStats:
 
     def __init__(self) -> None:
         self.run_us = RUN_US_UNKNOWN
-        """How long one of its recent tasks has run, on average, here or at a remote worker."""
+        """How long one of its recent tasks has run, on average, here or at a remote worker. RUN_US_UNKNOWN until
+        the first report."""
         self._run_us = RecentMean()
         """Computes that mean."""
         self.outstanding = 0
@@ -79,7 +80,7 @@ class LaneHandlerStats:
         self.stuck = False  # whether some of its tasks are stuck
         self._rate = 0.0  # how many tasks were finished per millisecond, as of ``_rate_ms``
         self._rate_ms = 0
-        """When ``_rate`` was last updated."""
+        """When ``_rate`` was last updated (monotonic clock)."""
 
     def measured(self, count: int, busy_us: int) -> None:
         """Handlers took ``busy_us`` in all for ``count`` tasks."""
@@ -211,7 +212,9 @@ class Lane:
             elif stats.outstanding and not is_claimed_ahead(other):
                 short += stats.outstanding
         if self.name == IO and long > ready > 0 and self.length(name) == SHORT:
-            return 1 - short  # the room has shrunk, but a short task still gets a thread (worker/threads.py)
+            # The pool has shrunk below the number of long tasks that still run. A worker starts short tasks all the
+            # same (worker/threads.py), so one at a time may be claimed.
+            return 1 - short
         idle = ready - long - short
         is_its_only_slot = idle == 1 and not self.handler(name).outstanding
         if ready >= SHARED_SLOTS_MIN and not is_its_only_slot and self._starves_another(name):

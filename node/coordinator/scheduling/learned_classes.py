@@ -3,8 +3,8 @@
 **Short or long.** A pool of workers has a *slot* for each task that it can hold. Long tasks usually do not get the
 last slots (lane.py), so short ones need not wait for them. A handler is long if its last tasks took more than
 LONG_US on average, and short if they took less than SHORT_US. A handler that was declared ``length="long"`` is
-long, whatever is measured. One with fewer than SURE_TASKS measured tasks is UNKNOWN: it counts as long, but may try
-one of the last slots.
+long, whatever is measured. Any other is UNKNOWN until some node has measured SURE_TASKS of its tasks: it counts as
+long, but may try one of the last slots.
 
 **I/O or CPU.** A handler on threads is a CPU handler if its tasks need more than CPU_US of processor time each
 (unless it was declared ``kind="io"``). Its tasks then run in other processes than those of I/O handlers, because
@@ -135,7 +135,8 @@ class LearnedClasses:
         return known.length if known is not None else self.times(handler).length(UNKNOWN)
 
     def computes(self, handler: str) -> bool:
-        """Whether the handler was declared as one that waits for I/O on threads, and has turned out to compute."""
+        """Whether the handler runs on threads because it was declared without a ``kind``, and has turned out to
+        compute."""
         info = self.handlers.get(handler)
         known = self.known.get(handler)
         return info is not None and is_learned(info) and known is not None and known.kind == CPU

@@ -1,14 +1,15 @@
 """How urgent a ready task is, as one value that nodes can compare: its *sort key*. The lowest is next (pure).
 
-Each task has a *level*. A higher level goes first, however long the others have waited. These make the level, and
-the first one that differs decides:
+Each task has a *level*. Within a queue, a higher level goes first, however long the others have waited. Between
+queues, levels count only if Celery's workers ask for that (``QueueOrder.is_strict``). These make the level, and the
+first one that differs decides:
 
 1. the task's priority;
 2. the rank of its queue, if Celery's workers want to empty their queues in an order (``QueueOrder``);
 3. whether it goes ahead of its queue, as a delayed task does when it is due.
 
 Within a level, the task that has been ready for longest is next. The key is a pair: that time, less LEVEL_MS for
-each level, and a number that breaks ties. So the key of a task of level 0 is just its time, as in older releases.
+each level, and a number that breaks ties. So the key of a task of level 0 is just its time.
 And where nodes queue up for a limit of rate or concurrency (raft/ledger/limit_queue.py), plain comparison of the
 keys respects the levels.
 
@@ -88,10 +89,10 @@ class Overtaking(msgspec.Struct):
     """
 
     first_ms: int
-    """Since when the first task that passed had been ready."""
+    """Since when the first task that passed had been ready (monotonic clock)."""
     credit: float
-    """In slot time. It begins negative. Once the patience is over, it grows by the slot time of the tasks that
-    pass. From 0 on, the waiting task is owed a turn."""
+    """In microseconds of slot time. It begins negative. Once the patience is over, it grows by the slot time of the
+    tasks that pass. From 0 on, the waiting task is owed a turn."""
     last: object = None
     """Identifies the tasks that passed last; None: none yet. If a limit refuses these, they come back and pass
     again, but must count only once."""

@@ -46,7 +46,7 @@ class HeardOffers:
         """Whether any node offers anything."""
         self.look_ms: int | None = None
         """When to go through the offers again: the last ``by_kind`` has skipped one that may be asked for only
-        then, or the borrower has put off a whole look and set this. None: there is no such time."""
+        then. The caller may also set this, when it puts off a call of ``by_kind``. None: there is no such time."""
 
     def offers_any(self, session: int) -> bool:
         return session in self._owners and bool(self._owners[session].offers)

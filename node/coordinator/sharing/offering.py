@@ -42,7 +42,8 @@ class Offering:
         """Numbers the offers, so that other nodes can tell which are newer."""
         self._told: dict[Kind, int] = {}
         """What the last heartbeat has offered, or the one that ``has_news`` has just asked for. Each kind has the
-        time since which its first task is ready, made earlier by a priority. So lower is more urgent."""
+        time since which its first task is ready (monotonic clock), made earlier by a priority. So lower is more
+        urgent."""
         self._is_outdated = False
         """Whether a loan has shown that the last heartbeat is outdated, because tasks that it offered are gone.
         Then a new heartbeat is sent."""
@@ -111,7 +112,8 @@ class Offering:
 
 def _patience_ms(lane: Lane, handler: str, count: int) -> int:
     """Returns for how long the node must have taken none of these ``count`` waiting tasks for its own workers
-    before it offers them. It is 0 for long tasks, and for a backlog that takes more than SHORT_WAIT_MS."""
+    before it offers them. It is 0 for long tasks. It is also 0 for a backlog that takes more than SHORT_WAIT_MS, if
+    its tasks were measured to run for at least LENT_US_MIN each."""
     length = lane.length(handler)
     flow = lane.handler(handler)
     work_ms = count * flow.run_us / 1000 / max(1, min(lane.slots, flow.outstanding))
