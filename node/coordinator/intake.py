@@ -318,8 +318,8 @@ class Intake:
 
     def _is_held(self, piece: TaskSlice) -> bool:
         """Whether the ledger refuses the tasks only because of a *hold*, which a reschedule sets while it works.
-        Unlike a retry, such a task does not go to the store, however long the hold is. The reschedule takes a row
-        as proof that a task is still delayed, and would then move one that is in its queue already."""
+        Unlike a retry's delay, a hold is no reason to go to the store, however long it is. The reschedule takes a
+        row as proof that a task is still delayed, and would then move one that is in its queue already."""
         return all(self._ledger.describe(each).why == "held" for each in piece.ids)
 
     def _is_for_store(self, piece: TaskSlice, span: Span) -> bool:
@@ -334,8 +334,8 @@ class Intake:
             or not (always_goes_to_store(piece.batch) or self._changes_place(piece))
         ):
             return False
-        # A row with a due time is taken as proof that its task has not run. So a task that is due, and may have run
-        # long ago, must not get one.
+        # A row with a due time is taken as proof that its task has not run. So a task that is due must not get one
+        # if it is so old that the ledger may have forgotten its run (``may_have_run``).
         return due_by_message(piece) > self._state.wall_ms or not self._partitions.may_have_run(piece)
 
     def _changes_place(self, piece: TaskSlice) -> bool:
@@ -359,7 +359,8 @@ class Intake:
             self._delays.again(piece)
 
     def wait(self, piece: TaskSlice, wait_ms: int, why: Outcome) -> None:
-        """Lets the piece wait in memory. It comes ``back`` after ``wait_ms`` at the latest."""
+        """Lets the piece wait in memory. It comes ``back`` after ``wait_ms`` at the latest. ``why``: NEW for a
+        due time, EARLY for a retry's delay, HELD if another holder has the claim or ours was refused."""
         self._partitions.wait(piece, self._state.now_ms + wait_ms, why)
 
     def settled(self, piece: TaskSlice) -> None:

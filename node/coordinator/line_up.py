@@ -12,6 +12,8 @@ batch) through these steps, and the piece waits at the first one that it cannot 
 Long waits are spent in the *store*, a table of waiting tasks beside the log; ``piece.row`` is set for tasks that
 came from there. A *Confirm* waits until our replica of the ledger is up to date. After any wait, intake.py looks at
 the piece anew. A *guest* (a task that another node has lent) never waits here, because its owner has it, too.
+
+``may_have_run`` says that tasks with an idempotency key are so old that the ledger may have forgotten their run.
 """
 
 from __future__ import annotations

@@ -34,14 +34,16 @@ position cannot pass it meanwhile.
 DUE_LOOK_MS = 10_000
 """A task that waits in memory for a time of the wall clock is looked at again after at most so long."""
 EARLY_LOOK_MS = 50
-"""A node looks at retries that wait for their time only at multiples of this, so that it handles many together.
+"""If the ledger says that it is too early for a task, such as a retry, the node's next look at it is rounded up to
+a multiple of this. So it handles many together.
 
 The ledger decides by its own clock whether a retry is due, and that clock moves in steps of up to about a second.
 Without this rounding, a node would look at a retry again and again until the next step, even each millisecond."""
 
 
 def always_goes_to_store(batch: TaskBatch) -> bool:
-    """Whether the tasks of this message always go to the store, whichever node reads them, and however late."""
+    """Whether the tasks of this message go to the store, whichever node reads them, and even if they are due by
+    then. The caller leaves out those that have ended, or are so old that the ledger may have forgotten a run."""
     return is_delayed(batch) and (is_far(batch.due_ms - batch.submitted_ms) or has_order(batch))
 
 
@@ -68,5 +70,5 @@ def is_far(delay_ms: int) -> bool:
 
 
 def is_far_retry(delay_ms: int) -> bool:
-    """Like ``is_far``, for a wait that the ledger times, such as a retry's."""
+    """Like ``is_far``, for the wait of a retry, or for a debounce or limit of ``per``."""
     return delay_ms > RETRY_HAND_ON_MS

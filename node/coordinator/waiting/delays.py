@@ -12,9 +12,9 @@ delay_rules.py says which tasks go to the store, and store_writer.py *defers* th
 their row to another ``due_ms``. row_look_ups.py asks whether a task from the log has a row. ``Delays.poll`` yields
 the requests of those two along with its own.
 
-**``due_ms`` is often not a time.** Numbers from WHEN_RESUMED_MS on name what else the tasks wait for: a paused
-queue, other tasks, or a permit for their *value*, which is what ``per`` names, such as one customer. Tasks that
-wait long for a limit or a worker go to the store, too, and are fetched when there is room (``until_needed``).
+**``due_ms`` is often not a time.** Numbers from 2**47 on (WHEN_RESUMED_MS) name what else the tasks wait for: a
+paused queue, other tasks, or a permit for their *value*, which is what ``per`` names, such as one customer. Tasks
+that wait long for a limit or a worker go to the store, too, and are fetched when there is room (``until_needed``).
 
 A person may *reschedule* a task, which changes its row. So a piece that could not run yet is looked up or fetched
 again before it runs (``again``).
@@ -280,7 +280,8 @@ class Delays:
         if piece.row is None or not self._partitions.is_ours(piece):
             return
         if piece.row.reason is WaitsFor.VALUE:
-            # A joined piece may have tasks of several values, and so rows with different ``due_ms``.
+            # Tasks that got their permits together may have been joined into one piece. They may be of several
+            # values, and so have rows with different ``due_ms``.
             for row in _rows_of(piece):
                 self._due_queue.settled(row, row.offset, row.count)
         else:
@@ -300,7 +301,8 @@ class Delays:
     # --- what people see --------------------------------------------------------------------------------------
 
     def pieces(self) -> list[TaskSlice]:
-        """Returns the pieces that are being stored, moved to another time in the store, or looked up there."""
+        """Returns the pieces that are being stored, moved to another time in the store, or looked up there. Also
+        those that were just stored, while the node makes sure that they were not cancelled meanwhile."""
         return [*self._writer.pieces(), *self._look_ups.pieces(), *self._writer.unconfirmed]
 
     def in_hand(self) -> dict[int, int]:

@@ -37,8 +37,8 @@ from oncekeeper.raft.ledger.reads import LedgerReads
 
 FRESH_MS = 10_000
 """Most rounds stop at the first tasks that have not ended, and so may miss a failure. After this time, the next
-round looks at all tasks. Dependents in the store of waiting tasks are checked every RELOAD_MS (delays.py), and this
-is less, so each such check gets a full round."""
+round looks at all tasks, and a dependent that is checked asks for a new round. Dependents in the store of waiting
+tasks are checked every RELOAD_MS (delays.py), and this is less, so each such check gets a full round."""
 KEPT_MS = 60_000
 """What is known of a flow is forgotten if it was not walked for so long."""
 FLOWS_AT_ONCE = 256  # in one WalkFlows
@@ -54,7 +54,8 @@ class Flows:
         self._states: dict[Flow, tuple[int, FlowState]] = {}
         """What the last walk of each flow has found, with its time (monotonic clock). The oldest is first."""
         self._to_walk: dict[Flow, list[TaskSlice]] = {}
-        """The flows for the next walk, each with the pieces that wait for it; none if only strays.py has asked."""
+        """The flows for the next walk, each with the pieces that wait for it. There are none if the walk was only
+        asked for to keep the order of tasks in several partitions (strays.py)."""
         self._walking: dict[Flow, list[TaskSlice]] = {}
         """The same for the walk that is under way."""
 

@@ -20,8 +20,8 @@ from oncekeeper.node.coordinator.base import messages as m
 from oncekeeper.node.coordinator.base.slices import SliceState, TaskSlice
 
 LOOK_MS = 1_000
-"""How long tasks that no live node serves wait in memory. Then they go to the store, or wait so long again if the
-ledger's version does not allow that."""
+"""How long tasks that no live node serves wait in memory. Then they go to the store. They wait so long again if
+their queue has partitions of its own, or if the cluster's version is too old to store tasks of paused queues."""
 
 
 class Forwarder:

@@ -17,7 +17,8 @@ import msgspec
 from oncekeeper.log.delay_port import RANGE_SIZE
 
 PAUSE_MS_PER_LINE = 100
-"""The pause between two sweeps grows by this for each line that the last sweep has found, up to PAUSE_MS_MAX."""
+"""The pause before the next periodic sweep is this for each line that the last sweep has found. It is at least the
+caller's ``pause_ms_min``, and at most PAUSE_MS_MAX."""
 PAUSE_MS_MAX = 600_000
 
 

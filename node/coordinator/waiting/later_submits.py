@@ -141,9 +141,10 @@ class LaterSubmits:
         age_ms = wall_ms - task.ready_ms
         is_foreign = self._is_foreign(task.batch)
         if firsts.numbers.get(number):
-            # The number had a fingerprint once, which the ledger keeps for RECENT_MS after the task's execution. A
-            # record that is older than that may be the first submit itself, read again because somebody has set
-            # Kafka's consumer group back. A newer one is a later submit.
+            # The number had a fingerprint once. After the task's execution the ledger keeps that for at least
+            # RECENT_MS (a day), unless millions of such tasks follow. A record that is older than RECENT_MS may be
+            # the first submit itself, read again because somebody has set Kafka's consumer group back. A newer one
+            # is taken for a later submit.
             if standing.state != "executed" or age_ms >= RECENT_MS:
                 return Fate.GOES_ON
             return Fate.INCOMPARABLE if is_foreign else Fate.REFUSED

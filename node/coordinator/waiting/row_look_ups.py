@@ -64,7 +64,7 @@ class RowLookUps:
         yield m.LookUp(ticket, tuple(read))
 
     def looked_up(self, event: m.LookedUp) -> list[TaskSlice]:
-        """Returns the pieces that are not in the store, and so may run.
+        """Returns the pieces that are not in the store, and so were not rescheduled. The caller goes on with them.
 
         The others wait in the store, durably, so the position may pass them.
         """

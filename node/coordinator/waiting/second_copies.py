@@ -43,7 +43,8 @@ from oncekeeper.node.coordinator.base.slices import StreamName, TaskSlice, is_ke
 from oncekeeper.node.coordinator.waiting.later_submits import Fate, fate_of
 
 LEFT_IDS_MAX = 1_000_000
-"""How many ids a node notes of tasks that are left in the log. Each takes some 250 bytes."""
+"""How many ids a node notes of tasks that are left in the log, before it stops reading the partitions that have
+more than their share (``has_room``). Each takes some 250 bytes."""
 
 
 @define(slots=False)
@@ -270,7 +271,7 @@ class SecondCopies:
         if task_id in self._ledger.firsts.bound:
             return False
         standing = self._ledger.describe(task_id)
-        # "held": a reschedule is changing the task's time just now. That is no sign that it has run.
+        # "held": somebody has rescheduled the task, or is doing so now. That is no sign that it has run.
         return standing.state == "new" or (standing.state, standing.why) == ("waiting", "held")
 
 

@@ -95,7 +95,8 @@ class StoreWriter:
 
     def hand_on(self, piece: TaskSlice, due_ms: int) -> None:
         """Lets the piece wait in the store until ``due_ms`` (wall clock). If this node has lost the partition, it
-        does nothing: the new owner reads and stores the tasks."""
+        does nothing: the new owner reads and stores the tasks. If the piece is from the log, and the store has a
+        row for it already, that row keeps its time."""
         piece.enter(SliceState.STORING)
         if not self._partitions.is_ours(piece):
             return
@@ -115,7 +116,8 @@ class StoreWriter:
         self.tasks += piece.count
 
     def until_resumed(self, piece: TaskSlice, may_have_run: bool) -> None:
-        """Lets the piece wait in the store until its queue is resumed.
+        """Lets the piece wait in the store until its queue is resumed. If the queue is not paused, the row is due
+        at once; tasks for which there is no room in memory wait in this way.
 
         ``may_have_run``: the tasks are so old that they may have run, and the ledger has forgotten it. The row must
         record that now, because after a long pause all tasks are old, also those that surely have not run. So it
@@ -223,7 +225,8 @@ class StoreWriter:
 
     def confirmed(self, piece: TaskSlice) -> bool:
         """Call it when our replica has caught up after ``deferred``. Lets the position pass the piece, and deletes
-        the rows of its tasks that have ended. Returns False if the piece was not waiting for this."""
+        the rows of its tasks that were executed, cancelled or merged into another task. Returns False if the piece
+        was not waiting for this."""
         if piece not in self.unconfirmed:
             return False
         self._pass(piece)

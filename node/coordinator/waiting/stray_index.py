@@ -52,7 +52,8 @@ class FirstOfValue(NamedTuple):
 
     submitted_ms: int
     serial: int
-    """From the task's id. It orders the tasks that one program has submitted in the same millisecond."""
+    """From the task's id. It orders the tasks that one program has submitted in the same millisecond. For tasks
+    with an idempotency key, that order is arbitrary."""
     partition: int
     offset: int
     id: TaskId
@@ -195,8 +196,8 @@ class StrayIndex:
         )
 
     def needs_confirm(self, key: bytes, partition: int, first: TaskId) -> bool:
-        """Whether this first task of a line would overtake a dependent, and the node has not made sure yet that its
-        replica of the ledger is up to date."""
+        """Whether the value has a waiting dependent, which this first task of a line might overtake, and the node
+        has not made sure yet that its replica of the ledger is up to date."""
         value = self._values.get(key)
         return value is not None and bool(value.dependents) and value.confirmed.get(partition) != first
 

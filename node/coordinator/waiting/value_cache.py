@@ -133,7 +133,7 @@ class ValueCache:
             return 1
         kept = settings.line_tasks if 2 * tasks < settings.tasks_max else settings.line_tasks // 16
         if line.count > kept and line.state is ASKING and (first := _first(line)) and first.rule.merges:
-            kept = settings.tasks_max // 4  # they are merged into one task, so one request takes them all
+            kept = settings.tasks_max // 4  # they are merged into one task, so thousands can ask at once
         return kept or 1
 
     def _cut(self, line: ValueLine, kept: int) -> None:

@@ -104,7 +104,7 @@ class ValueHolders:
 
     def _could_go_on(self, permit: Permit, wall_ms: int) -> bool:
         """Whether the holder has had its permit for ``idle_ms``, and waits neither for a debounce nor for a limit.
-        It may be running."""
+        A task that was claimed before counts even if a limit holds it back. It may be running."""
         now_ms = self._ledger.now_ms
         if permit.since_ms >= now_ms - self._settings.idle_ms or permit.debounce_left_ms(wall_ms, now_ms):
             return False
@@ -134,7 +134,8 @@ class ValueHolders:
         ):
             # The holder's row may have a due time. If the node has set that time for a debounce, it may be wrong,
             # so fetch the row whatever it says (ALL). But a person may have rescheduled a retry or an ordinary
-            # task, so such a row is fetched only if it is due by the permit's own time.
+            # task. So such a row is fetched only if its time is not after the end of the permit's debounce
+            # (``permit.due_ms``). Without a debounce that is 0, and the row is left to wait.
             is_our_time = permit.rule.merges and self._ledger.describe(permit.id).why != "retry"
             owned.missing_holders[permit.id] = ALL if is_our_time else permit.due_ms + MOVE_STEP_MS
             self._lines.has_met_rules = True

@@ -65,7 +65,7 @@ LineGroup = tuple[int, str, bool]
 """Lines take turns to ask the ledger for permits, in one queue for each such group: a partition, a handler, and
 whether their next task needs a permit of its own. One that will be merged into another task does not."""
 
-# About what a task in an overflow takes in memory beside its body.
+# About what a task in an overflow takes in memory beside its body: without an idempotency key, and with one.
 TASK_BYTES = 64
 KEYED_TASK_BYTES = 256
 
@@ -158,9 +158,9 @@ class ValueLines:
     overflows: dict[ValueLine, None] = field(factory=dict, init=False)
     """The lines that have an overflow. They take turns to move it to the store, and the first one is next."""
     ending: Mapping[bytes, int] = field(factory=dict, init=False)
-    """While the next proposal to the ledger is put together: how many permits of each value it will free, by
-    reporting that their tasks have ended. So a task can ask for its permit in the proposal that ends the task
-    before it."""
+    """While the next proposal to the ledger is put together: for each value's key, how many permits it will
+    free by reporting that their tasks have succeeded. So a task can ask for its permit in the proposal that ends
+    the task before it."""
 
     def assign(self) -> None:
         """Forgets the lines of partitions that are not ours any more. Their next owner reads or loads them."""
@@ -176,6 +176,7 @@ class ValueLines:
         """Returns the line of this value, which is made if it is not in memory, and wakes it (see ``wake``)."""
         line = owned.lines.get(key)
         if line is None:
+            # The offset below which the store has no further task of the line. UNKNOWN: it must be asked first.
             known_to = ALL if owned.is_bare else UNKNOWN
             self.has_met_rules = True
             line = ValueLine(owned.partition, key, when_admitted(key), known_to, known_to, self.now_ms)
@@ -406,12 +407,13 @@ class ValueLines:
         return self._dependents.is_waiting(reservation)
 
     def free(self, line: ValueLine, head: InLine) -> int:
-        """Returns how many tasks of the line would get a permit, beginning with ``head``, its first one. It is 0
-        while ``strays`` holds the line back."""
+        """Returns how many permits are free for the line, whose first task is ``head``. With ``unique`` or
+        ``debounce`` it is at most 1, and then any number of tasks may ask. It is 0 while ``strays`` holds the line
+        back."""
         values = self._ledger.values
         # Usually the line may count on the permits that this proposal frees (``ending``). Not if it would overtake
-        # a task that waits for other tasks: that one may wait for the very task that ends now, and would then be
-        # first.
+        # a task that waits for a time or for other tasks (``line.passed``): that one may wait for the very task
+        # that ends now, and would then be first.
         free = values.free(line.key, head.rule, 0 if line.passed else self.ending.get(line.key, 0))
         offset = next(iter(line.tasks))
         if free and self.strays.hold_back(line.key, head.piece, offset, self.wall_ms):

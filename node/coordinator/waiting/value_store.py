@@ -1,4 +1,5 @@
-"""Reads the lines of values (value_lines.py) from the store of waiting tasks (pure).
+"""Reads the lines of values (value_lines.py) from the store of waiting tasks. These reads wait for the store, so
+the coordinator does not call them itself. It returns a LoadLines, which its node answers with ``load_lines``.
 
 A *line* has the waiting tasks of one value of ``per``, such as one customer. The *store* is a table beside the log,
 sorted by due time. In place of a due time, the rows of a line have a short hash of its value (``when_admitted`` in
