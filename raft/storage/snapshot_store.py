@@ -180,7 +180,7 @@ class SnapshotStore:
         old = self._files.open(self.path) if self._files.exists(self.path) else None
         try:
             if old is not None:
-                present = self._decode_header(self.path, old.pread(_HEADER.size, 0), old.size())
+                present = self._header_of(old)
                 if header.last_index < present.last_index:
                     raise ValueError(
                         f"snapshot {header.last_index} would replace the later {present.last_index}"
@@ -199,11 +199,8 @@ class SnapshotStore:
         """Returns the header after checking it, or None if there is no snapshot. Does not read the body."""
         if not self._files.exists(self.path):
             return None
-        file = self._files.open(self.path)
-        try:
-            return self._decode_header(self.path, file.pread(_HEADER.size, 0), file.size())
-        finally:
-            file.close()
+        with closing(self._files.open(self.path)) as file:
+            return self._header_of(file)
 
     def load(self) -> Snapshot | None:
         """Returns the snapshot after checking every byte, or None if there is none.
@@ -225,15 +222,16 @@ class SnapshotStore:
         """Checks every byte of the present snapshot, and returns a reader for it. None if there is no snapshot.
 
         The reader keeps working after a newer snapshot was installed. Raises like ``load``."""
-        header = self.header()
-        if header is None:
+        if not self._files.exists(self.path):
             return None
-        reader = SnapshotReader(self._files.open(self.path), header)
-        pieces = (reader.read(at, _PIECE_BYTES) for at in range(0, reader.size, _PIECE_BYTES))
+        file = self._files.open(self.path)  # only once: the name may soon be that of a newer snapshot
         try:
+            header = self._header_of(file)
+            reader = SnapshotReader(file, header)
+            pieces = (reader.read(at, _PIECE_BYTES) for at in range(0, reader.size, _PIECE_BYTES))
             self._check(header, _with_pauses(pieces))
         except BaseException:
-            reader.close()
+            file.close()
             raise
         return reader
 
@@ -244,7 +242,10 @@ class SnapshotStore:
         if checksum != header.body_crc32c:
             raise SnapshotDamaged(self.path, "the body fails its check")
 
-    def _decode_header(self, path: str, data: bytes, file_bytes: int) -> SnapshotHeader:
+    def _header_of(self, file: File) -> SnapshotHeader:
+        path = self.path
+        data = file.pread(_HEADER.size, 0)
+        file_bytes = file.size()
         if len(data) < _HEADER.size or data[:8] != MAGIC:
             raise SnapshotDamaged(path, "this is no whole snapshot header")
         _, version, _, *fields, crc = _HEADER.unpack(data)

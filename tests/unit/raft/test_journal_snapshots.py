@@ -148,6 +148,23 @@ def test_a_reader_keeps_its_file_while_a_newer_snapshot_is_installed() -> None:
     assert Snapshot(reader.index, reader.term, b"".join(pieces)) == OLD
 
 
+def test_a_reader_is_sound_if_a_newer_snapshot_is_installed_just_as_it_opens_the_file(monkeypatch) -> None:
+    files, store = stored()
+    install = write(store, NEW)
+    open_file = files.open
+
+    def open_and_install(path):
+        monkeypatch.undo()
+        file = open_file(path)
+        install()
+        return file
+
+    monkeypatch.setattr(files, "open", open_and_install)
+    reader = store.reader()
+    assert Snapshot(reader.index, reader.term, reader.read(0, reader.size)) == OLD
+    assert loaded(store) == NEW
+
+
 def test_a_damaged_snapshot_is_not_sent_to_others() -> None:
     files, store = stored()
     files.flip_bit("/raft/snapshot", 700 * 8)
