@@ -7,8 +7,9 @@ A *holder* is the registration of a node (*session*) or of a remote worker (*lea
 record of tasks. It holds the *claims* to run tasks, and must be renewed before its ``expires_ms``, by the ledger's
 own clock. The leader usually finds a silent node earlier, and proposes ``Lapse``. An absent holder gets no claims
 and owns no partitions. But its tasks may still run, for a time that each claim carries: its *grace*. After that
-time, or when the holder is closed, the claim becomes a *suspect*, a task in doubt. Before version 7 no claim has a
-grace, so nobody is ever absent.
+time, or when the holder is closed, the claim becomes a *suspect*, a task in doubt. A silent holder that has no
+claim with grace left is closed at once, without being absent. Before version 7 no claim has a grace, so nobody is
+ever absent.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ GRACES_SINCE = 7
 """The first version of the ledger in which claims have a grace."""
 DRIFT_PARTS = 50
 """The holder's clock may be slower than the leader's by one part in so many. The ledger waits that much longer than
-the grace, so that the holder has surely killed the task."""
+the grace, so that the holder has killed the task by then, unless its whole machine is frozen."""
 
 Holder = Session | WorkerLease
 
@@ -83,8 +84,8 @@ def abandon(state: LedgerState, command: Abandon) -> Done | Gone:
 
 
 def close(state: LedgerState, holder: Holder, why: str) -> None:
-    """Closes a holder that runs nothing any more. Its open claims become suspects. ``why``: "left", "lapsed" or
-    "replaced", as in ``SessionClosed``."""
+    """Closes a holder. Its open claims become suspects at once, whatever their grace. ``why``: it has signed off
+    ("left"), was silent ("lapsed"), or has registered anew ("replaced")."""
     if state.absent.pop(holder.session, None) is None:
         _unlist(state, holder)
     closed = SessionClosed if isinstance(holder, Session) else LeaseClosed

@@ -22,7 +22,7 @@ from oncekeeper.raft.ledger.commands import Proposal
 
 PROPOSAL_VERSION = 1
 PROPOSAL_BYTES_MAX = 32 * 1024 * 1024
-"""Room for the largest command: 1,048,576 hashed idempotency keys are 18 MiB."""
+"""Room for a claim of as many ids as one command may name: 1,048,576 hashed idempotency keys are 18 MiB."""
 
 _SNAPSHOT_MAGIC = b"OKsnap"
 _SNAPSHOT_HEAD = struct.Struct(">6sBQI")

@@ -63,7 +63,9 @@ class Outcome(IntEnum):
     LAPSED = 10  # to a Claim: the holder is not live. To a Settle: it is closed, so this counts as testimony
     FENCED = 11  # the command is about another claim than the ledger has, or contradicts an earlier report
     SETTLED = 12  # the command was accepted, and did what it asks for
-    NEW = 13  # never claimed (answers of reads only), or the id has no state that the command could change
+    NEW = 13
+    """To a read: the task is new, or waits and is due. To a command: the task has no state that the command could
+    change."""
     BUSY = 14  # a Cancel, Revive, Close or Hold came while the task is claimed or is a suspect
     LIMITED = 15
     """A limit allows no more now, the task lacks a permit, or ``Claim.revision`` is outdated. detail = ms of ledger
@@ -179,8 +181,8 @@ class Enlist(msgspec.Struct, frozen=True, array_like=True, tag="EN"):
     release: str = ""
     source: str = ""  # a digest of its application's source; with ``code`` it names the application's version
     resumes: bool = False
-    """Whether the worker has kept its tasks running while its lease was absent, and can go on under that lease.
-    Version 7."""
+    """Whether the worker's program is able to go on under a lease that has become absent. The present program
+    always says so. An older one has killed its tasks by then, so its absent lease is closed. Version 7."""
 
 
 class Keep(msgspec.Struct, frozen=True, array_like=True, tag="KP"):
@@ -232,7 +234,7 @@ class RaiseVersion(msgspec.Struct, frozen=True, array_like=True, tag="W"):
     log entry must be of the kind VERSION, at which programs that know no versions stop (raft/messages.py).
     """
 
-    version: int
+    version: int  # must be the one after the ledger's present version
     sessions: tuple[int, ...]  # the sessions whose nodes know ``version``, as far as the proposer has heard
 
 
@@ -260,7 +262,7 @@ class Claim(msgspec.Struct, frozen=True, array_like=True, tag="C"):
     ``scopes`` may be wrong, and the claim is answered LIMITED. -1, from a recovery, always fits. Version 2."""
     start_within_ms: int = 0
     """How long after proposing this the node may still start the tasks. A rate counts their starts for that much
-    longer. Version 2."""
+    longer. 0: no rate applies, and they may start at any time. Version 2."""
     lane: int = 0
     """The number of the node's pool of workers that would run the tasks. Each pool waits for a limit by itself
     (raft/ledger/limit_queue.py). Version 6."""
@@ -279,17 +281,18 @@ class Claim(msgspec.Struct, frozen=True, array_like=True, tag="C"):
     """The task log may have several submits of one id, with different arguments, and only the first may run. So the
     claim has a checksum of each task (dedup/first_submits.py), and gets STALE for an id for which the ledger knows
     another. Empty: the node has computed none, and gets STALE for each id for which the ledger knows one. None:
-    this task log has only one submit of each id. Version 8."""
+    the task log has only one submit of each of these ids, so nothing is compared. Version 8."""
 
 
 class Admit(msgspec.Struct, frozen=True, array_like=True, tag="AD"):
     """Asks for a permit for each task, under the rule for its value (raft/ledger/values.py). Version 6.
 
-    SETTLED means that the task has a permit, now or from before. LIMITED: its value has none free."""
+    SETTLED means that the task has a permit, now or from before. LIMITED: its value has none free. MERGED: another
+    task stands for it."""
 
     ids: Ids
     handler: str
-    rule: ValueRule
+    rule: ValueRule  # the handler's options that hold for each value: limits, order, unique, debounce
     keys: bytes
     """The *key* of each task's value: a hash of 16 bytes. They follow each other without a gap."""
     partition: int
@@ -348,7 +351,7 @@ class TrustRuns(msgspec.Struct, frozen=True, array_like=True, tag="TR"):
 
 class ChangeRule(msgspec.Struct, frozen=True, array_like=True, tag="CU"):
     """After a deploy: the permits of these tasks get this rule, if the tasks do not run, and their rule differs
-    only in numbers or ``if_dead``. Version 7."""
+    only in numbers, or in whether later tasks wait for a dead letter (``if_dead``). Version 7."""
 
     ids: Ids
     rule: ValueRule
@@ -488,9 +491,9 @@ class Close(msgspec.Struct, frozen=True, array_like=True, tag="CL"):
 
 
 class Hold(msgspec.Struct, frozen=True, array_like=True, tag="O"):
-    """Prevents tasks that have not started from being claimed for ``hold_ms`` of ledger time.
+    """Prevents tasks that have not started, or wait for a retry, from being claimed for ``hold_ms`` of ledger time.
 
-    ``hold_ms`` 0 ends the hold, and also the delay of a retry. SETTLED means that the task had not started. A
+    ``hold_ms`` 0 ends the hold, and also the delay of a retry. SETTLED means that the task was in such a state. A
     reschedule needs this: a node may have fetched the task at its old due time, and must not claim it while the due
     time is changed.
     """
@@ -504,7 +507,8 @@ class Hold(msgspec.Struct, frozen=True, array_like=True, tag="O"):
 
 
 class Renew(msgspec.Struct, frozen=True, array_like=True, tag="RN"):
-    """Lets the ledger remember for longer how these tasks have ended, because other tasks wait for them."""
+    """Lets the ledger remember for longer how these tasks have ended, because other tasks wait for them.
+    Version 6."""
 
     ids: Ids
 
@@ -514,12 +518,12 @@ class KeepKeys(msgspec.Struct, frozen=True, array_like=True, tag="KK"):
 
     node: str
     keep_ms: int
-    nodes: tuple[str, ...]  # all nodes of the cluster; the time that any other node has asked for is dropped
+    nodes: tuple[str, ...]  # all nodes of the cluster; the times of nodes that are not listed are dropped
 
 
 class ForgetLeads(msgspec.Struct, frozen=True, array_like=True, tag="FL"):
     """Lets the ledger forget into which tasks (their *leads*) these ended tasks were merged, because the task log
-    has that now."""
+    has that now. Version 6."""
 
     ids: Ids
 
@@ -596,8 +600,8 @@ class PutSchedule(msgspec.Struct, frozen=True, array_like=True, tag="P"):
     """The last entry that the proposing leader has applied. The answer is Stale if the application's schedules were
     changed after it; 0: no such condition. Version 8."""
     sets_aside: bool = False
-    """Whether the ledger keeps the former schedule for a day, because the code that declared it may come back, as
-    in a rollback. The schedule then goes on where it was. Version 8."""
+    """Whether the ledger keeps the former schedule for a day if it gets other times or is deleted, because the code
+    that declared it may come back, as in a rollback. The schedule then goes on where it was. Version 8."""
 
 
 class DeleteSchedule(msgspec.Struct, frozen=True, array_like=True, tag="D"):
@@ -639,7 +643,7 @@ class PauseSchedule(msgspec.Struct, frozen=True, array_like=True, tag="U"):
     name: str
     paused: bool
     by: str
-    now_ms: int
+    now_ms: int  # by the wall clock of the node that proposes it
 
 
 class Fire(msgspec.Struct, frozen=True, array_like=True, tag="F"):
@@ -659,8 +663,9 @@ class Fire(msgspec.Struct, frozen=True, array_like=True, tag="F"):
     runs: bool = True  # False: this time is left out because of ``catch_up``, and no task is made
     missed: int = 0  # how many earlier firings ``catch_up`` leaves out
     after_ms: int = 0
-    """The schedule's last time that has fired or was left out, as the leader knew it. Stale if there is another one
-    by now; 0: no such condition. Version 7."""
+    """Up to where the schedule had come, as the leader knew it: the last time that has fired or was left out, or a
+    later one at which the schedule got its times, was resumed, or to which it was moved. Stale if the ledger has
+    another one by now; 0: no such condition. Version 7."""
 
 
 class Launched(msgspec.Struct, frozen=True, array_like=True, tag="N"):
@@ -712,7 +717,8 @@ class Renewed(msgspec.Struct, frozen=True, array_like=True, tag="h"):
 
 
 class Gone(msgspec.Struct, frozen=True, array_like=True, tag="g"):
-    """The session is not live, or not any more."""
+    """The session or lease is not live, or not any more. To ``Abandon``: it is not absent, so it may also be live.
+    To ``Enlist``: the worker's lease has ended, or its incarnation is outdated; ``session`` may be 0 then."""
 
     session: int
 
@@ -819,14 +825,16 @@ class Resolved(msgspec.Struct, frozen=True, array_like=True, tag="re"):
 
 
 class Freed(msgspec.Struct, frozen=True, array_like=True, tag="fr"):
-    """These ids may be claimed again, some of them only after a delay."""
+    """These ids may be claimed again, some of them only after a delay. The exception is a task that was cancelled
+    during its attempt: it may be named here, but is cancelled now (``Deleted``)."""
 
     ids: Ids
 
 
 class Deleted(msgspec.Struct, frozen=True, array_like=True, tag="de"):
     """These tasks are cancelled now: by ``Cancel``, by their expiry, or because the task that stood for them has
-    failed. For a task that was cancelled while it ran, this comes when its attempt is over."""
+    failed. For a task that was cancelled while it ran, this comes only when it would otherwise wait for another
+    attempt."""
 
     ids: Ids
     by: str
@@ -908,4 +916,6 @@ class Effects(msgspec.Struct, frozen=True):
     """One for each command of ``proposal``, in their order."""
     events: tuple[Event, ...]
     """What the commands have changed. Only the proposer waits for the answers, but all nodes act on these."""
-    repeated: bool = False  # the token is known, and nothing changed: the first answers, or else Rejected
+    repeated: bool = False
+    """Whether the proposal's token was, or may have been, applied before. Then nothing has changed. ``answers`` are
+    those of the first time, or Rejected if these are forgotten or were for another number of commands."""

@@ -31,7 +31,7 @@ def bind(
     """Binds the unbound ids that are new or waiting. Returns all in parts: (ids, count, whether they may go on).
 
     ``fingerprints``: one for each id. Empty: the node has computed none, so only ids that are not bound may go on.
-    None: this task log has only one submit of each id, so all may."""
+    None: the task log has only one submit of each of these ids, so all may."""
     firsts = state.firsts
     count = len(ids)
     if fingerprints is None or state.version < FIRSTS_SINCE:

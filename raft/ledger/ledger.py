@@ -148,7 +148,7 @@ class Ledger(ScheduleReads):
     # --- changes ----------------------------------------------------------------------------------------------
 
     def apply(self, index: int, payload: bytes) -> Effects:
-        """Applies the log entry ``index``. Raises LedgerCorrupt like ``apply_proposal``.
+        """Applies the log entry ``index``. Raises like ``apply_proposal``.
 
         For bytes that are no proposal, the Effects have a single ``Rejected`` and ``Proposal(0, 0, ())``.
         """
@@ -163,7 +163,8 @@ class Ledger(ScheduleReads):
         """Applies a decoded log entry.
 
         ``index`` must be above the last one. Between them may be entries that only concern the Raft engine. Raises
-        LedgerCorrupt if ``index`` is not above the last one, or if the state contradicts itself.
+        LedgerCorrupt if ``index`` is not above the last one, or if the state contradicts itself. Raises NewerLedger
+        if the entry raises the ledger to a version that this program does not know.
         """
         state = self._state
         if state.version < NEWEST and not is_readable(proposal, state.version):

@@ -72,7 +72,8 @@ class TaskState(msgspec.Struct, frozen=True):
     node: str = ""
     incarnation: int = 0
     attempt: int = 0
-    """The number of the present or last attempt; for new and waiting ids that of the next one."""
+    """The number of the present or last attempt; for new and waiting ids that of the next one. 0 for executed,
+    cancelled and merged tasks, even if they had attempts."""
     due_ms: int = 0
     """From when a waiting task may be claimed."""
     since_ms: int = 0
@@ -321,8 +322,8 @@ class LedgerReads:
         return [(count, past or NO_PAST) for count, past in self._state.pasts.spans(ids)]
 
     def lost_fence(self, task_id: TaskId) -> int | None:
-        """Returns the fence of the task's first claim that was lost or given back. None if there was none, or if a
-        person has retried the task since."""
+        """Returns the fence of the task's first claim that was lost or given back. None if there was none, or if
+        the task was since executed, forgotten, or retried by a person."""
         return self._state.lost_fences.get(task_id)
 
     def retries(self, ids: Ids) -> list[tuple[int, bool]]:
@@ -467,8 +468,8 @@ class LedgerReads:
         return KEY_MEMORY_BYTES * self.executed_keys + self._state.states.failed.size
 
     def is_fading(self, ids: Ids) -> bool:
-        """Whether some of these ids ended so long ago that the ledger may soon forget them. The command ``Renew``
-        would keep them for longer."""
+        """Whether some of these ids have ended, and half of the time for which the ledger remembers that is over.
+        The command ``Renew`` would then keep them for longer."""
         return is_fading(self._state, ids)
 
     def retried(self, ids: Ids) -> list[TaskId]:
@@ -517,7 +518,7 @@ class LedgerReads:
 
     def held_schedules(self) -> dict[str, Overlap]:
         """Returns the schedules that have left out a firing because their last task had not ended, if it still has
-        not."""
+        not. Paused schedules do not count."""
         state = self._state
         return {
             name: overlap

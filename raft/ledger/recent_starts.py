@@ -4,7 +4,8 @@ A handler may limit its starts in a window of time for each *value*: the argumen
 such as one customer. A value's *key* is a hash of it. The *ledger* is the replicated record of tasks, and a *fence*
 is the index of the Raft entry in which it granted a start. Its clock (*ledger time*) moves in steps. There may be
 millions of values, so nothing here is kept for each value except a count. The starts of one step of the ledger's
-clock are one string of keys. A step looks only at the oldest groups, and a snapshot only copies the strings.
+clock are one string of keys. A step looks only at the oldest and the newest groups, and a snapshot only copies the
+strings.
 """
 
 from __future__ import annotations

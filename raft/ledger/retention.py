@@ -1,5 +1,5 @@
-"""Forgets ids that ended so long ago that no task log can deliver them again: executed idempotency keys, and
-*failed* (dead or cancelled) tasks. Executed ids that are numbers are never forgotten.
+"""Forgets ended tasks after a time, their *retention*: executed idempotency keys, and *failed* (dead or cancelled)
+tasks. A forgotten id counts as new again. Executed ids that are numbers are never forgotten.
 
 The *ledger* is the replicated record of tasks, and *ledger time* is its clock, which the command ``Advance`` moves.
 A task that was claimed (allowed to run) before and waits again has not ended: its queue may be paused for months.

@@ -159,6 +159,8 @@ def advance(state: LedgerState, command: Advance) -> Advanced:
     before = state.now_ms
     catch_up(state, command)
     if command.timekeeper != state.timekeeper:
+        # The first Advance of a new timekeeper adds its time in two cases: the ledger has never had a timekeeper,
+        # or the clock has just caught up after a standstill, which leaves one step for this command to add.
         takes_over = state.timekeeper != ""
         state.timekeeper = command.timekeeper
         if takes_over and state.now_ms == before:

@@ -2,9 +2,10 @@
 
 The *ledger* is the replicated record of tasks. Its *map of states* has each task that is neither new nor executed:
 ids that are numbers as *runs* (start, count), and hashed idempotency keys one by one. Equal ledgers give equal
-bytes, because every table is written in an order that depends on its content alone. The indexes and counters beside
-the map of states are not written; they are built again from that map. A snapshot contains the ledger's settings,
-because answers depend on them. A replica that restores the snapshot takes them over.
+bytes, because each table is written either sorted, or in an order that depends only on the applied commands. The
+indexes and counters beside the map of states are not written; they are built again from that map. A snapshot
+contains the ledger's settings, because answers depend on them. A replica that restores the snapshot takes them
+over.
 
 The ledger's rules have versions. A field that a later version adds must be at the end of ``_Body`` (or of
 ``LedgerSettings``), with a default. It is written only from that version on (``_FIELDS``), so that the bytes and
@@ -189,7 +190,7 @@ class FrozenState:
         """The row's bytes before and behind the executed set, once ``pieces`` has made them."""
 
     def pieces(self) -> Iterator[bytes]:
-        """Yields the bytes, in pieces of about a MiB."""
+        """Yields the bytes in pieces, so that other threads can run in between."""
         before, behind = self._row = self._row or self._encode_row()
         if self._version < FAILED_APART_SINCE and (size := self._executed.size) <= BINARY_BYTES_MAX:
             yield from in_pieces((*before, _binary_head(size)))

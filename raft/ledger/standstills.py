@@ -7,8 +7,8 @@ count in it. So the first ``Advance`` after a standstill adds the time that has 
 ending anything early:
 
 - The time is measured by the database's clock and by the containers' wall clocks, and the shorter one counts.
-- It counts from the last command that granted a task (a *claim*) or ended an attempt (a *settlement*). After an
-  outage these may come before the ``Advance``, and the delays that they begin must not be cut short.
+- It counts from the last command that asked to run a task (a *claim*) or ended an attempt (a *settlement*). After
+  an outage these may come before the ``Advance``, and the delays that they begin must not be cut short.
 - The deadlines of nodes and remote workers (*holders*) move with the clock, and so does the memory of proposals. A
   holder may still be running, and only have lost the database. Its tasks must not be put in doubt, and it may
   repeat a proposal.

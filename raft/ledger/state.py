@@ -107,7 +107,7 @@ class Counts(msgspec.Struct, frozen=True):
     letters that were closed. ``retrying`` are all ids in the state Waiting, also those that were given back
     unstarted or rescheduled."""
 
-    executed: int
+    executed: int  # without the keys that the ledger has forgotten
     claimed: int
     suspect: int
     held: int
@@ -145,8 +145,8 @@ class LedgerState:
 
         No rule may depend on it, because a replica that started from a snapshot knows fewer heartbeats."""
         self.clocks: dict[int, int] = {}
-        """The wall clock of each live session's node at its last heartbeat, so that the leader can notice a clock
-        that has jumped. No rule may depend on it either."""
+        """The wall clock of each live session's node at its last heartbeat, by the session's number. So the leader
+        can notice a clock that has jumped. No rule may depend on it either."""
         self.wall_ms = 0
         """The proposer's wall clock, in the proposal that is being applied."""
         self.settings = settings
@@ -268,7 +268,7 @@ class LedgerState:
         self.events: list[Event] = []  # events of the proposal that is being applied
         self.retiring = IdIndex()
         """The ids in the state Waiting, by the number of the step of ``FORGET_STEP_MS`` in which their retention
-        ends. Then those that were never claimed are forgotten (retention.py)."""
+        ends. Then those that were never claimed are forgotten, unless they have a permit (retention.py)."""
         self.count_by_state: dict[type[TaskValue], int] = {
             OpenClaim: 0,
             Suspect: 0,

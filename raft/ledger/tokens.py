@@ -79,7 +79,7 @@ class Tokens:
 
     def recall(self, proposer: int, sequence: int, commands: int) -> tuple[Answer, ...] | None:
         """Returns the first answers to this token, or None if the token is new. Returns refusals if the answers are
-        forgotten, or if the first proposal did not have so many ``commands``."""
+        forgotten, or if the number of ``commands`` differs from that of the first proposal."""
         known = self._proposers.get(proposer)
         if known is None:
             return None

@@ -95,7 +95,8 @@ programs that know only version 2 would count other majorities (raft/messages.py
    A running task outlasts a pause of its node or remote worker (raft/ledger/absences.py).
    A schedule fires only if the leader knows its last time (raft/ledger/schedules.py).
    If a customer's tasks take turns, only the one with the first permit may run (``IN_TURNS_SINCE``).
-   With ``unique``, a task that was cancelled while it ran, or has submitted a new one, does not replace that one.
+   With ``unique``, no new task is merged into one that was cancelled while it ran, or whose handler has submitted
+   the new one.
    A permit can get new limits after a deploy (raft/ledger/values.py).
    A late retry does not undo a later cancel (``SEEN_ENDS_SINCE``).
    A request to run tasks can name others that must be executed first (``AFTER_SINCE``).
@@ -112,7 +113,8 @@ programs that know only version 2 would count other majorities (raft/messages.py
    The ledger's clock catches up after a time in which no diskless node ran (raft/ledger/standstills.py).
    The ledger remembers a task's first lost attempt, so ``on_dead`` is told once (raft/ledger/lost_fences.py).
    A remote worker may name more queues (``MANY_QUEUES_SINCE``).
-   A rate counts the slowest of several claims in one entry (``LONGEST_START_SINCE``).
+   Tasks that one entry has granted count for a rate as long as the one that may start last
+   (``LONGEST_START_SINCE``).
    A cancel can let the present attempt end, and a workflow's retry can reopen the closed letter of its step."""
 
 NEW_COMMANDS: Final[Mapping[type, int]] = {
