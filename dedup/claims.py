@@ -9,8 +9,8 @@ So the ledger can tell whether a settlement repeats the last one, or is about an
 of a Raft entry, so it also shows if the entry that is being applied has granted the id already.
 
 ``attempt`` counts a task's attempts from 1, and from 1 again after a person's retry. ``at_ms`` is when the task got
-its state. Times are *ledger time*, the clock that all replicas share. A *suspect* is a task in doubt: it may or may
-not have taken effect.
+its state (but see ``Dead``). Times are *ledger time*, the clock that all replicas share. A *suspect* is a task in
+doubt: it may or may not have taken effect.
 
 ``IdIndex`` finds the ids under a fence without a walk over the whole map. So closing a session takes time for its
 own claims only, not for those of the whole cluster. The index may also list ids that have another fence or state by
@@ -43,7 +43,8 @@ class OpenClaim(msgspec.Struct, frozen=True, array_like=True, tag="o", gc=False)
 
 
 class Waiting(msgspec.Struct, frozen=True, array_like=True, tag="w", gc=False):
-    """The task may be claimed for this attempt from ``due_ms`` (ledger time) on."""
+    """The task may be claimed for this attempt from ``due_ms`` (ledger time) on. If it was rescheduled, it must
+    also wait for its new time, which is by the wall clock and is kept elsewhere."""
 
     fence: int
     attempt: int
@@ -53,7 +54,8 @@ class Waiting(msgspec.Struct, frozen=True, array_like=True, tag="w", gc=False):
     "testimony": it was in doubt, and its holder has reported that it never started, or failed. "ruled": it was in
     doubt, and a check, a policy, a person or the outside program that ran it has said "not executed". "revived": it
     was dead or cancelled, and a person's retry or a recovery from a backup lets it run again. "held": it was new,
-    and a reschedule has delayed it for a moment."""
+    and a reschedule blocked its claims for the moment that it took to store the new time. It stays "held" after
+    that."""
     at_ms: int  # since when it waits
 
 
@@ -63,6 +65,8 @@ class Dead(msgspec.Struct, frozen=True, array_like=True, tag="d", gc=False):
     fence: int
     attempt: int
     at_ms: int
+    """When it was given up. The ledger forgets a dead letter some weeks after this time. But if the letter still
+    holds back later tasks that must run in order, it stays, and this is set to the present time."""
 
 
 class Cancelled(msgspec.Struct, frozen=True, array_like=True, tag="x", gc=False):

@@ -75,7 +75,7 @@ class LineUp:
             return
         # A dependent that has a permit was free to start when it got it, so it does not wait for other tasks again.
         # If somebody has retried one of those since, that one may need the same permit, and each would wait for the
-        # other.
+        # other. Permits that a recovery from a backup gave without that check do not count here.
         lined_up = self._ledger.values.have_lined_up(piece.ids, bool(piece.batch.per))
         for part, has_permit in divided(piece, lined_up):
             if has_permit or not self._waits_for_tasks(part):
@@ -199,8 +199,9 @@ class LineUp:
         return True
 
     def _is_for_others(self, piece: TaskSlice) -> bool:
-        """Whether the piece is left to another node, because this one was told not to serve its queue."""
-        # If partitions have queues of their own, that of the partition counts.
+        """Whether the piece is left to another node, because this one was told not to serve its queue, and reaches
+        no remote worker that does."""
+        # On Kafka, each partition belongs to one queue. That queue counts, even if the message names another one.
         if self._forwarding.serves(self._partitions.queue_of(piece.partition, piece.batch.queue)):
             return False
         # A task may be so old that the ledger has forgotten its run. If we forwarded it, the copy would look new to

@@ -7,8 +7,8 @@ with each start, and each time that it joins anew because it has lost its sessio
 ``Advance``, in which the timekeeper (the leader) reports how much monotonic time has passed. One ``Advance`` adds a
 limited time at most. The first ``Advance`` of a new timekeeper adds nothing, because the time that it measured may
 overlap with time that its predecessor has added already. If ledger time ran too fast, a session could lapse before
-its node has stopped working. If it runs a little slow, a session only lapses later. raft/ledger/standstills.py
-makes up for long times without a timekeeper.
+its node has stopped working. If it runs a little slow, a session only lapses later. Only if the ledger is in a
+database does its clock catch up after a *standstill*, a long time without an ``Advance`` (from version 8 on).
 
 So ledger time ends a session up to two seconds late, and later still if the leader has died. From version 5 on,
 the leader does not wait for that: it measures by itself how long a node has been silent, and proposes ``Lapse``
@@ -42,7 +42,7 @@ from oncekeeper.raft.ledger.retention import retire
 from oncekeeper.raft.ledger.standstills import catch_up
 from oncekeeper.raft.ledger.state import LedgerState
 
-HTTP_BYTES_MAX = 256
+HTTP_BYTES_MAX = 256  # of ``Join.http``, the address of the node's HTTP API
 LAPSES_SINCE = 5
 """The first version of the ledger that has ``Lapse``."""
 
@@ -164,8 +164,9 @@ def advance(state: LedgerState, command: Advance) -> Advanced:
         takes_over = state.timekeeper != ""
         state.timekeeper = command.timekeeper
         if takes_over and state.now_ms == before:
-            # The clock stays as it is. But this counts as a step for the rates, whose windows begin at the second
-            # step after a task's start.
+            # The clock stays as it is, but this counts as a step for the rate limits (at most N starts in a window
+            # of time). A task's window begins only at the second step after the ledger has let it start, because
+            # both steps may add time from before that.
             state.limits.tick(state.now_ms, state.sessions)
             state.values.tick(state.now_ms)
             return Advanced(state.now_ms)

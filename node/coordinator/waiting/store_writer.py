@@ -256,7 +256,7 @@ class StoreWriter:
                 self._due_queue.moved(piece.row, piece.offset, piece.count, due_ms)
         self._written(written)
 
-    # --- what people see --------------------------------------------------------------------------------------
+    # --- unfinished writes, for shutdown and status reports ---------------------------------------------------
 
     @property
     def is_writing(self) -> bool:
