@@ -11,6 +11,10 @@ whole run, a call is new work.
 A run that does not know of an undo may take its step again, and commit. Nobody hands that step over, so the undo
 may be *stale*: a call by hand may be needed after all. The history cannot tell, so a person hears of that call.
 
+A run learns what a child owes only when that child ends. If the function has called the same undo by hand in the
+meantime, nothing tells whether that call came before the child's step or after it. To set it off could lose an
+undo. So the debt is paid, and a person hears that the undo may have run twice.
+
 That memory has limits. Of the undos beyond them, a run keeps only the handler: they are *forgotten*. It stops
 before a call that may repeat one.
 """
@@ -19,8 +23,8 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Iterable, Iterator
-from itertools import chain
-from typing import Final
+from itertools import chain, takewhile
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -33,6 +37,14 @@ DONE_BYTES_MAX: Final = 1 << 18
 
 OF_PARENT: Final = "^"
 _fields_of = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
+
+
+class _CallByHand(NamedTuple):
+    call: e.DoneUndo
+    serial: int
+    """That of its step, or of the child that has made it."""
+    last_serial: int
+    """That of the newest step when the run learnt of the call. Later children have begun after it."""
 
 
 class RunDebts:
@@ -52,7 +64,9 @@ class RunDebts:
         self._without_body: dict[str, e.DoneUndo] = {}
         """Those that are forgotten or spent. They are few and short, so no limit drops them."""
         self.repeated: list[e.DoneUndo] = []
-        """A child has called these by hand, and the run has called them, too, or may have."""
+        """These may have run twice: by hand and for a debt, in two runs that were open at the same time."""
+        self._unmatched: list[_CallByHand] = []
+        """The calls by hand that have paid no debt, the oldest first."""
         self._stale_serial = 0
         """The undos of the steps and children up to this one may be stale as soon as they are done. While they were
         open, this run or another child has made steps final."""
@@ -67,6 +81,7 @@ class RunDebts:
         other.done = dict(self.done)
         other._without_body = dict(self._without_body)
         other.repeated = [*self.repeated]
+        other._unmatched = [*self._unmatched]
         other._heard = {*self._heard}
         other._steps = steps
         return other
@@ -85,6 +100,26 @@ class RunDebts:
         self.payers[key] = step.called.serial
         self._repay(step)
 
+    def called_by_hand(self, step: RunStep, offer: e.MayRepayParent) -> None:
+        step.offer = offer
+        self._note_unmatched(e.DoneUndo("", offer.handler, offer.body, by_hand=True), offer.serial)
+
+    def _note_unmatched(self, call: e.DoneUndo, serial: int) -> None:
+        self._unmatched.append(_CallByHand(call, serial, next(reversed(self._steps))))
+
+    def _take_call_beside(self, child: int, undo: e.Undo | e.DoneUndo) -> bool:
+        """Returns whether this undo of a child was called by hand while the child was open. A call counts once."""
+        is_forgotten = isinstance(undo, e.DoneUndo) and undo.is_forgotten
+        for each in takewhile(lambda each: each.last_serial >= child, reversed(self._unmatched)):
+            step = self._steps[each.serial]
+            is_void = step.called.kind != "child" and (step.has_failed or step.undo or step.repays)
+            if each.serial == child or is_void or each.call.handler != undo.handler:
+                continue
+            if is_forgotten or _is_call_of(each.call, undo):
+                self._unmatched.remove(each)
+                return True
+        return False
+
     def ended(self, step: RunStep) -> None:
         assert step.finished is not None
         self._repay(step)
@@ -102,7 +137,10 @@ class RunDebts:
                 self._hear(heard, serial)
         if step.undo is None or self.is_final(step):
             self._offer(step)
-        undos = step.finished.outcome.undos
+        undos = tuple(
+            msgspec.structs.replace(undo, may_repeat=True) if self._take_call_beside(serial, undo) else undo
+            for undo in step.finished.outcome.undos
+        )
         if step.undo and (step.took_effect or (step.may_have_run and step.undo.result == "optional")):
             undos = (step.undo,)
         self.is_declared |= bool(undos)
@@ -131,7 +169,10 @@ class RunDebts:
         if step.repays in self.owed and not step.position:
             called = step.called
             is_stale = called.serial <= self._stale_serial
-            self.remember(e.DoneUndo(str(called.serial), called.handler, called.body, may_be_stale=is_stale))
+            done = e.DoneUndo(str(called.serial), called.handler, called.body, may_be_stale=is_stale)
+            self.remember(done)
+            if self.owed[step.repays].may_repeat:
+                self.repeated.append(done)
         self._settle(step.repays)
 
     def _settle(self, key: DebtKey) -> None:
@@ -169,6 +210,8 @@ class RunDebts:
             return
         self._heard.add(done.name)
         if not done.by_hand:
+            if self._take_call_beside(child, done):
+                self.repeated.append(done)
             self.remember(done)
             return
         # The child may have ended after the run had begun that undo itself.
@@ -187,6 +230,7 @@ class RunDebts:
         else:
             if self.has_forgotten(done.handler):
                 self.repeated.append(done)
+            self._note_unmatched(done, child)
             self.remember(done)
 
     def _hear_forgotten(self, done: e.DoneUndo, child: int) -> None:
@@ -199,6 +243,8 @@ class RunDebts:
             is_paid = any(each.handler == done.handler for each in self.paid())
             if is_paid or any(key in self.payers for key in keys):
                 self.repeated.append(done)
+        elif self._take_call_beside(child, done):
+            self.repeated.append(done)
         self.remember(done)
 
     def retried(self, step: RunStep) -> None:

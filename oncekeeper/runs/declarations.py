@@ -14,24 +14,32 @@ from typing import Any, NamedTuple
 
 from oncekeeper.handlers import Handler
 
-_BLOCKS_AND_COMMIT = {f"oncekeeper.workflows.{name}" for name in ("shield", "saga", "commit")}
+_COMMIT = "oncekeeper.workflows.commit"
+_BLOCKS_AND_COMMIT = {"oncekeeper.workflows.shield", "oncekeeper.workflows.saga", _COMMIT}
 
 
 class _Named(NamedTuple):
     tasks: list[Handler]
-    has_block_or_commit: bool
+    blocks_and_commit: set[str]
 
 
 def has_declaration(workflow: Handler) -> bool:
     """Whether the workflow names a task with an undo, ``shield``, ``saga`` or ``commit``. Its children count, and
     so do the functions of its own package that it names."""
     named = _named_by(workflow)
-    return named.has_block_or_commit or any(task.undo is not None for task in named.tasks)
+    return bool(named.blocks_and_commit) or any(task.undo is not None for task in named.tasks)
+
+
+def hands_over_undos(child: Handler) -> bool:
+    """Whether the workflow names a task with an undo, and no ``commit``, which could make that step final."""
+    named = _named_by(child)
+    return _COMMIT not in named.blocks_and_commit and any(task.undo is not None for task in named.tasks)
 
 
 @lru_cache(maxsize=1024)
 def _named_by(workflow: Handler) -> _Named:
     tasks: list[Handler] = []
+    blocks_and_commit: set[str] = set()
     seen: set[FunctionType] = set()
     functions: list[object] = [workflow.function]
     while functions:
@@ -43,15 +51,15 @@ def _named_by(workflow: Handler) -> _Named:
         # ``isinstance`` would make a lazy object of the application load itself.
         for value in _values_in(function.__code__, function.__globals__):
             if type(value) is FunctionType:
-                if f"{value.__module__}.{value.__name__}" in _BLOCKS_AND_COMMIT:
-                    return _Named(tasks, True)
-                if _package_of(value) == _package_of(function):
+                if (name := f"{value.__module__}.{value.__name__}") in _BLOCKS_AND_COMMIT:
+                    blocks_and_commit.add(name)
+                elif _package_of(value) == _package_of(function):
                     functions.append(value)
             elif issubclass(type(getattr_static(value, "handler", None)), Handler):
                 tasks.append(value.handler)
                 if value.handler.starts_runs:
                     functions.append(value.handler.function)
-    return _Named(tasks, False)
+    return _Named(tasks, blocks_and_commit)
 
 
 def _package_of(function: FunctionType) -> str:

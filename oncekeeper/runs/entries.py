@@ -60,6 +60,9 @@ class Undo(msgspec.Struct, frozen=True, omit_defaults=True):
     """Whether the step's result must still be added to ``body``."""
     may_be_done: bool = False
     """A child may have called it by hand, and has not told the arguments. So the run must not call it."""
+    may_repeat: bool = False
+    """It was called by hand while the child that took the step was open, so perhaps before that step. The run calls
+    it all the same, and a dead letter says so."""
 
 
 class DoneUndo(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -311,7 +314,8 @@ class Repays(_Entry, frozen=True):
 
 
 class MayRepayParent(_Entry, frozen=True):
-    """With this step, a child's function calls an undo that its own run does not owe. ``body`` has the defaults."""
+    """With this step, the function calls an undo that its own run does not owe. Its parent may owe it, or one of
+    its open children. ``body`` has the defaults."""
 
     serial: int
     handler: str

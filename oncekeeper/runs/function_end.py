@@ -165,6 +165,9 @@ class FunctionEnd:
             return False
         if debts.owed or any(step.undo and not debts.is_final(step) for step in history.pending.values()):
             return True
+        # The child's end would make the run undo anyway, so the child must not go on with its work until then.
+        if self._steps.awaits_undos_of_child():
+            return True
         # No retry can bring back a child that is undone, so its siblings must not go on either.
         failed = [*unseen, *map(self._steps.step_of, errors)]
         return any(step and step.finished and step.finished.outcome.is_undone for step in failed)
@@ -203,6 +206,12 @@ class FunctionEnd:
             remark += f" (a retry will not repeat that step, because {obstacle})"
         if _has_awaited_a_value(error):
             remark += _NOT_ASYNC
+        children = [step for step in history.pending.values() if step.called.kind == "child"]
+        if children and history.debts.is_declared and not is_undone:
+            remark += (
+                f". These children were still running, and go on: {named(children)}. "
+                f"To stop them and undo the run: oncekeeper workflow cancel {history.run}"
+            )
         kind = f"{type(error).__module__}.{type(error).__qualname__}"
         text = str(error) if isinstance(error, StepFailed | UnencodableResult) else one_line(error)
         is_unsettled = bool(history.pending or history.debts.owed)

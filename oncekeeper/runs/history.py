@@ -359,8 +359,12 @@ class RunHistory:
         if called.done_by:
             done = self.debts.done.get(called.done_by)
             cleans_up = step.is_clean_up or (done is not None and done.is_for_clean_up)
-            may_be_stale = (done is not None and done.may_be_stale) or self._has_child_beside(step)
-            step.may_be_new_work = may_be_stale or not cleans_up
+            if not cleans_up:
+                step.may_be_needed = "no clean-up"
+            elif done is not None and done.may_be_stale:
+                step.may_be_needed = "stale undo"
+            elif self._has_child_beside(step):
+                step.may_be_needed = "open child"
             self.debts.spend(called.done_by)
             lost = e.Conclusion(
                 "lost", error="the run had called this undo already, and keeps no result of that"
@@ -403,7 +407,7 @@ class RunHistory:
             case e.Repays():
                 self.debts.assign(self.steps[entry.serial], entry.debt)
             case e.MayRepayParent():
-                self.steps[entry.serial].offer = entry
+                self.debts.called_by_hand(self.steps[entry.serial], entry)
             case e.Inherited():
                 for done in entry.done:
                     self.debts.remember(done)
@@ -491,7 +495,9 @@ def may_swap(ours: Sequence[e.Entry], theirs: Sequence[e.Entry]) -> bool:
         return False
     of_the_run = e.Opened | e.Restarted | e.Resumed | e.RunEnded | e.CancelAsked | e.Undoing | e.Unwinding
     # The end of a call does not count any more when its step has got a task.
-    return not any(isinstance(each, of_the_run | e.HandedOver) for each in (*ours, *theirs)) and not (
+    # And a call of an undo by hand is left out if the child that has called the same undo ends first.
+    in_order = of_the_run | e.HandedOver | e.MayRepayParent
+    return not any(isinstance(each, in_order) for each in (*ours, *theirs)) and not (
         _subjects(ours) & _subjects(theirs)
     )
 

@@ -33,7 +33,8 @@ def loose_ends(history: RunHistory, has_succeeded: bool) -> Iterator[LooseEnd]:
     if twice := [(each.handler, each.body) for each in debts.repeated]:
         yield (
             Concern.UNDONE_TWICE,
-            f"a child has called these undos, which the run had called, or may have: {_listed(twice)}",
+            f"these undos may have run twice, by hand and by themselves, because a child was open: "
+            f"{_listed(twice)}. Check their effects. Delete the call by hand, or wait for the child before it",
         )
     yield from unsure_steps(history, has_succeeded)
     if lost := [step for step in steps if _is_lost_clean_up(history, step)]:

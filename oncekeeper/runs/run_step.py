@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Literal
+
 import msgspec
 
 from oncekeeper.runs import entries as e
@@ -39,9 +41,9 @@ class RunStep(msgspec.Struct, eq=False):
     is_held: bool = False
     """A child whose task is submitted only when its history has the cancel, and the ``inheritance``."""
     inheritance: tuple[e.DoneUndo, ...] = ()
-    may_be_new_work: bool = False
-    """It was left out as the repetition of an undo, although it stands in no clean-up, or the undone step may have
-    been taken again."""
+    may_be_needed: Literal["no clean-up", "stale undo", "open child"] | None = None
+    """It was left out as the repetition of an undo, and this is why that may be wrong: it stands in no clean-up, or
+    another run may have taken the undone step again, or an open child may."""
     reopening: e.Reopening | None = None
     may_have_run: bool = False
     """One of its attempts has failed, and may have taken effect."""

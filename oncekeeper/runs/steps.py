@@ -7,7 +7,7 @@ import dis
 from collections.abc import Awaitable, Callable, Sequence
 from functools import cache
 from itertools import pairwise
-from typing import Any, NoReturn, cast
+from typing import Any, Final, NoReturn, cast
 from weakref import WeakKeyDictionary
 
 import msgspec
@@ -29,6 +29,7 @@ from oncekeeper.message.validation import check_key
 from oncekeeper.runs import entries as e
 from oncekeeper.runs.blocks import end_if_outlived, open_shields, sagas_here
 from oncekeeper.runs.concerns import Concern
+from oncekeeper.runs.declarations import hands_over_undos
 from oncekeeper.runs.handwritten import is_cleaning_up, is_fallback
 from oncekeeper.runs.history import VALUE_BYTES_MAX
 from oncekeeper.runs.loose_ends import named
@@ -41,10 +42,23 @@ from oncekeeper.runs.supplied import supply_command
 from oncekeeper.runs.undo_notes import debt_of, done_before, may_repeat_forgotten, note_undo
 from oncekeeper.submits.options import Options
 
-_LEFT_OUT = (
-    "it had called that undo with the same arguments. If this call is new work, or the undone step was taken "
-    "again, do it by hand, and put workflows.commit() before it. If the call is never needed, delete it"
+CHILD_WAIT_MS: Final = 600_000
+"""For so long after a cancel, a clean-up that calls an undo by hand waits for the cancelled children."""
+
+_IF_TAKEN_AGAIN = (
+    "If so, and that step still stands, submit the undo yourself. Otherwise all is well: close this letter"
 )
+_LEFT_OUT = {
+    "no clean-up": (
+        "The call is in no except, finally or shield(), so it may be new work. If so, submit that task yourself, "
+        "and put workflows.commit() before the call. Otherwise all is well: close this letter, and delete the call"
+    ),
+    "stale undo": (
+        "A child or a parent that did not know of the undo has committed steps, or was still open, so it may have "
+        f"taken the undone step again. {_IF_TAKEN_AGAIN}"
+    ),
+    "open child": f"A child was still open, so it may have taken the undone step again. {_IF_TAKEN_AGAIN}",
+}
 _FORGOTTEN = (
     "and cannot tell whether that would repeat one, because it has more finished undos than it can remember. "
     "If this call is new work, put workflows.commit() before it. If it is not, delete it"
@@ -150,17 +164,42 @@ class RunSteps:
             end_if_outlived()
             if handler.undo is not None and kind != "submit":
                 replay.declare()
+            if handler.is_an_undo and (open_shields() or is_cleaning_up()):
+                self._wait_for_cancelled_children(handler, body)
             loss = self._loss(handler, options, body)
             step = replay.history.steps[replay.begin(e.Called, fits, make, "step", loss).serial]
             for saga in sagas_here() if kind != "submit" else ():
                 saga.steps.append(step.called.serial)
             note_undo(replay.history, step, handler, replay.add)
-            if step.may_be_new_work:
-                replay.flag(Concern.LEFT_OUT, f"it has left out {named([step])}, because {_LEFT_OUT}")
+            if step.may_be_needed:
+                what = f"it has left out {named([step])}, because that undo had run already"
+                replay.flag(Concern.LEFT_OUT, f"{what}. {_LEFT_OUT[step.may_be_needed]}")
             self._started[task_id := replay.history.id_of(step)] = step, handler
             return task_id
 
         return start() if replay.block is None else cast(bytes, replay.block.add(start, make))
+
+    def _wait_for_cancelled_children(self, undo: Handler, body: bytes) -> None:
+        """A cancelled child undoes its own steps, and tells only at its end which ones. A call by hand before that
+        could repeat one. The wait has a limit, because the child's clean-up may in turn wait for this run."""
+        replay = self._replay
+        history = replay.history
+        while (
+            history.cancel is not None
+            and replay.is_live
+            and any(
+                step.called.kind == "child" and step.cancel and step.is_stopped
+                for step in history.pending.values()
+            )
+            and not debt_of(history, undo, body, history.serial)
+        ):
+            cancels_ms = (at_ms for at_ms, entry in history.timeline if isinstance(entry, e.CancelAsked))
+            until_ms = max(cancels_ms, default=0) + CHILD_WAIT_MS
+            if history.clock_ms >= until_ms:
+                return
+            if until_ms not in history.alarms:
+                replay.add(e.Armed(until_ms))
+            replay.pause_for(())
 
     def _loss(self, handler: Handler, options: Options, body: bytes) -> str:
         """Returns the step's name if a cancel may lose a clean-up with it. A child or a delay is rather a new
@@ -253,6 +292,15 @@ class RunSteps:
         """Returns the step whose failure this error is."""
         is_ours = type(error) in (StepFailed, StepCancelled, TaskCancelled) or is_relayed(error)
         return self._raised.get(error) if is_ours else None
+
+    def awaits_undos_of_child(self) -> bool:
+        """Whether an open child will hand undos to this run, as far as its code shows."""
+        history = self._replay.history
+        return any(
+            step.called.kind == "child" and not history.debts.is_final(step) and hands_over_undos(handler)
+            for step, handler in self._started.values()
+            if step.finished is None
+        )
 
     def read_all_results(self) -> None:
         """Stops the run if it would stop later, at a result that the function has not asked for yet."""

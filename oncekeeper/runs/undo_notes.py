@@ -21,9 +21,9 @@ def note_undo(history: RunHistory, step: RunStep, handler: Handler, add: Callabl
     if called.done_by:
         return
     if handler.is_an_undo and step.repays is None:
-        if debt := debt_of(history, handler, body, called.serial):
+        if debt := debt_of(history, handler, body, called.serial, step.position):
             add(e.Repays(called.serial, debt))
-        elif history.parent is not None and step.offer is None:
+        elif step.offer is None and (history.parent is not None or _has_earlier_child(history, step)):
             arguments = msgspec.Raw(e.encode(handler.signature.fields_in(body)))
             add(e.MayRepayParent(called.serial, handler.name, arguments))
     undo = handler.undo
@@ -32,6 +32,14 @@ def note_undo(history: RunHistory, step: RunStep, handler: Handler, add: Callabl
         arguments = msgspec.Raw(parameters.body(body))
         declared = e.Undo(called.handler, undo.name, undo.queue, arguments, undo.per, parameters.result)
         add(e.Undoable(called.serial, declared))
+
+
+def _has_earlier_child(history: RunHistory, step: RunStep) -> bool:
+    """Whether a child is open that was started before this step."""
+    return any(
+        each.called.kind == "child" and serial < step.called.serial
+        for serial, each in history.pending.items()
+    )
 
 
 def note_added_undos(draft: Draft, handlers: Mapping[str, Handler]) -> bool:
@@ -61,12 +69,18 @@ def may_need_undo(history: RunHistory, step: RunStep) -> bool:
     return is_open and (step.took_effect or step.may_have_run)
 
 
-def debt_of(history: RunHistory, handler: Handler, body: bytes, serial: int) -> DebtKey | None:
-    """Returns the debt that this step pays, because the function itself calls an undo."""
+def debt_of(
+    history: RunHistory, handler: Handler, body: bytes, serial: int, position: int = 0
+) -> DebtKey | None:
+    """Returns the debt that this step pays, because the function itself calls an undo. ``position``: that of the
+    step, if it is recorded already."""
     for key in history.debts.newest_first():
         payer = history.steps.get(history.debts.payers.get(key, 0))
         if key[0] > serial or (payer is not None and not payer.has_failed):
             continue
+        debtor = history.steps.get(key[0])
+        if debtor is not None and debtor.called.kind == "child" and 0 < position <= debtor.ended_position:
+            continue  # that child was still open, and may have taken its step after this call
         undo = history.debts.complete(key) if history.debts.owed[key].handler == handler.name else None
         if undo is not None and handler.signature.are_equal(bytes(undo.body), body):
             return key

@@ -17,6 +17,7 @@ from oncekeeper.runs.function_call import FunctionCall
 from oncekeeper.runs.function_end import FunctionEnd
 from oncekeeper.runs.history import RunHistory
 from oncekeeper.runs.overtaking import StepOvertaking
+from oncekeeper.runs.steps import RunSteps
 from oncekeeper.worker.attempt_runner import hosts
 from tests.support import drawn_sagas as sagas
 from tests.support.fixed_course import fixed_course
@@ -143,6 +144,9 @@ PLANTS = {
         FunctionCall, "_made_final", "tuple(sorted(of_others))", "()"
     ),
     "a late shield is no declaration": edit(FunctionCall, "shield", "self.replay.declare()", "pass"),
+    "a clean-up repeats the undo of a cancelled child": edit(
+        RunSteps, "_wait_for_cancelled_children", "history.clock_ms >= until_ms", "True"
+    ),
 }
 FIRST = {
     "a child keeps its undos": 10,

@@ -35,6 +35,8 @@ def draw(seed):
         rounds[0].insert(0, drawing.overtaken())
     elif declares and chance.random() < 0.25:
         rounds[0].insert(0, ["goes_on", chance.choice(("shield", "saga"))])
+    elif declares and chance.random() < 0.2:
+        rounds[0].insert(0, ["holder"])
     return declares, is_async, rounds
 
 
@@ -271,6 +273,20 @@ class Player:
         else:
             await self.result(unbook.submit(*arguments))
 
+    async def holder(self, label):
+        """After a cancel, it calls an undo by hand that its open child owes."""
+        held = f"{label}p0."
+        child = holds.submit(self.name, held, self.is_async)
+        await workflows.receive_async("booked") if self.is_async else workflows.receive("booked")
+        try:
+            await self.step(f"{label}p1.", "slow")
+            await self.nap(label)
+        except RunCancelled:
+            with workflows.shield():
+                await self.result(unbook.submit(self.name, held, "works", held))
+            raise
+        await self.result(child)
+
     async def commit(self, label):
         workflows.commit()
         await self.mark("final", label)
@@ -441,6 +457,13 @@ def of_patient(name: str, declares: bool, rounds: list, label: str) -> None:
 @app.workflow
 def listens() -> None:
     workflows.receive("stop")
+
+
+@app.workflow
+def holds(name: str, label: str, is_parent_async: bool) -> None:
+    _at_once(Player(name, True, False).step(label, "works"))
+    (of_async if is_parent_async else of_plain).run(key=name).send("booked")
+    workflows.sleep(3 * NAP_S)
 
 
 @app.workflow

@@ -95,7 +95,7 @@ def test_a_child_that_was_begun_earlier_and_repeats_the_undo_of_a_block_is_named
         child.result()
 
     shop.workflow(code).submit().result()
-    assert ["a child has called these undos" in each for each in letters(cluster)] == [True]
+    assert ["these undos may have run twice" in each for each in letters(cluster)] == [True]
 
 
 @pytest.mark.parametrize("way", ["call", "child"])
@@ -303,7 +303,7 @@ def test_an_earlier_child_that_repeats_a_forgotten_undo_is_named(cluster, shop, 
         child.result()
 
     shop.workflow(code).submit().result()
-    assert ["a child has called these undos" in each for each in letters(cluster)] == [True]
+    assert ["these undos may have run twice" in each for each in letters(cluster)] == [True]
 
 
 MOVES = [("out", "A"), ("in", "A"), ("in", "B"), ("out", "B")]
