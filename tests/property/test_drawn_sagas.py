@@ -149,7 +149,7 @@ PLANTS = {
     ),
 }
 FIRST = {
-    "a child keeps its undos": 10,
+    "a child keeps its undos": 14,
     "a cancelled step is tried again": 2,
     "a cancel enters a shield": 18,
     "a cancelled run undoes nothing": 2,
@@ -157,9 +157,10 @@ FIRST = {
     "a child's retry overlooks its parent": 13,
     "the oldest step is undone first": 29,
     "a restart drops the undos": 29,
-    "a retry takes a new id": 22,
+    "a retry takes a new id": 30,
     "a commit takes the blocks of others": 59,
     "a late shield is no declaration": 25,
+    "a clean-up repeats the undo of a cancelled child": 82,
 }
 """Which seed finds a planted bug at present, if it is not seed 0."""
 
