@@ -151,7 +151,7 @@ class SimulatedCluster:
                 world.run_owner = Owners(world, self.seed).run
                 world.has_flows = True
         if self.seed % 3 == 1 and not world.options.long_lives and world.workers <= FEW_WORKERS:
-            people.append(Crowder(clients, self.seed))
+            people.append(Crowder(clients, self.agents, self.seed))
         people.append(Prober(clients, self.seed))
         return people
 

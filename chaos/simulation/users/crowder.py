@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 from random import Random
 
+from oncekeeper.chaos.simulation.machines.agents import SimulatedAgents
 from oncekeeper.chaos.simulation.users.clients import Clients, SimulatedUser, random_ids
 from oncekeeper.chaos.simulation.workload import POLICY, TOIL
 from oncekeeper.chaos.simulation.world import PARTITIONS
@@ -25,8 +26,9 @@ LOOK_S = 0.1
 
 
 class Crowder(SimulatedUser):
-    def __init__(self, clients: Clients, seed: int) -> None:
+    def __init__(self, clients: Clients, agents: SimulatedAgents, seed: int) -> None:
         self.clients = clients
+        self.agents = agents
         self.random = Random(f"crowder {seed}")
 
     async def work(self) -> None:
@@ -64,10 +66,12 @@ class Crowder(SimulatedUser):
             world.judge.violated(IDLE, text, *waiting[:8])
 
     def _workers(self) -> set[int]:
-        """Returns the leases of the remote workers. Nodes of old releases admit none."""
+        """Returns the leases of the remote workers that live. That of a killed one stays in the ledger until it
+        expires. Nodes of old releases admit no worker."""
         world = self.clients.world
         node = world.processes[world.names[0]].node
-        return set() if node is None else set(node.ledger.leases)
+        held = {each.agent.lease for each in self.agents.live if each.agent is not None}
+        return set() if node is None else held & node.ledger.leases.keys()
 
     def _is_calm(self) -> bool:
         """Whether all nodes work, and no other client does. Schedules may go on: their tasks use other slots."""
