@@ -45,6 +45,7 @@ from oncekeeper.log.memory import MemoryLog
 from oncekeeper.node.chaos_hooks import token_of
 from oncekeeper.raft.ledger import commands as c
 from oncekeeper.raft.ledger.ledger import Ledger
+from oncekeeper.raft.ledger.records import Session, WorkerLease
 from oncekeeper.raft.ledger.state import LEASES_FROM
 from oncekeeper.worker.messages import Work
 
@@ -90,6 +91,8 @@ class Judge(RunRecord):
         self._happened = happened
         self._lease_left_ms = lease_left_ms
         self._most_slack_ms = 0.0
+        self._left_ms: dict[int, int] = {}
+        """In containers: the ledger time that each session and lease had left after the last entry."""
         self._tokens: set[tuple[int, int]] = set()
         self._acted: set[TaskId] = set()
         self._indexes: dict[tuple[int, int], int] = {}
@@ -157,6 +160,8 @@ class Judge(RunRecord):
                 self._decided(effects, ledger)
                 self.on_entry(effects, ledger)
                 self.timetables.on(effects, ledger)
+            if ledger.database_ms:
+                self._caught_up(effects.proposal, ledger)
             self._time_passed(ledger.now_ms)
         if index % DIGEST_EVERY == 0:
             self.digest(node, index, ledger)
@@ -212,6 +217,21 @@ class Judge(RunRecord):
         self.history.digests.append(h.Digest(node, index, digest.hex(), self.t_ns))
         if first[1] != digest:
             self.violated(10, f"at index {index} the state of {node} differs from that of {first[0]}")
+
+    def _caught_up(self, proposal: c.Proposal, ledger: Ledger) -> None:
+        """In containers, the ledger's clock leaps after a standstill. Checks that this shortens no lease."""
+        before = self._left_ms
+        holders: dict[int, Session | WorkerLease] = {**ledger.sessions, **ledger.leases}
+        self._left_ms = {number: each.expires_ms - ledger.now_ms for number, each in holders.items()}
+        steps = [each.elapsed_ms for each in proposal.commands if isinstance(each, c.Advance)]
+        leap_ms = ledger.now_ms - self._ledger_ms - sum(steps)
+        if not steps or leap_ms <= 0:
+            return
+        self._most_slack_ms = max(0.0, self._most_slack_ms - leap_ms)  # it must still not pass the true time
+        if len(steps) == len(proposal.commands):  # another command may end a session
+            for number, left_ms in before.items():
+                if self._left_ms.get(number, 0) < left_ms - sum(steps):
+                    self.violated(4, f"a leap of ledger time by {leap_ms} ms shortens the lease {number}")
 
     def _time_passed(self, now_ms: int) -> None:
         if now_ms < self._ledger_ms:

@@ -38,6 +38,7 @@ SEARCHED = 200
 
 FIRST = {
     "a-finished-task-has-a-deadline": 1,
+    "a-leap-ends-leases": 17,
     "a-line-for-each-limit": 1,
     "a-loan-is-an-end": 4,
     "absence-is-proof": 3,

@@ -5,6 +5,7 @@ from __future__ import annotations
 from oncekeeper.chaos.simulation.machines.database import OUTAGE
 from oncekeeper.chaos.simulation.mutants.plant import Plant, edit, returns
 from oncekeeper.node.pools.slot import Handed
+from oncekeeper.raft.ledger import standstills
 from oncekeeper.raft.stored.rows import ListState
 from oncekeeper.raft.stored.snapshots import SnapshotWriter
 
@@ -25,6 +26,12 @@ PLANTS_WITHOUT_DISKS = (
         "a-finished-task-has-a-deadline",
         "a task that only waits for the database is killed when its grace is over",
         edit(Handed, "handler_ended", "self.journal.exempt(self.record, position, 1)", "pass"),
+        {"diskless": True, "fault": OUTAGE},
+    ),
+    Plant(
+        "a-leap-ends-leases",
+        "when the ledger's clock catches up after an outage, the leases stay behind",
+        returns(standstills, "_prolong_holders", None),
         {"diskless": True, "fault": OUTAGE},
     ),
     Plant(
