@@ -137,9 +137,12 @@ class TaskLife:
                 if self.state is not LifeStage.DEAD and not self._may_be_forgotten:
                     self._bad(decision, "is no dead letter")
                 self.state = LifeStage.CANCELLED
-            case h.Merged():
+            case h.Merged(is_late=is_late):
+                # A late task may have had a failed attempt before a deploy added ``debounce``. Its retry gives way
+                # to a newer task, or the older arguments would run last.
+                may_have_failed = self._is_revived or is_late
                 if self.state not in (LifeStage.NEW, LifeStage.WAITING) or (
-                    self.fences and not self._is_revived
+                    self.fences and not may_have_failed
                 ):
                     self._bad(decision, "had started or ended")
                 self.state = LifeStage.MERGED

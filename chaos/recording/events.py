@@ -177,6 +177,8 @@ class Merged(HistoryEvent, frozen=True):
     id: TaskId
     into: TaskId
     t_ns: int = 0
+    is_late: bool = False
+    """It has asked to run under ``debounce``, after a delay, a wait for other tasks, or a retry by a person."""
 
 
 class MergeEnded(HistoryEvent, frozen=True):

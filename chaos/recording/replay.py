@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from oncekeeper.chaos.recording import events as h
-from oncekeeper.dedup.ids import Ids
+from oncekeeper.dedup.ids import Ids, TaskId
 from oncekeeper.raft.ledger import commands as c
 from oncekeeper.raft.ledger.ledger import Ledger
 from oncekeeper.raft.messages import FOR_THE_MACHINE, TOKEN_END
@@ -104,6 +104,7 @@ def decisions_of(effects: c.Effects) -> Iterator[h.Decision]:
                 pass  # the ledger's events tell the rest
     # One proposal that cancels a task and revives it is a retry of a task that the ledger has forgotten.
     told = [command.ids for command in effects.proposal.commands if isinstance(command, c.Revive)]
+    late = set(_late_debounced(effects.proposal))
     for event in effects.events:
         match event:
             case c.Suspected(ids, fence, node, incarnation, why):
@@ -116,13 +117,21 @@ def decisions_of(effects: c.Effects) -> Iterator[h.Decision]:
                 yield from (h.Closed(index, task_id) for task_id in ids)
             case c.Deleted(ids) if ids not in told:
                 yield from (h.Cancelled(index, task_id) for task_id in ids)
-            case c.TasksMerged(ids, into):
-                yield from (h.Merged(index, task_id, into) for task_id in ids)
+            case c.TasksMerged(ids, into, had_permit):
+                for task_id in ids:
+                    yield h.Merged(index, task_id, into, is_late=task_id in late and not had_permit)
             case c.MergeEnded(ids, into, _, is_executed):
                 yield from (h.MergeEnded(index, task_id, into, is_executed) for task_id in ids)
                 told.append(ids)  # the event Deleted may follow
             case _:
                 pass
+
+
+def _late_debounced(proposal: c.Proposal) -> Iterator[TaskId]:
+    for command in proposal.commands:
+        if isinstance(command, c.Admit) and command.rule.debounce_ms:
+            submits = zip(command.ids, command.submits, strict=False)  # older nodes send none
+            yield from (task_id for task_id, submit in submits if submit.has_waited or submit.has_moved)
 
 
 def sessions_of(effects: c.Effects) -> Iterator[h.SessionChanged]:

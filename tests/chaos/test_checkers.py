@@ -10,6 +10,7 @@ import msgspec
 import pytest
 
 from oncekeeper.chaos.invariants import check as checkers
+from oncekeeper.chaos.invariants.task_life import TaskLife
 from oncekeeper.chaos.recording import events as h
 from oncekeeper.chaos.recording import file as lines
 from oncekeeper.chaos.recording.events import History
@@ -443,6 +444,26 @@ def test_a_merged_task_needs_no_effect_but_must_end_like_the_task_that_stands_fo
     for into, is_executed in ((6, True), (3, False), (1, True)):
         found = checkers.violations(with_merged_task(into, is_executed))
         assert list(found) == ["merged_tasks_end_with_the_task_that_stands_for_them"]
+
+
+@pytest.mark.parametrize(
+    ("result", "is_late", "is_allowed"),
+    [
+        (Result.RETRY, True, True),
+        (Result.RETRY, False, False),
+        (Result.DOUBT, True, False),
+        (Result.DONE, True, False),
+    ],
+)
+def test_after_its_start_only_a_late_debounced_task_that_has_failed_may_be_merged(
+    result, is_late, is_allowed
+):
+    life = TaskLife(7)
+    life.on(h.Claimed(10, 7, 10, 1, 1))
+    life.on(h.Suspected(11, 7, 10, "n1", 1, "") if result is Result.DOUBT else h.Settled(11, 7, 10, result))
+    assert life.wrong == []
+    life.on(h.Merged(12, 7, 3, is_late=is_late))
+    assert (life.wrong == []) is is_allowed
 
 
 LEASE = LEASES_FROM + 1
