@@ -136,11 +136,11 @@ class LogReader:
         if is_large and not self._rests:
             self._rests = True
             asyncio.get_running_loop().call_later(REST_MS / 1000, self._has_rested)
-        # A read that stayed far below its limits has reached the partition's end, so the next read waits for a
-        # wake-up. (A very large row may also end a read early. Then the node finds the rest when it looks again
-        # after TICK_MS of node/node.py.)
-        few_tasks = max(min(SMALL_READ_TASKS, effect.tasks_max), effect.tasks_max - BATCH_TASKS_MAX)
-        exhausted = tasks < few_tasks and len(items) < READ_ITEMS_MAX // 2 and size < ROW_BYTES_MAX
+        # A read ends before a batch that would exceed its limits. So it has reached the partition's end only if it
+        # is empty, or had room for another batch. Then the next read waits for a wake-up. (A body of many megabytes
+        # may also end a read early. Then the node finds it when it looks again after TICK_MS of node/node.py.)
+        had_room = tasks + BATCH_TASKS_MAX < effect.tasks_max
+        exhausted = not items or (had_room and len(items) < READ_ITEMS_MAX // 2 and size < ROW_BYTES_MAX)
         self._pacer.count(len(items) if tasks == len(items) else sum(map(_is_load, items)))
         answer = m.WasRead(
             effect.partition, effect.epoch, tuple(items), next_offset, exhausted and len(items) == count

@@ -179,8 +179,8 @@ class Forwarded(msgspec.Struct, frozen=True):
 
 
 class WasRead(msgspec.Struct, frozen=True):
-    """The answer to Read. The next read starts at ``next_offset``. ``exhausted``: the read found so few tasks that
-    it has probably reached the partition's end."""
+    """The answer to Read. The next read starts at ``next_offset``. ``exhausted``: the read has reached the
+    partition's end, as far as the log can tell. The node looks again at least once a second."""
 
     partition: int
     epoch: int

@@ -357,10 +357,7 @@ class Partitions:
             is_hidden = event.next_offset <= partition.left.streams[partition.reads_again].first
             partition.left_hidden = is_hidden and not has_grown
         else:
-            # ``event.exhausted`` is a guess: the read returned few tasks. But a read also stops before a batch that
-            # would exceed its size, which is likely with ``reads_little``. After any other wrong guess, the rest is
-            # read when ``more`` is called, which the node does at least once a second.
-            partition.exhausted = event.exhausted and not (has_grown or partition.reads_little)
+            partition.exhausted = event.exhausted and not has_grown
             partition.next_offset = event.next_offset
         return True
 

@@ -71,6 +71,29 @@ async def test_a_read_ends_early_only_if_its_tasks_enter_lines_one_by_one(
     assert (answer.next_offset, answer.exhausted) == wanted
 
 
+@pytest.mark.parametrize("tasks_max", [1, 12, 512, 2_048, 2_050, 8_192])
+@pytest.mark.parametrize("sizes", [(), (1,), (8, 20, 8, 20), (1, 2_048, 63, 2_048), (2_048,) * 5, (1,) * 600])
+async def test_a_read_that_stops_before_a_large_batch_is_not_taken_for_the_end(
+    tasks_max: int, sizes: tuple[int, ...]
+) -> None:
+    log = MemoryLog(1)
+    fed = asyncio.Queue()
+    for number, size in enumerate(sizes):
+        log.append([TaskBatch(handler="pay", ids=Ids(((1 + 2_048 * number, size),)), bodies=(b"{}",) * size)])
+    reads = SimpleNamespace(read=lambda wanted, answer, _: answer(log.read(*wanted)))
+    reader = LogReader(reads, Mock(), Mock(), {}, lambda _: True, fed.put_nowait, Mock(), Mock())
+
+    offset = 0
+    for _ in range(len(sizes) + 1):
+        reader.perform(m.Read(0, 1, offset, tasks_max))
+        answer = await fed.get()
+        offset = answer.next_offset
+        if answer.exhausted:
+            break
+
+    assert (offset, answer.exhausted) == (sum(sizes), True)
+
+
 async def test_a_message_that_needs_several_turns_waits_for_one_piece_of_bulk_work() -> None:
     turns = BulkTurns(lambda: False, asyncio.create_task)
     done = []
