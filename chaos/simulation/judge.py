@@ -228,10 +228,11 @@ class Judge(RunRecord):
         if not steps or leap_ms <= 0:
             return
         self._most_slack_ms = max(0.0, self._most_slack_ms - leap_ms)  # it must still not pass the true time
-        if len(steps) == len(proposal.commands):  # another command may end a session
-            for number, left_ms in before.items():
-                if self._left_ms.get(number, 0) < left_ms - sum(steps):
-                    self.violated(4, f"a leap of ledger time by {leap_ms} ms shortens the lease {number}")
+        if len(steps) < len(proposal.commands):  # the other commands may end a lease, or begin its time anew
+            before = {at: min(ms, holders[at].timeout_ms) for at, ms in before.items() if at in holders}
+        for number, left_ms in before.items():
+            if self._left_ms.get(number, 0) < left_ms - sum(steps):
+                self.violated(4, f"a leap of ledger time by {leap_ms} ms shortens the lease {number}")
 
     def _time_passed(self, now_ms: int) -> None:
         if now_ms < self._ledger_ms:
