@@ -10,7 +10,7 @@ import os
 import signal
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from oncekeeper.host.pidfds import open_process, signal_process
@@ -111,6 +111,11 @@ def _has_open(pid: int, path: Path) -> bool:
         if not IS_LINUX:
             os.kill(pid, 0)  # tells only that it lives
             return True
-        return any(os.readlink(each.path) == wanted for each in os.scandir(f"/proc/{pid}/fd"))
+        descriptors = os.listdir(f"/proc/{pid}/fd")
     except OSError:
-        return False  # it ended while we looked
+        return False  # it has ended
+    for number in descriptors:
+        with suppress(OSError):  # it has just closed this one
+            if os.readlink(f"/proc/{pid}/fd/{number}") == wanted:
+                return True
+    return False

@@ -53,3 +53,21 @@ def test_a_signal_waits_for_a_holder_that_has_not_written_its_pid_yet(
     finally:
         signal.signal(signal.SIGUSR1, former)
     assert heard == [signal.SIGUSR1]
+
+
+def test_a_holder_is_found_while_it_closes_other_files(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    path = tmp_path / "node.lock"
+    others = [os.open(os.devnull, os.O_RDONLY)]  # it has a lower number than the lock
+    readlink = os.readlink
+
+    def close_and_read(link: str) -> str:
+        if others and "/fd/" in str(link):
+            os.close(others.pop())
+        return readlink(link)
+
+    with hold_lock(path, "a node"):
+        monkeypatch.setattr(os, "readlink", close_and_read)
+        assert live_holder(path) == os.getpid()
+    assert not others
