@@ -6,9 +6,10 @@ import os
 import re
 import time
 from collections.abc import Iterable
-from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
+
+from oncekeeper.chaos.harness.process_trees import children
 
 TICKS_PER_S = os.sysconf("SC_CLK_TCK")
 MB = 1 << 20
@@ -68,19 +69,11 @@ def _kilobytes(name: str, smaps: str) -> int:
     return int(smaps.partition(f"\n{name}:")[2].split()[0])
 
 
-def children(pid: int) -> list[int]:
-    found: list[int] = []
-    for task in Path(f"/proc/{pid}/task").iterdir():
-        found += map(int, (task / "children").read_text().split())
-    return found
-
-
 def family(roots: Iterable[int]) -> list[int]:
     """Returns these pids, and those of all their descendants."""
     found = list(roots)
     for pid in found:
-        with suppress(OSError):  # it, or one of its threads, has just ended
-            found += children(pid)
+        found += children(pid)
     return found
 
 

@@ -10,14 +10,18 @@ from contextlib import suppress
 from pathlib import Path
 
 
+def children(pid: int) -> list[int]:
+    found: list[int] = []
+    with suppress(OSError):  # it has ended
+        for thread in os.listdir(f"/proc/{pid}/task"):
+            with suppress(OSError):  # only this thread has ended
+                found += map(int, Path(f"/proc/{pid}/task/{thread}/children").read_text().split())
+    return found
+
+
 def family(pid: int) -> list[int]:
     """Returns the process and its descendants, parents first."""
-    found = [pid]
-    with suppress(OSError):  # it has ended
-        for children in Path(f"/proc/{pid}/task").glob("*/children"):
-            with suppress(OSError):  # only this thread has ended
-                found += [each for child in children.read_text().split() for each in family(int(child))]
-    return found
+    return [pid, *(each for child in children(pid) for each in family(child))]
 
 
 def signal_all(pids: Iterable[int], number: int) -> None:

@@ -18,6 +18,7 @@ import pytest
 import sqlalchemy as sa
 from aiosmtpd.controller import Controller
 
+from oncekeeper.chaos.harness.process_trees import children
 from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.node.cluster.free_ports import free_ports
 from tests.support.cli_shop import oncekeeper, whole_answer
@@ -136,7 +137,7 @@ def test_each_order_is_charged_and_booked_once_and_has_one_receipt(
     def kill_all_nodes() -> None:
         """Returns when no worker of the killed nodes can go on."""
         nodes = [each["pid"] for each in whole_answer(tmp_path, "nodes")["nodes"]]
-        workers = [pid for node in nodes for pid in children_of(node)]
+        workers = [pid for node in nodes for pid in children(node)]
         for pid in nodes:
             os.kill(pid, signal.SIGKILL)
         eventually("the workers have ended", lambda: not any(map(is_running, workers)))
@@ -199,14 +200,6 @@ def test_each_order_is_charged_and_booked_once_and_has_one_receipt(
         assert set(mailbox.mails) == {
             (f"<receipt-{each}@example.org>", f"Receipt {each}") for each in paid_ids
         }
-
-
-def children_of(pid: int) -> list[int]:
-    return [
-        int(each)
-        for file in Path(f"/proc/{pid}/task").glob("*/children")
-        for each in file.read_text().split()
-    ]
 
 
 @pytest.mark.parametrize(
