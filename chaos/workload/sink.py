@@ -55,13 +55,13 @@ class Sink:
         fd = self._open()
         whole = (os.fstat(fd).st_size // RECORD.size) * RECORD.size
         data = os.pread(fd, whole - self._read_to, self._read_to)
-        self._read_to += len(data)
         for what, padded, fence, _, _ in RECORD.iter_unpack(data):
             name = padded.rstrip(b"\0")
             if what == EFFECT:
                 self._seen.add(name)
             elif what == CLOSED:
                 self._closed[name] = max(fence, self._closed.get(name, 0))
+        self._read_to += len(data)  # last, because TimeIsUp may end a check at any line
 
     # --- a sink that fences ---------------------------------------------------------------------------------
 
