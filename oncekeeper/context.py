@@ -147,6 +147,8 @@ class TaskHost:
         self.stoppers: dict[int, Callable[[], None]] = {}
         """By thread id: the function that stops a task which runs outside of Python. Other threads get a
         TimeIsUp."""
+        self.has_interrupted = False
+        """Whether a thread of this process has got a TimeIsUp."""
 
 
 class _Stopper:

@@ -287,14 +287,14 @@ class AttemptRunner:
         attempt = _attach(task, Holding.NONE)
         results = hosts[-1].results
         if self._holding is Holding.NONE:
-            return self._check(task, arguments, wait)
+            return _trusted(self._check(task, arguments, wait))
         has_returned = not after_error and results.has_returned(task)
         if has_returned and not self._handler.keeps_result_of(task):
             return True
         attempt.holding = Holding.HELD
         attempt.phase = Phase.RUNNING
         try:
-            answer = self._check(task, arguments, wait)
+            answer = _trusted(self._check(task, arguments, wait))
         except Exception as error:
             if not has_returned:
                 raise
@@ -427,6 +427,14 @@ class AttemptRunner:
         if owned.took_effect and not answer:
             raise InDoubt("it raised after its commit, and the check cannot tell whether the effect is whole")
         return bool(answer)
+
+
+def _trusted(answer: bool | None) -> bool | None:
+    """Returns the answer of a check, or raises InDoubt. TimeIsUp ends a thread at any line. That can damage what it
+    shares with a check, such as a cache, or a connection on which the answer to another request is still unread."""
+    if hosts[-1].has_interrupted:
+        raise InDoubt("the check's answer does not count, because a task in its process was interrupted")
+    return answer
 
 
 def _run_step(run: Run, task: CurrentTask, arguments: Any) -> Any:

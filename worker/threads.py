@@ -135,6 +135,8 @@ class HandlerThreads:
             if hosts and (stop := hosts[-1].stoppers.get(thread_id)):
                 stop()
             else:
+                if hosts:
+                    hosts[-1].has_interrupted = True
                 ctypes.pythonapi.PyThreadState_SetAsyncExc(
                     ctypes.c_ulong(thread_id), ctypes.py_object(TimeIsUp)
                 )

@@ -357,8 +357,8 @@ class Suspects:
             case Ended.NOT_STARTED:
                 self._wait(doubt, now_ms + LOOK_MS)
             case _ if part.culprit is Culprit.ANY_TASK and not doubt.is_apart:
-                # The check was lost with a shared process. It may have caused the crash, or may not have run yet.
-                # Run it again in a process of its own.
+                # The check was lost with a shared process, or another task has disturbed it there. It may also have
+                # caused the crash, or may not have run yet. Run it again in a process of its own.
                 doubt.is_apart = True
                 self._wait(doubt, now_ms)
             case _ if is_undecidable(part.error):

@@ -39,6 +39,7 @@ from oncekeeper.worker.frames import (
 from oncekeeper.worker.messages import (
     APART,
     COMPUTING,
+    Culprit,
     Ended,
     Mode,
     Part,
@@ -59,6 +60,16 @@ def _with_overdue(slot: Slot, report: Report) -> Report:
     ran_on = slot.journal.is_overdue(time.clock_gettime_ns(BOOT_CLOCK))
     parts = (
         msgspec.structs.replace(part, ran_on=ran_on and part.ended is Ended.CRASHED) for part in report.parts
+    )
+    return msgspec.structs.replace(report, parts=tuple(parts))
+
+
+def _blaming_process(report: Report) -> Report:
+    """Lets checks that could not tell be asked again in a process of their own. No check is believed in a process
+    in which a thread was interrupted, and that process may work on for long until it can be replaced."""
+    parts = (
+        msgspec.structs.replace(part, culprit=Culprit.ANY_TASK) if part.ended is Ended.UNSURE else part
+        for part in report.parts
     )
     return msgspec.structs.replace(report, parts=tuple(parts))
 
@@ -105,6 +116,8 @@ class ReportReceiver:
                 report = readable(report)
                 wrong = wrong or self._refusal(slot, handed, report)
             report = _with_overdue(slot, report)
+            if slot.ailing and slot.is_shared:
+                report = _blaming_process(report)
             taken = self._take(slot, handed, report)
             if len(taken) < len(report.parts):
                 wrong = wrong or f"work {report.number}: parts overlap or lie outside of it"

@@ -172,6 +172,23 @@ async def test_a_thread_is_interrupted_at_its_time_and_only_its_own_task(tmp_pat
         assert [end.ended for end in await it.ends(neighbours, 3)] == [DONE] * 3
 
 
+async def test_no_check_is_believed_in_a_process_in_which_a_thread_was_interrupted(tmp_path: Path) -> None:
+    async with bench(tmp_path / "work") as it:
+        path = str(tmp_path / "interrupted")
+        bodies = [body(path=path, found=found) for found in (False, True)]
+        checks = it.submit("bad.fails_later", bodies, mode=Mode.CHECK)
+        runs = it.submit("bad.fails_later", bodies, start=3)
+        await eventually_async("all have begun", lambda: len(lines(f"{path}.begun")) == 4)
+        it.submit("bad.tidy", [body(path=path, then="return")], start=5)
+
+        assert [end.ended for end in await it.ends(runs, 2)] == [CRASHED] * 2
+        assert all("was interrupted" in end.error for end in await it.ends(checks, 2))
+        parts = [part for report in it.reports if report.number == checks for part in report.parts]
+        assert {(part.ended, part.culprit) for part in parts} == {(Ended.UNSURE, Culprit.ANY_TASK)}
+        again = it.submit("bad.fails_later", bodies, mode=Mode.CHECK, runs_apart=True)
+        assert [end.ended for end in await it.ends(again, 2)] == [Ended.FALSE, Ended.TRUE]
+
+
 @pytest.mark.nightly
 async def test_a_thread_that_keeps_the_interpreter_does_not_hold_up_others_for_their_whole_time(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -408,6 +408,24 @@ def was_checked(answer: str) -> bool | None:
     return {"yes": True, "no": False}.get(answer)
 
 
+@app.task(kind="io", on_doubt="check", ttr=60)
+def fails_later(path: str, found: bool) -> None:
+    wait_for_lines(path)
+    raise RuntimeError("no answer")
+
+
+@fails_later.check
+def answers_later(path: str, found: bool) -> bool:
+    wait_for_lines(path)
+    return found
+
+
+def wait_for_lines(path: str) -> None:
+    record(f"{path}.begun", "here")
+    while not lines(path):
+        time.sleep(0.005)
+
+
 loops: list[asyncio.AbstractEventLoop] = []
 
 
