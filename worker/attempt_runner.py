@@ -287,14 +287,14 @@ class AttemptRunner:
         attempt = _attach(task, Holding.NONE)
         results = hosts[-1].results
         if self._holding is Holding.NONE:
-            return _trusted(self._check(task, arguments, wait))
+            return _trusted(attempt, self._check(task, arguments, wait))
         has_returned = not after_error and results.has_returned(task)
         if has_returned and not self._handler.keeps_result_of(task):
             return True
         attempt.holding = Holding.HELD
         attempt.phase = Phase.RUNNING
         try:
-            answer = _trusted(self._check(task, arguments, wait))
+            answer = _trusted(attempt, self._check(task, arguments, wait))
         except Exception as error:
             if not has_returned:
                 raise
@@ -429,12 +429,17 @@ class AttemptRunner:
         return bool(answer)
 
 
-def _trusted(answer: bool | None) -> bool | None:
-    """Returns the answer of a check, or raises InDoubt. TimeIsUp ends a thread at any line. That can damage what it
-    shares with a check, such as a cache, or a connection on which the answer to another request is still unread."""
-    if hosts[-1].has_interrupted:
-        raise InDoubt("the check's answer does not count, because a task in its process was interrupted")
-    return answer
+def _trusted(attempt: RunningAttempt, answer: bool | None) -> bool | None:
+    """Returns the answer of a check; None ("cannot tell") if a thread of this process has got TimeIsUp. That ends a
+    thread at any line, and can damage what it shares with the check: a cache, or a connection on which the answer
+    to another request is still unread."""
+    if not hosts[-1].has_interrupted:
+        return answer
+    _log.warning(
+        "its check will be asked again: a task in this process was interrupted, which may mislead it"
+    )
+    attempt.found = False
+    return None
 
 
 def _run_step(run: Run, task: CurrentTask, arguments: Any) -> Any:

@@ -181,8 +181,9 @@ async def test_no_check_is_believed_in_a_process_in_which_a_thread_was_interrupt
         await eventually_async("all have begun", lambda: len(lines(f"{path}.begun")) == 4)
         it.submit("bad.tidy", [body(path=path, then="return")], start=5)
 
-        assert [end.ended for end in await it.ends(runs, 2)] == [CRASHED] * 2
-        assert all("was interrupted" in end.error for end in await it.ends(checks, 2))
+        doubt = "InDoubt: its check cannot tell whether it took effect before RuntimeError: no answer"
+        assert [(end.ended, end.error) for end in await it.ends(runs, 2)] == [(CRASHED, doubt)] * 2
+        await it.ends(checks, 2)
         parts = [part for report in it.reports if report.number == checks for part in report.parts]
         assert {(part.ended, part.culprit) for part in parts} == {(Ended.UNSURE, Culprit.ANY_TASK)}
         again = it.submit("bad.fails_later", bodies, mode=Mode.CHECK, runs_apart=True)
