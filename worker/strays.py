@@ -13,7 +13,6 @@ The node looks for them when the reaper has ended, and again at its next start.
 from __future__ import annotations
 
 import os
-import resource
 import select
 import signal
 import time
@@ -44,6 +43,8 @@ def limit_of(variable: str) -> int:
 def set_limit(soft: int) -> None:
     """Sets the limit on file locks of this process, and so of the programs that it starts from now on."""
     if IS_LINUX:
+        import resource  # not at the top: the fixtures for users' tests import this file, also on Windows
+
         with suppress(OSError, ValueError):  # an administrator has set a hard limit
             resource.setrlimit(_RLIMIT_LOCKS, (soft, resource.RLIM_INFINITY))
 

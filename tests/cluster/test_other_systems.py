@@ -269,8 +269,7 @@ from oncekeeper.worker.work_journal import Journal, read_boot_id
     assert machine.python(imports + read) == f"{evidence}\n"
 
 
-@pytest.mark.nightly  # tests/unit/chaos/test_pytest_plugin.py runs the fixtures on Linux
-@pytest.mark.parametrize("system", [WINDOWS, MACOS])
+@pytest.mark.parametrize("system", [WINDOWS, pytest.param(MACOS, marks=pytest.mark.nightly)])
 def test_the_fixtures_of_the_pytest_plugin_work(tmp_path: Path, system: str) -> None:
     machine = Machine(system, tmp_path)
     (tmp_path / "test_shop.py").write_text(USERS_TEST)
