@@ -148,7 +148,9 @@ class TaskHost:
         """By thread id: the function that stops a task which runs outside of Python. Other threads get a
         TimeIsUp."""
         self.has_interrupted = False
-        """Whether a thread of this process has got a TimeIsUp."""
+        """Whether a thread of this process has got a TimeIsUp. That ends a thread at any line, and can damage what
+        it shares with a check: a cache, or a connection on which the answer to another request is still unread. So
+        from then on, every check in this process counts as one that cannot tell."""
 
 
 class _Stopper:

@@ -4,6 +4,7 @@
 from __future__ import annotations
 
 import inspect
+import logging
 from collections.abc import Callable, Coroutine, Sequence
 from contextlib import AbstractContextManager, suppress
 from contextvars import Token
@@ -42,6 +43,7 @@ MEMORY_BYTES_MAX = 1024 * 1000**3
 ABSENT_AFTER_S = 10
 ABSENT_AFTER_MS_MAX = 3_600_000
 _DAY_MS = 86_400_000
+_log = logging.getLogger("oncekeeper.worker")
 
 
 class Handler:
@@ -396,6 +398,10 @@ class Handler:
             attempt.found = answer is True or isinstance(answer, Found)
             # The function of checks.sql(result=...) is async, too, if it reads by an AsyncEngine.
             result = _finished(answer.result, wait) if isinstance(answer, Found) else None
+        if attempt.host is not None and attempt.host.has_interrupted:
+            _log.warning("its check will be asked again: an interrupted task in this process may mislead it")
+            attempt.found = False
+            return None
         if isinstance(answer, Found):
             attempt.found = Found(result)
             self.keep(task, result)

@@ -287,14 +287,14 @@ class AttemptRunner:
         attempt = _attach(task, Holding.NONE)
         results = hosts[-1].results
         if self._holding is Holding.NONE:
-            return _trusted(attempt, self._check(task, arguments, wait))
+            return self._check(task, arguments, wait)
         has_returned = not after_error and results.has_returned(task)
         if has_returned and not self._handler.keeps_result_of(task):
             return True
         attempt.holding = Holding.HELD
         attempt.phase = Phase.RUNNING
         try:
-            answer = _trusted(attempt, self._check(task, arguments, wait))
+            answer = self._check(task, arguments, wait)
         except Exception as error:
             if not has_returned:
                 raise
@@ -303,7 +303,7 @@ class AttemptRunner:
             attempt.phase = Phase.ENDED
             owned = _take_owned(attempt)
         if has_returned:
-            return True
+            return None if hosts[-1].has_interrupted else True  # another process must find the result
         if answer and owned is not None and not owned.is_empty:
             with suppress(AlreadyExecuted), _storing():
                 owned.store()
@@ -333,6 +333,8 @@ class AttemptRunner:
         finally:
             attempt.phase = Phase.ENDED
             attempt.owned = None
+        if hosts[-1].has_interrupted and self._handler.on_doubt == "check":
+            raise InDoubt("it took effect, but its check must find the result in another process")
 
     def _returned(
         self, task: CurrentTask, attempt: RunningAttempt, value: Any, mark: TaskResult | None
@@ -426,20 +428,9 @@ class AttemptRunner:
             _tell_check_error(error, "it is not known whether the effect is committed")
         if owned.took_effect and not answer:
             raise InDoubt("it raised after its commit, and the check cannot tell whether the effect is whole")
+        if answer is None and hosts[-1].has_interrupted:
+            raise InDoubt("it raised, and its check must look for an earlier commit in another process")
         return bool(answer)
-
-
-def _trusted(attempt: RunningAttempt, answer: bool | None) -> bool | None:
-    """Returns the answer of a check; None ("cannot tell") if a thread of this process has got TimeIsUp. That ends a
-    thread at any line, and can damage what it shares with the check: a cache, or a connection on which the answer
-    to another request is still unread."""
-    if not hosts[-1].has_interrupted:
-        return answer
-    _log.warning(
-        "its check will be asked again: a task in this process was interrupted, which may mislead it"
-    )
-    attempt.found = False
-    return None
 
 
 def _run_step(run: Run, task: CurrentTask, arguments: Any) -> Any:
