@@ -11,9 +11,10 @@ from oncekeeper.chaos.bench.effect_files import LIVE, START
 from oncekeeper.chaos.bench.live.app import app, work, work_with_result
 from oncekeeper.chaos.bench.live.group import APP
 from oncekeeper.chaos.bench.measure import BenchPlan, BenchRow, median
-from oncekeeper.chaos.bench.processes import MB, family, memory_alone
+from oncekeeper.chaos.bench.processes import MB, memory_alone
 from oncekeeper.chaos.harness.aging import Age, AgingLedger
 from oncekeeper.chaos.harness.container_processes import ContainerProcesses
+from oncekeeper.chaos.harness.process_trees import family
 from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.diskless.schema import open_cluster
 from oncekeeper.log.postgresql.address import parse_url
@@ -41,7 +42,7 @@ def container(plan: BenchPlan) -> list[BenchRow]:
         asyncio.run(_age(plan.log, Age(keys, keys // 100)))
         _run_tasks(plan, containers, LATE_TASKS)
         starts_s = [_start_s(plan, containers) for _ in range(plan.rounds)]
-        mb = memory_alone(family([containers.processes[NAME].pid])) / MB
+        mb = memory_alone(family(containers.processes[NAME].pid)) / MB
     what = f"start → first task, with {keys:,} keys of the last month"
     text = f"{median(starts_s):.2f} s; then {mb:.0f} MB"
     return [at_rest, BenchRow(what, text, {"starts_s": starts_s, "memory_mb": mb})]
@@ -63,7 +64,7 @@ def _at_rest(plan: BenchPlan, containers: ContainerProcesses) -> BenchRow:
         ((before, _),) = connection.execute(_USE).fetchall()
         time.sleep(seconds)
         ((after, connections),) = connection.execute(_USE).fetchall()
-    mb = memory_alone(family([containers.processes[NAME].pid])) / MB
+    mb = memory_alone(family(containers.processes[NAME].pid)) / MB
     per_s = (after - before) / seconds
     return BenchRow(
         "one container at rest, with its worker",

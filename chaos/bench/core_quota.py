@@ -14,7 +14,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from os import close
 
-from oncekeeper.chaos.bench.processes import family
+from oncekeeper.chaos.harness.process_trees import family
 from oncekeeper.host.pidfds import open_process, signal_process
 
 PERIOD_S = 0.1  # as in Linux's cgroups
@@ -50,7 +50,7 @@ class CoreQuota:
                 close(handle)
 
     def _find_processes(self) -> None:
-        for pid in family([self._node_pid]) - self._handles.keys():
+        for pid in family(self._node_pid) - self._handles.keys():
             with suppress(ProcessLookupError):
                 self._handles[pid] = open_process(pid)
 

@@ -69,14 +69,6 @@ def _kilobytes(name: str, smaps: str) -> int:
     return int(smaps.partition(f"\n{name}:")[2].split()[0])
 
 
-def family(roots: Iterable[int]) -> list[int]:
-    """Returns these pids, and those of all their descendants."""
-    found = list(roots)
-    for pid in found:
-        found += children(pid)
-    return found
-
-
 def kinds(node_pids: Iterable[int]) -> dict[str, list[int]]:
     """Returns the pids of the nodes, and of their workers with the reapers."""
     found: dict[str, list[int]] = {"nodes": [], "workers": []}

@@ -19,9 +19,12 @@ def children(pid: int) -> list[int]:
     return found
 
 
-def family(pid: int) -> list[int]:
-    """Returns the process and its descendants, parents first."""
-    return [pid, *(each for child in children(pid) for each in family(child))]
+def family(*roots: int) -> list[int]:
+    """Returns these processes and their descendants, parents first."""
+    found = list(roots)
+    for pid in found:
+        found += children(pid)
+    return found
 
 
 def signal_all(pids: Iterable[int], number: int) -> None:

@@ -26,7 +26,8 @@ import psycopg
 from servers import POSTGRES, running_server
 
 from oncekeeper import Client
-from oncekeeper.chaos.bench.processes import family, memory_alone
+from oncekeeper.chaos.bench.processes import memory_alone
+from oncekeeper.chaos.harness.process_trees import family
 
 HERE = Path(__file__).resolve().parent
 COMMAND = str(Path(sys.executable).with_name("oncekeeper"))
@@ -96,7 +97,7 @@ def sleep(url: str, place: Path, count: int) -> None:
                 while client.request("GET", "/v1/status")["tasks"]["delayed"] < numbers.stop:
                     time.sleep(0.5)
                 print(
-                    f"{numbers.stop:>9,} runs: {memory_alone(family([int(env['PID'])])) / 1e6:,.0f} MB",
+                    f"{numbers.stop:>9,} runs: {memory_alone(family(int(env['PID']))) / 1e6:,.0f} MB",
                     flush=True,
                 )
 

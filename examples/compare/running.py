@@ -19,7 +19,7 @@ from servers import POSTGRES, REDIS, Server, running_server
 from tasks import RECORD
 
 from oncekeeper.chaos.bench.live.traffic import LiveTraffic
-from oncekeeper.chaos.bench.processes import family
+from oncekeeper.chaos.harness.process_trees import family
 
 HERE = Path(__file__).resolve().parent
 OURS = "oncekeeper"
@@ -146,7 +146,7 @@ class Run:
     def kill_process(self, pid: int) -> None:
         """Kills one process that runs tasks, if it is still one of this system's."""
         vars(self).pop("_node_pids", None)
-        if pid in family([each for each in self._living_pids() if each]):
+        if pid in family(*filter(None, self._living_pids())):
             with suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
 

@@ -28,7 +28,8 @@ from oncekeeper.chaos.bench.counting import Inexact
 from oncekeeper.chaos.bench.effect_files import START
 from oncekeeper.chaos.bench.live.cases import LiveCase
 from oncekeeper.chaos.bench.measure import percentile
-from oncekeeper.chaos.bench.processes import MB, cpu_s, family, machine_cpu_s, machine_written, memory
+from oncekeeper.chaos.bench.processes import MB, cpu_s, machine_cpu_s, machine_written, memory
+from oncekeeper.chaos.harness.process_trees import family
 from oncekeeper.cli.output import CliError
 
 PRODUCER = Path(__file__).with_name("producer.py")
@@ -69,7 +70,7 @@ class LiveTraffic:
         """Returns the memory of all processes of the system, after it has run one task."""
         self.run(LiveCase("one task", programs=1), 0)
         self.wait_until_calm()
-        pids = family(self._roots())
+        pids = family(*self._roots())
         return {"memory_mb": round(sum(memory(pid).pss for pid in pids) / MB, 1), "processes": len(pids)}
 
     def wait_until_calm(self) -> None:
@@ -135,7 +136,7 @@ class LiveTraffic:
 
     def _cpu_s(self) -> float:
         total = 0.0
-        for pid in family(self._roots()):
+        for pid in family(*self._roots()):
             with suppress(OSError):  # it has just ended
                 total += cpu_s(pid)
         return total

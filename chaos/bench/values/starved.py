@@ -14,9 +14,10 @@ from oncekeeper.chaos.bench.core_quota import throttled
 from oncekeeper.chaos.bench.counting import check_not_twice, effects
 from oncekeeper.chaos.bench.measure import BenchPlan, BenchRow
 from oncekeeper.chaos.bench.nodes import BenchNodes, running_nodes
-from oncekeeper.chaos.bench.processes import cpu_s, family
+from oncekeeper.chaos.bench.processes import cpu_s
 from oncekeeper.chaos.bench.values import app as values_app
 from oncekeeper.chaos.bench.values.backlog import READ_S_MAX
+from oncekeeper.chaos.harness.process_trees import family
 from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.node.cluster.directory import ClusterDirectory
 
@@ -50,7 +51,7 @@ def starved(plan: BenchPlan, cluster: ClusterDirectory, report: Callable[[str], 
 
 def _rate(what: str, nodes: BenchNodes, seconds: float) -> BenchRow:
     def used_s() -> dict[int, float]:
-        return {pid: cpu_s(pid) for pid in family(nodes.living_pids())}
+        return {pid: cpu_s(pid) for pid in family(*nodes.living_pids())}
 
     first = effects()
     before = used_s()

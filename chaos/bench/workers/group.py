@@ -17,7 +17,7 @@ from oncekeeper.chaos.bench.latency import WAIT_S_MAX, start_times
 from oncekeeper.chaos.bench.measure import BenchPlan, BenchRow, median, rounded, spread
 from oncekeeper.chaos.bench.nodes import APP as NODES_APP
 from oncekeeper.chaos.bench.nodes import READY_S_MAX, BenchNodes, running_nodes
-from oncekeeper.chaos.bench.processes import MB, ProcessMemory, family, memory, memory_alone
+from oncekeeper.chaos.bench.processes import MB, ProcessMemory, memory, memory_alone
 from oncekeeper.chaos.bench.throughput import Throughput
 from oncekeeper.chaos.bench.workers import stand_ins
 from oncekeeper.chaos.bench.workers.app import app, remote_no_op, remote_start
@@ -28,6 +28,7 @@ from oncekeeper.chaos.bench.workers.load import (
     starting,
     waiting_tasks,
 )
+from oncekeeper.chaos.harness.process_trees import family
 from oncekeeper.chaos.harness.waiting import NotInTime, eventually
 from oncekeeper.chaos.harness.worker_processes import WorkerProcesses, worker_environment
 from oncekeeper.cli.output import CliError
@@ -85,7 +86,7 @@ def _one_worker(plan: BenchPlan, workers: WorkerProcesses) -> Iterator[BenchRow]
         f"{median(took_s):.2f} s, at most {max(took_s):.2f} s",
         {"s": rounded(took_s)},
     )
-    pids = family(process.pid for process in workers.processes.values())
+    pids = family(*(process.pid for process in workers.processes.values()))
     used = sum(map(memory, pids), ProcessMemory(0, 0))
     alone_mb = memory_alone(pids) / MB
     yield BenchRow(
