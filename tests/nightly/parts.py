@@ -76,7 +76,9 @@ def of_tests(files: list[str]) -> dict[str, str]:
     parts = {}
     for group in groups:
         limit = " --timeout=0" if group[0].startswith(ONLY_COMPUTE) else ""
-        parts[group[0].removesuffix(".py")] = f"{PYTEST} -m '{NIGHTLY}'{limit} {' '.join(group)}"
+        name = group[0].removesuffix(".py")
+        report = f'--junitxml="$NIGHTLY/{name}.xml"'  # it has the time of each test
+        parts[name] = f"{PYTEST} {report} -m '{NIGHTLY}'{limit} {' '.join(group)}"
     return parts
 
 
