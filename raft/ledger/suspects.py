@@ -16,10 +16,10 @@ So no task runs again merely because of a timeout.
     suspect --testimony: finished--> executed        suspect --resolution: executed-->     executed
             --testimony: never started--> waiting            --resolution: not executed--> waiting (next attempt)
             --testimony: failed--> waiting (next)            --resolution: held-->         suspect, for a person
-            --testimony: started, unknown--> suspect
+            --testimony: started, unknown, ran on--> suspect
 
 Only the holder can testify (a remote worker through a node), in the incarnation that had the claim or a later one.
-Each incarnation can testify once about a suspect; a different testimony later is refused. If the holder settles its
+Each incarnation can testify once about a suspect; its later testimonies change nothing. If the holder settles its
 claim (reports the attempt's result in the usual way) when it is a suspect already, that counts as the testimony of
 the claim's incarnation.
 
@@ -69,8 +69,8 @@ from oncekeeper.raft.ledger.records import Session, WorkerLease
 from oncekeeper.raft.ledger.state import LedgerState, TaskValue, put
 
 _OPEN = (Fact.STARTED, Fact.UNKNOWN, Fact.RAN_ON)
-"""The facts that leave a task in doubt. RAN_ON: it started, and still ran after its deadline, because its machine
-was frozen."""
+"""The facts that leave a task in doubt. RAN_ON: it started, and still ran after the end of its grace, when its
+holder should have killed it, because its machine was frozen. That has nothing to do with the task's time limit."""
 
 
 class HolderReport(NamedTuple):
@@ -173,7 +173,7 @@ def take_report(
 
     Returns False if the testimony is refused because it contradicts an earlier one."""
     if incarnation in suspect.testified:
-        # This incarnation has said "started" or "unknown" before. It may repeat that, but not say anything else.
+        # This incarnation has told a fact of ``_OPEN`` before. Any of those is accepted again, and changes nothing.
         return report.fact in _OPEN
     if report.fact is Fact.NEVER_STARTED and suspect.testified:
         # An earlier testimony says that the task was started, or may have been. If a later incarnation finds no

@@ -93,10 +93,10 @@ programs that know only version 2 would count other majorities (raft/messages.py
 7  Failed tasks do not count for the ledger's size limit (``FAILED_APART_SINCE``).
    The nodes choose for how long idempotency keys are remembered (raft/ledger/key_keeping.py).
    A running task outlasts a pause of its node or remote worker (raft/ledger/absences.py).
-   A schedule fires only if the leader knows its last time (raft/ledger/schedules.py).
+   A schedule fires only if the leader knows the due time that was decided last (raft/ledger/schedules.py).
    If a customer's tasks take turns, only the one with the first permit may run (``IN_TURNS_SINCE``).
-   With ``unique``, no new task is merged into one that was cancelled while it ran, or whose handler has submitted
-   the new one.
+   The option ``unique`` *merges* a new task into an earlier one of the same customer or the like, so that only one
+   runs. No task is merged into one that was cancelled while it ran, or whose handler has submitted the new one.
    A permit can get new limits after a deploy (raft/ledger/values.py).
    A late retry does not undo a later cancel (``SEEN_ENDS_SINCE``).
    A request to run tasks can name others that must be executed first (``AFTER_SINCE``).
@@ -110,12 +110,15 @@ programs that know only version 2 would count other majorities (raft/messages.py
    The ledger knows which of the application's versions is the newer (raft/ledger/code_versions.py).
    Schedules follow a wall clock that has jumped (raft/ledger/leaps.py).
    An id is bound to the arguments and options of its first submit (dedup/first_submits.py).
-   The ledger's clock catches up after a time in which no diskless node ran (raft/ledger/standstills.py).
-   The ledger remembers a task's first lost attempt, so ``on_dead`` is told once (raft/ledger/lost_fences.py).
+   If the nodes have no disks, and keep the ledger in a database, its clock catches up after a time in which none of
+   them ran (raft/ledger/standstills.py).
+   The ledger remembers a task's first lost attempt, so that ``on_dead``, the application's hook for dead letters,
+   is told once (raft/ledger/lost_fences.py).
    A remote worker may name more queues (``MANY_QUEUES_SINCE``).
-   Tasks that one entry has granted count for a rate as long as the one that may start last
-   (``LONGEST_START_SINCE``).
-   A cancel can let the present attempt end, and a workflow's retry can reopen the closed letter of its step."""
+   Under a limit of starts per period (a *rate*), a task counts for longer the later it may start. All that one
+   entry of Raft's log has granted count as long as the one that may start last (``LONGEST_START_SINCE``).
+   A cancel can let the present attempt end.
+   A workflow closes the dead letter of a failed *step* (one of its tasks), and its retry can reopen that letter."""
 
 NEW_COMMANDS: Final[Mapping[type, int]] = {
     StartIds: 2,
@@ -195,7 +198,9 @@ def raise_version(state: LedgerState, command: RaiseVersion) -> Done:
         raise NewerLedger(command.version, state.speaks)
     state.version = command.version
     if command.version == FIRSTS_SINCE:
-        # The tasks that have run so far were not bound to their first submit. Note up to where that holds.
+        # Tasks that were claimed so far have no checksum of their first submit, so the lack of one proves nothing
+        # about them. Note the boundary as the index in Raft's log, by which claims are numbered. Note it also by
+        # the wall clock, for executed tasks, whose claims the ledger does not keep.
         state.firsts.note_unknown(state.index, state.wall_ms)
     changed = NEW_SETTINGS.get(command.version)
     if changed:

@@ -36,7 +36,8 @@ from oncekeeper.raft.ledger.commands import Outcome
 _WAITING = {Outcome.HELD: SliceState.HELD, None: SliceState.ELSEWHERE}
 """The state of a piece that waits, by the ``why`` of ``Partitions.wait``. For other reasons it is TIMED."""
 READ_AGAIN_MIN = 256
-"""A second read asks for at least this many tasks, because most of them may belong to other streams."""
+"""A second read asks for at least this many tasks, because most of them may belong to other streams. The free room
+and ``read_max`` can still make it smaller."""
 
 
 @dataclass(slots=True)
@@ -95,8 +96,10 @@ class Partitions:
         self._paused: frozenset[str] = frozenset()
         """The queues that are paused now, or that no live node serves."""
         self.costs = Costs()
-        """Flags and sizes in which the kinds of log differ. Only other parts of the coordinator read them: to learn
-        how large a body may be, whether the store needs a copy of each task, and whether an id may come twice."""
+        """How the kinds of log differ; until ``describe``, the values of a log in a database. Only other parts of
+        the coordinator read it. ``sure_body_bytes``: a size of arguments that every queue takes; some take more.
+        ``store_has_copies``: a waiting task's row has its whole message, because the partition may lose it, as on
+        Kafka. ``stores_every_submit``: the log also stores the later submits of an id."""
 
     def describe(self, queues: Mapping[int, str], costs: Costs) -> None:
         """Notes the queue of each partition and the log's ``costs``. Both come with each new assignment of

@@ -12,7 +12,8 @@ The *log* has the submitted tasks in partitions, and a task's *body* is its argu
 waiting tasks beside the log. A partition's *position* is the offset at which its next owner would begin to read.
 The *ledger* (the cluster's replicated record of tasks) grants the *claim* to run a task, and to *settle* is to tell
 it how the attempt has ended. A task's id is a number (a *range id*), or the hash of its idempotency key (a *keyed
-id*).
+id*). A *value* is what a handler's option ``per`` names, such as one customer. Before its claim, such a task needs
+a *permit*: the ledger's permission to run under the order or limits of its value.
 """
 
 from __future__ import annotations
@@ -53,14 +54,22 @@ class SliceState(Enum):
     SETTLING = "is telling the ledger how it ended"
     TIMED = "keeps it until its time has come"
     HELD = "has read it, and waits until the node that claimed it has settled it"
+    """A remote worker may have the claim, too, or this node for another copy of the task. Also the short wait after
+    the ledger has refused a request for claims as a whole."""
     ELSEWHERE = "does not run such tasks, and waits for a node that does"
     BLOCKED = "waits until the tasks before it were executed"
+    """Those are the tasks of ``batch.after``. Also while it waits to be cancelled, because one of them failed."""
     WALKING = "is looking up the tasks of the flow before it, in the log and the outbox"
+    """It waits for a *flow*: a task with all that it has submitted, to any depth. The node looks for one of these
+    that has not ended. The *outbox* is a table in the user's database, with submits that the log lacks so far."""
     IN_LINE = "keeps it in the line of its value"
     FORWARDING = "is moving it to a node that serves its queue"
     IN_DOUBT = "is looking for evidence whether it took effect"
     STORING = "is writing it to the store of delayed tasks, or looks for it there"
+    """Also while the log is searched for the first submit of its id, to compare their arguments."""
     PARKING = "is parking it in the log's store"
+    """Its message is saved for a person, as a dead letter or a task in doubt. Parked tasks are kept outside of the
+    partitions, and apart from the store of waiting tasks."""
     CONFIRMING = "is asking whether its replica of the ledger is up to date about it"
     PASSED = "is done with it"
 
@@ -70,7 +79,7 @@ _LEFT: Final = frozenset({_S.ELSEWHERE, _S.FORWARDING})  # the tasks are left to
 _LINKED: Final = frozenset({_S.BLOCKED, _S.WALKING, _S.CONFIRMING, _S.IN_LINE})
 """The tasks wait for other tasks, or the node finds out whether they must."""
 MOVES: Final[Mapping[SliceState, frozenset[SliceState]]] = {
-    # To itself: a task that seemed to be in doubt is sorted anew, once our replica of the ledger is up to date.
+    # To itself: sorting may begin anew, as for a task that seemed to be in doubt before our replica caught up.
     _S.SORTING: _LEFT
     | _LINKED
     | {_S.SORTING, _S.READY, _S.TIMED, _S.HELD, _S.IN_DOUBT, _S.STORING, _S.PARKING, _S.PASSED},
@@ -109,10 +118,11 @@ class Seat(NamedTuple):
     (node/coordinator/scheduling/fleet.py)."""
 
     lease: int
-    """With ``name``: the worker's lease in the ledger, and its name."""
+    """The number of the worker's *lease*, its registration in the ledger, under which it holds its claims."""
     name: str
     lane: str
-    """The worker's pool in which the tasks run."""
+    """The name of the worker's *pool* (its threads or processes for one kind of handler) in which the tasks run,
+    such as "io" or "cpu". Never empty."""
     parts: int
     """How much of a *slot*, the room for one running task, each task takes, in 40ths. Short tasks take less than a
     whole one, so that several can queue for it."""
@@ -128,7 +138,7 @@ class TaskSlice(msgspec.Struct, eq=False):
 
     checks_moves: ClassVar[bool] = False
     """Whether ``enter`` raises WrongMove. Tests and simulations set this. A running node does not stop because of a
-    wrong state, which is only shown to people: the ledger decides what may run."""
+    wrong state, which cannot make a task run twice: the ledger decides what may run."""
 
     partition: int
     epoch: int
@@ -143,17 +153,19 @@ class TaskSlice(msgspec.Struct, eq=False):
     """Since when the tasks could run (wall clock): when they were stored or due, or when the tasks that they waited
     for ended. 0: unknown."""
     weight: int = 0
-    """The bytes of the whole batch, because the piece keeps all of it in memory. 0 if its tasks are small: those
-    are bounded by their number."""
+    """The bytes of all bodies of the batch, because the piece keeps them all in memory. 0 if they have at most
+    1 KiB on average: such tasks are bounded by their number."""
     sort_key: tuple[int, int] | None = None
-    """Orders the tasks that wait for a claim, the lowest first: a time that is earlier for urgent tasks, and a
-    number that breaks ties (scheduling/urgency.py). The piece keeps it until it has run. None: it gets a new one
-    when it next waits for a claim."""
+    """Orders the tasks that wait for a claim, the lowest first: since when they are ready (ms, monotonic clock),
+    and a number that breaks ties. Each level of urgency subtracts more from the time than any wait can make up for.
+    The level comes from the priority, then the queue's rank, then whether it goes ahead, as after a delay
+    (scheduling/urgency.py). The piece keeps its key until it has run. None: it gets one when it next waits for a
+    claim."""
     is_sure: bool = False
-    """Whether the node may believe that the tasks, or those that they wait for, are dead or cancelled, and that
-    their permit under ``per`` is the present one. A lagging replica of the ledger may show either although somebody
-    has retried them since. So this is True only once our replica was confirmed to be up to date. It is reset
-    whenever the node decides anew where the piece waits."""
+    """Whether our replica of the ledger was confirmed to be up to date for these tasks. A lagging one may show
+    them, or those that they wait for, as dead or cancelled although somebody has retried them. It may also show a
+    permit that a cancel has taken away, with which the retried task would overtake others of its value. The node
+    believes these things only if this is True. ``Intake.sort`` resets it, as after each wait for a time."""
     is_apart: bool = False
     """Whether each task needs a process of its own, because it may have killed a shared one. It is set before the
     piece waits for a claim."""
@@ -163,12 +175,14 @@ class TaskSlice(msgspec.Struct, eq=False):
     """A cache of ``ids``."""
     is_chained: bool = False
     """Whether the tasks wait (``batch.after``) for exactly the batch that stands before them in their partition.
-    Then this node will probably run those, too, and need not hear quickly of what ends elsewhere. A part of the
-    piece has False."""
+    Then this node will probably run those, too, and need not hear quickly of what ends elsewhere. It is set only if
+    one read brought both, and not for a flow. Such tasks are never joined, and a smaller part has False."""
     _fingerprints: Sequence[bytes] = ()
     """A cache of ``fingerprints``."""
     may_be_repeat: bool = False
-    """Whether the log has an earlier copy of the tasks. Then this one may have been submitted after their claim."""
+    """Whether the node has found an earlier submit of the same ids. That one may have been claimed before this one
+    was submitted. So if the tasks are in doubt, this submit time is not used to tell the handler's check how far
+    back it must look for the effect."""
 
     def enter(self, state: SliceState) -> None:
         if self.checks_moves and state not in MOVES[self.state]:
