@@ -9,6 +9,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from pathlib import Path
 
+from oncekeeper.chaos.harness import process_trees
 from oncekeeper.chaos.harness.process_trees import children
 
 TICKS_PER_S = os.sysconf("SC_CLK_TCK")
@@ -67,6 +68,11 @@ def memory_alone(pids: Iterable[int]) -> int:
 
 def _kilobytes(name: str, smaps: str) -> int:
     return int(smaps.partition(f"\n{name}:")[2].split()[0])
+
+
+def family(roots: Iterable[int]) -> list[int]:
+    """The same as in ``process_trees``. Copies of examples/compare from earlier releases import it from here."""
+    return process_trees.family(*roots)
 
 
 def kinds(node_pids: Iterable[int]) -> dict[str, list[int]]:
