@@ -150,7 +150,7 @@ class TaskHost:
         self.has_interrupted = False
         """Whether a thread of this process has got a TimeIsUp. That ends a thread at any line, and can damage what
         it shares with a check: a cache, or a connection on which the answer to another request is still unread. So
-        from then on, every check in this process counts as one that cannot tell."""
+        from then on, no answer of a check counts in this process, and another process asks again."""
 
 
 class _Stopper:

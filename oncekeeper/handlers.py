@@ -4,7 +4,6 @@
 from __future__ import annotations
 
 import inspect
-import logging
 from collections.abc import Callable, Coroutine, Sequence
 from contextlib import AbstractContextManager, suppress
 from contextvars import Token
@@ -30,6 +29,7 @@ from oncekeeper.errors import (
     UnencodableResult,
 )
 from oncekeeper.message.envelope import BODY_BYTES_MAX, PRIORITY_MAX, TTR_MS_MAX
+from oncekeeper.raised.asking import distrust_if_interrupted
 from oncekeeper.raised.error_rule import ErrorRule, Exceptions
 from oncekeeper.schedules import Every, check, check_overlap
 from oncekeeper.text.hints import either
@@ -43,7 +43,6 @@ MEMORY_BYTES_MAX = 1024 * 1000**3
 ABSENT_AFTER_S = 10
 ABSENT_AFTER_MS_MAX = 3_600_000
 _DAY_MS = 86_400_000
-_log = logging.getLogger("oncekeeper.worker")
 
 
 class Handler:
@@ -380,28 +379,24 @@ class Handler:
         arguments: Arguments,
         wait: Callable[[Coroutine[Any, Any, Any]], Any] | None = None,
     ) -> bool | None:
-        """Asks the check whether the task took effect; None if it cannot tell. May block, so do not call it on an
-        event loop.
+        """Asks the check whether the task took effect; None if it cannot tell. Raises AskElsewhere if no answer
+        counts in this process. May block, so do not call it on an event loop.
 
         ``wait`` runs the coroutine of an async check to its end. Without it, a new event loop does that.
         """
-        with Running(task, None):
-            if self.strategy is not None:
-                answer: object = self.strategy.took_effect(task, self.signature.by_name(arguments))
-            elif self.check_function is not None:
-                args, kwargs = self._check.call(arguments)
-                answer = self.check_function(*args, **kwargs)
-            else:
-                return None
-            answer = _finished(answer, wait)
-            attempt = context.attempt_of(task)
-            attempt.found = answer is True or isinstance(answer, Found)
-            # The function of checks.sql(result=...) is async, too, if it reads by an AsyncEngine.
-            result = _finished(answer.result, wait) if isinstance(answer, Found) else None
-        if attempt.host is not None and attempt.host.has_interrupted:
-            _log.warning("its check will be asked again: an interrupted task in this process may mislead it")
-            attempt.found = False
+        if self.strategy is None and self.check_function is None:
             return None
+        attempt = context.attempt_of(task)
+        try:
+            with Running(task, None):
+                answer = _finished(self._call_check(task, arguments), wait)
+                attempt.found = answer is True or isinstance(answer, Found)
+                # The function of checks.sql(result=...) is async, too, if it reads by an AsyncEngine.
+                result = _finished(answer.result, wait) if isinstance(answer, Found) else None
+        except Exception:
+            distrust_if_interrupted(attempt)
+            raise
+        distrust_if_interrupted(attempt)
         if isinstance(answer, Found):
             attempt.found = Found(result)
             self.keep(task, result)
@@ -409,6 +404,13 @@ class Handler:
         if answer is not None and not isinstance(answer, bool):
             raise TypeError(f"{self.name}: the check must answer True, False or None, not {answer!r}")
         return answer
+
+    def _call_check(self, task: CurrentTask, arguments: Arguments) -> object:
+        if self.strategy is not None:
+            return self.strategy.took_effect(task, self.signature.by_name(arguments))
+        assert self.check_function is not None
+        args, kwargs = self._check.call(arguments)
+        return self.check_function(*args, **kwargs)
 
     @cached_property
     def keeps_for_runs(self) -> bool:

@@ -47,6 +47,7 @@ from oncekeeper.handlers import Handler
 from oncekeeper.host.systems import at_fork
 from oncekeeper.log.port import TaskResult
 from oncekeeper.message.rows import encode_batch
+from oncekeeper.raised.asking import AskElsewhere
 from oncekeeper.raised.reading import one_line
 from oncekeeper.retries import Retry
 from oncekeeper.runs.item_sender import StepItems
@@ -293,17 +294,14 @@ class AttemptRunner:
             return True
         attempt.holding = Holding.HELD
         attempt.phase = Phase.RUNNING
+        ask = partial(self._check, task, arguments, wait)
         try:
-            answer = self._check(task, arguments, wait)
-        except Exception as error:
-            if not has_returned:
-                raise
-            _tell_check_error(error, _RESULT_LOST)
+            answer = _answer_or_none(ask, _RESULT_LOST) if has_returned else ask()
         finally:
             attempt.phase = Phase.ENDED
             owned = _take_owned(attempt)
         if has_returned:
-            return None if hosts[-1].has_interrupted else True  # another process must find the result
+            return True
         if answer and owned is not None and not owned.is_empty:
             with suppress(AlreadyExecuted), _storing():
                 owned.store()
@@ -327,14 +325,12 @@ class AttemptRunner:
         attempt = _attach(task, Holding.NONE if self._holding is Holding.NONE else Holding.HELD)
         attempt.phase = Phase.RUNNING
         try:
-            ask()
-        except Exception as error:  # noqa: BLE001 - the task is executed; the tasks after it learn of the loss
-            _tell_check_error(error, _RESULT_LOST)
+            _answer_or_none(
+                ask, _RESULT_LOST
+            )  # the task is executed anyway, and those after it learn of a loss
         finally:
             attempt.phase = Phase.ENDED
             attempt.owned = None
-        if hosts[-1].has_interrupted and self._handler.on_doubt == "check":
-            raise InDoubt("it took effect, but its check must find the result in another process")
 
     def _returned(
         self, task: CurrentTask, attempt: RunningAttempt, value: Any, mark: TaskResult | None
@@ -421,15 +417,9 @@ class AttemptRunner:
         """Asks ``checks.sql`` whether this attempt or an earlier one has committed the effect."""
         if not owned.took_effect and task.attempt == 1:
             return False
-        answer = None
-        try:
-            answer = ask()
-        except Exception as error:  # noqa: BLE001 - also from the function given to checks.sql(result=...)
-            _tell_check_error(error, "it is not known whether the effect is committed")
+        answer = _answer_or_none(ask, "it is not known whether the effect is committed")
         if owned.took_effect and not answer:
             raise InDoubt("it raised after its commit, and the check cannot tell whether the effect is whole")
-        if answer is None and hosts[-1].has_interrupted:
-            raise InDoubt("it raised, and its check must look for an earlier commit in another process")
         return bool(answer)
 
 
@@ -518,8 +508,15 @@ def _storing() -> Iterator[None]:
         raise InDoubt(f"it ended, but what it submitted could not be stored: {one_line(error)}") from error
 
 
-def _tell_check_error(error: Exception, outcome: str) -> None:
-    _log.warning("its check raised, so %s: %s", outcome, one_line(error), exc_info=error)
+def _answer_or_none(ask: Callable[[], bool | None], outcome: str) -> bool | None:
+    """Calls the check. If it raises, this logs the error with its ``outcome``. Only AskElsewhere passes."""
+    try:
+        return ask()
+    except AskElsewhere:
+        raise
+    except Exception as error:  # noqa: BLE001 - also from the function given to checks.sql(result=...)
+        _log.warning("its check raised, so %s: %s", outcome, one_line(error), exc_info=error)
+        return None
 
 
 def _tell_dropped(error: BaseException, tasks: str, handler: Handler) -> None:

@@ -8,13 +8,27 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from typing import TypeVar
 
-from oncekeeper.context import CurrentTask, attempt_of, enter
+from oncekeeper.context import CurrentTask, RunningAttempt, attempt_of, enter
 from oncekeeper.errors import InDoubt
 from oncekeeper.raised.reading import one_line
 
 T = TypeVar("T")
 
 _log = logging.getLogger("oncekeeper.worker")
+
+
+class AskElsewhere(InDoubt):
+    """Takes the place of a check's answer, or of its error, in a process in which neither can be trusted."""
+
+
+def distrust_if_interrupted(attempt: RunningAttempt) -> None:
+    """Call it when a check has ended, and before its answer is used. Raises AskElsewhere if a thread of this
+    process was interrupted, because that may have damaged what the check relies on."""
+    if attempt.host is not None and attempt.host.has_interrupted:
+        attempt.found = False
+        raise AskElsewhere(
+            "its check is asked again in another process, because an interrupted task in this one may mislead it"
+        )
 
 
 def ask_apart(task: CurrentTask, ask: Callable[[], T]) -> Future[T | None]:

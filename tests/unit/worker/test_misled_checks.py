@@ -15,14 +15,14 @@ from oncekeeper.chaos.testing.memory_client import InMemoryClient
 from oncekeeper.worker.attempt_runner import hosts
 
 
-@pytest.fixture
-def look_up(monkeypatch):
-    """Returns a function whose first call is in an interrupted process, and wrong. The later ones return 7."""
-    wrong = [13]
+@pytest.fixture(params=[lambda: 13, lambda: 1 / 0], ids=["a wrong answer", "an error"])
+def look_up(request, monkeypatch):
+    """Returns a function whose first call is in an interrupted process, and goes wrong. The later ones return 7."""
+    wrong = [request.param]
 
     def number():
         monkeypatch.setattr(hosts[-1], "has_interrupted", bool(wrong))
-        return wrong.pop() if wrong else 7
+        return wrong.pop()() if wrong else 7
 
     return number
 
