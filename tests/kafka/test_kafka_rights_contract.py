@@ -8,11 +8,18 @@ import pytest
 
 from oncekeeper.log.kafka.log import open_kafka
 from oncekeeper.log.port import TaskLog
+from tests.support.kafka_broker import tested_version
 from tests.support.kafka_rights import LOGIN, Account
 from tests.support.log_suite import *  # noqa: F403
 from tests.support.log_suite import RealClock
 
 pytestmark = pytest.mark.nightly
+
+
+def is_for_search(_test, **_) -> bool:
+    """`make nightly` runs this file only on the oldest Kafka. On the newest, test_kafka_contract.py runs the
+    suite, and test_kafka_rights.py tests the rights."""
+    return not tested_version()
 
 
 @pytest.fixture
