@@ -34,6 +34,8 @@ TOOLS = {
     "kafka-consumer-groups.sh": "consumer.group.ConsumerGroupCommand",
 }
 """Kafka's scripts are not in its jars. Each only starts this class."""
+GO_BUILD = "CGO_ENABLED=0 GOGC=400 go build -gcflags='all=-N -l -dwarf=false' -ldflags='-s -w'"
+"""It has the options of tools/get.sh, so Go finds its standard library compiled. It does not optimize the rest."""
 LOSE_FIRST_OF_TWO = """
 import json
 from confluent_kafka import Producer, TopicPartition
@@ -96,7 +98,7 @@ def test_the_console_producer_and_java_submit_tasks(running: Terminal) -> None:
 def test_go_submits_a_task(running: Terminal) -> None:
     (source := running.folder / "go").mkdir()
     (source / "main.go").write_text(listing(PAGE, SUBMITTING, 2))
-    subprocess.run("go mod init submit && go mod tidy && go build", shell=True, cwd=source, check=True)
+    subprocess.run(f"go mod init submit && go mod tidy && {GO_BUILD}", shell=True, cwd=source, check=True)
     for _ in range(2):
         assert "stored in partition" in running.run("go/submit")
     running.expected.append("dan")
