@@ -15,7 +15,7 @@ FAILED_BEFORE = ROOT / "tests" / "nightly" / "failed_before.txt"
 PYTEST = "python -m pytest -q -o tmp_path_retention_policy=failed -o tmp_path_retention_count=100"
 """By default pytest keeps the folders of its last three runs, so the next parts would delete a failure's logs."""
 NIGHTLY = "nightly and not search"
-FILES_ON_ONE_BROKER = 4
+FILES_ON_ONE_BROKER = 6
 ONLY_COMPUTE = "tests/property/", "tests/chaos/test_simulation.py", "tests/chaos/test_generations.py"
 """These may wait long for a processor, and no clock matters to them. So they have no time limit, and run
 in the background."""
