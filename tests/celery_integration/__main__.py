@@ -1,15 +1,16 @@
-"""Runs Celery's integration tests. Fails if one passes only on Redis, unless the manual names it with the reason.
+"""Runs Celery's integration tests. Fails if one passes only on Redis. Leaves out those that the manual excuses.
 
     oncekeeper   Celery's worker, with oncekeeper:// as its broker
     hosted       only the tests of the canvas, whose tasks run on a node
 
-Those that have not passed then run with Redis as the broker. Redis always has the results. The tests mostly wait,
-so they run in several parts at once, each with its own Redis and its own node.
+The tests mostly wait, so they run in several parts at once, each with its own Redis and its own node. When a part
+has ended, those of its tests that have not passed run with Redis as the broker. Redis always has the results.
 """
 
 from __future__ import annotations
 
 import argparse
+import glob
 import json
 import os
 import re
@@ -17,9 +18,8 @@ import subprocess
 import sys
 import tempfile
 from collections import Counter
-from collections.abc import Collection
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
-from fnmatch import fnmatchcase
 from pathlib import Path
 
 from oncekeeper.node.cluster import first_use
@@ -33,7 +33,7 @@ PARTS = 5
 PLUGINS = "celery.contrib.pytest tests.celery_integration.plugin no:cacheprovider no:django no:oncekeeper"
 
 
-def prepare(side: str, source: str, reports: Path, undo: ExitStack) -> dict[str, str]:
+def prepare(side: str, source: str, undo: ExitStack) -> dict[str, str]:
     """Starts what one part needs, and returns its environment."""
     port = undo.enter_context(redis_server())
     data = Path(undo.enter_context(tempfile.TemporaryDirectory()), "data")
@@ -45,8 +45,6 @@ def prepare(side: str, source: str, reports: Path, undo: ExitStack) -> dict[str,
         "ONCEKEEPER_CLUSTER": str(data),
         "WORKER_LOGLEVEL": "INFO",  # some tests read the log
         "ONCE_TEST_SIDE": side,
-        "ONCE_TEST_OUTCOMES": str(reports / f"{side}.jsonl"),
-        "ONCE_TEST_LEFT_OUT": str(reports / "left-out.json"),
         "PATH": os.pathsep.join((str(Path(sys.executable).parent), os.environ["PATH"])),
         "PYTHONPATH": os.pathsep.join((source, str(ROOT))),
     }
@@ -63,50 +61,60 @@ def prepare(side: str, source: str, reports: Path, undo: ExitStack) -> dict[str,
     return env
 
 
-def run(side: str, tests: str, parts: list[int], reports: Path, left_out: Collection[str] = ()) -> None:
-    (reports / f"{side}.jsonl").write_text("")
-    (reports / "left-out.json").write_text(json.dumps(list(left_out)))
-    source = tool("get-celery-source")
-    command = [sys.executable, "-m", "pytest", "-v", "--tb=short", "--timeout=300", tests]
-    command += (f"-p{each}" for each in PLUGINS.split())
-    with ExitStack() as undo:
-        for part, env in [(each, prepare(side, source, reports, undo)) for each in parts]:
-            output = undo.enter_context((reports / f"{side}{part}.txt").open("w"))
-            env["ONCE_TEST_PART"] = f"{part}/{PARTS}"
-            undo.enter_context(subprocess.Popen(command, env=env, cwd=source, stdout=output, stderr=output))
-
-
-def outcomes(side: str, reports: Path) -> dict[str, str]:
-    return dict(map(json.loads, (reports / f"{side}.jsonl").read_text().splitlines()))
-
-
-def missed(side: str, reports: Path) -> list[str]:
-    """Returns the tests that have passed on Redis but not on this side, and that the manual does not excuse."""
+def excused(side: str) -> list[str]:
+    """Returns patterns for the tests that need not pass on this side, from the table in the manual."""
     page = (ROOT / "docs/reference/celery.md").read_text()
     way = "hosted" if side == "hosted" else "`celery worker`"
     names = re.findall(r"`(test_\S+)`", " ".join(re.findall(rf"(?m)^\| {way} \|.*", page)))
-    excused = [f"*[/:]{name.replace('[', '[[]')}" for name in names]
-    found = outcomes(side, reports)
-    on_redis = outcomes("redis", reports)
-    wanted = [name for name, each in on_redis.items() if each == "passed" and name.startswith(SIDES[side])]
-    others = (name for name in wanted if found.get(name) != "passed")
-    return [name for name in others if not any(fnmatchcase(name, each) for each in excused)]
+    return [f"*[/:]{name.replace('[', '[[]')}" for name in names]
 
 
-def judge(sides: list[str], parts: list[int], reports: Path) -> int:
-    """Tries on Redis each test that has not passed on all of its sides, and prints the result."""
-    found = {side: outcomes(side, reports) for side in sides}
-    passed = [
-        name
-        for name in set().union(*found.values())
-        if all(found[side].get(name) == "passed" for side in sides if name.startswith(SIDES[side]))
-    ]
-    # One test that has passed runs, too. So without an outcome, Redis' side has not worked.
-    run("redis", min((SIDES[side] for side in sides), key=len), parts, reports, sorted(passed)[1:])
-    assert outcomes("redis", reports), f"no test has run on Redis; see {reports}"
-    for side in sides:
-        print(f"{side}: {dict(Counter(found[side].values()))}", *missed(side, reports), sep="\n  MISSED ")
-    return int(not passed or any(missed(side, reports) for side in sides))
+def run(tests: str, part: int, env: dict[str, str], report: Path, left_out: list[str]) -> dict[str, str]:
+    """Runs a part of the tests, without those that fit a pattern in ``left_out``. Returns how each has ended."""
+    outcomes = report.with_suffix(".jsonl")
+    outcomes.write_text("")
+    patterns = report.with_suffix(".left-out.json")
+    patterns.write_text(json.dumps(left_out))
+    env = env | {
+        "ONCE_TEST_PART": f"{part}/{PARTS}",
+        "ONCE_TEST_OUTCOMES": str(outcomes),
+        "ONCE_TEST_LEFT_OUT": str(patterns),
+    }
+    command = [sys.executable, "-m", "pytest", "-v", "--tb=short", "--timeout=300", "--durations=5", tests]
+    command += (f"-p{each}" for each in PLUGINS.split())
+    with report.open("w") as output:
+        subprocess.run(
+            command, env=env, cwd=tool("get-celery-source"), stdout=output, stderr=output, check=False
+        )
+    return dict(map(json.loads, outcomes.read_text().splitlines()))
+
+
+def passed(outcomes: dict[str, str]) -> set[str]:
+    return {name for name, each in outcomes.items() if each == "passed"}
+
+
+def passes(side: str, parts: list[int], reports: Path) -> bool:
+    """Runs the parts at once, and prints the result. Returns whether all that passes on Redis passes here."""
+    source = tool("get-celery-source")
+
+    def compare(part: int) -> tuple[dict[str, str], set[str]]:
+        """Returns the outcomes on this side, and the tests that have passed only on Redis."""
+        ours, of_redis = environments[part]
+        found = run(SIDES[side], part, ours, reports / f"{side}{part}.txt", excused(side))
+        # One test that has passed runs, too. So without an outcome, Redis' side has not worked.
+        left_out = [*excused(side), *map(glob.escape, sorted(passed(found))[1:])]
+        on_redis = run(SIDES[side], part, of_redis, reports / f"{side}{part}-redis.txt", left_out)
+        assert on_redis, f"no test of part {part} has run on Redis; see {reports}"
+        return found, passed(on_redis) - passed(found)
+
+    with ExitStack() as undo:
+        environments = {part: [prepare(each, source, undo) for each in (side, "redis")] for part in parts}
+        with ThreadPoolExecutor(len(parts)) as threads:
+            compared = list(threads.map(compare, parts))
+    counts = Counter(each for found, _ in compared for each in found.values())
+    missed = sorted(name for _, names in compared for name in names)
+    print(f"{side}: {dict(counts)}", *missed, sep="\n  MISSED ", flush=True)
+    return counts["passed"] > 0 and not missed
 
 
 def main() -> int:
@@ -119,9 +127,8 @@ def main() -> int:
     reports = given.reports.absolute()
     reports.mkdir(parents=True, exist_ok=True)
     print(f"This takes some minutes. The output of the tests goes to {reports}", flush=True)
-    for side in (sides := given.side or list(SIDES)):
-        run(side, SIDES[side], parts, reports)
-    return judge(sides, parts, reports)
+    failed = [side for side in given.side or SIDES if not passes(side, parts, reports)]
+    return 1 if failed else 0
 
 
 if __name__ == "__main__":

@@ -3,6 +3,7 @@
 import json
 import os
 from contextlib import nullcontext
+from fnmatch import fnmatchcase
 from pathlib import Path
 
 import pytest
@@ -12,6 +13,8 @@ from oncekeeper.chaos.harness.waiting import eventually
 
 NOT_RUN = ("test_run_worker", "test_on_failure_returns_fast_with_unreachable_backend")
 """They do not use the broker under test, and connect to a fixed host or port that is not the test's own."""
+ON_ANOTHER_BROKER = "*::test_fixture_teardown_releases_backend_connections"
+"""It starts twenty workers on Celery's broker in memory, which takes minutes and tells nothing of ours."""
 _outcomes = set()
 
 if os.environ["ONCE_TEST_SIDE"] == "hosted":
@@ -24,10 +27,10 @@ def pytest_ignore_collect(collection_path):
 
 def pytest_collection_modifyitems(items):
     part, parts = map(int, os.environ["ONCE_TEST_PART"].split("/"))
-    left_out = set(json.loads(Path(os.environ["ONCE_TEST_LEFT_OUT"]).read_text()))
+    left_out = [ON_ANOTHER_BROKER, *json.loads(Path(os.environ["ONCE_TEST_LEFT_OUT"]).read_text())]
     # Divide before leaving out, so that Redis gets the same part as the side whose tests it tries again.
     of_part = [each for each in items if each.name not in NOT_RUN][part::parts]
-    items[:] = [each for each in of_part if each.nodeid not in left_out]
+    items[:] = [each for each in of_part if not any(fnmatchcase(each.nodeid, one) for one in left_out)]
 
 
 @pytest.fixture(autouse=True)
