@@ -36,6 +36,21 @@ def shop(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactor
         yield running
 
 
+ON_REMOTE_WORKER = (
+    {"task": "pay_again", "how": "slow"},
+    {"task": "pay_unchecked", "how": "late"},
+    {"task": "hang_late"},
+    {"how": "hangs", "limit": "soft_time_limit", "error": "SoftTimeLimitExceeded"},
+    {"how": "exits", "limit": "", "error": "WorkerLostError"},
+)
+"""`make nightly` runs these cases on a remote worker, and the other cases of their tests on the node."""
+
+
+def is_for_search(_test: object, shop: bool, **case: str) -> bool:
+    """`make nightly` runs each test in both places, but each case in one. ``shop``: whether that is remote."""
+    return bool(case) and shop != (case in ON_REMOTE_WORKER)
+
+
 def task_of(shop: Shop, result: Any, *states: str) -> dict[str, Any]:
     def look() -> dict[str, Any] | None:
         rows = (row for state in states for row in shop.client.tasks(state))
