@@ -207,11 +207,15 @@ def test_a_worker_with_addresses_and_a_workers_token_testifies_for_its_predecess
         assert (successor.end(), shop.effects("first"), shop.effects("second")) == (0, ["[]"], ["[None]"])
 
 
-@pytest.mark.parametrize("seed", searches.first(1, range(5)))
-def test_chains_with_checks_take_effect_once_under_random_kills(shop: OwnShop, seed: int):
+@pytest.mark.parametrize(
+    ("seed", "turns"),
+    # The first two turns of seed 0 kill each kind of process.
+    [(0, 2), *(pytest.param(seed, 4, marks=pytest.mark.search) for seed in range(5))],
+)
+def test_chains_with_checks_take_effect_once_under_random_kills(shop: OwnShop, seed: int, turns: int):
     chance = random.Random(seed)
     names = []
-    for turn in range(4):
+    for turn in range(turns):
         worker = shop.start("--max-tasks-per-child", "40").ready()
         for number in range(100):
             names += f"{turn}-{number}-a", f"{turn}-{number}-b"
