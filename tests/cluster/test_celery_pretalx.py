@@ -22,6 +22,17 @@ from tests.support.redis_server import redis_server
 pytestmark = [pytest.mark.nightly, pytest.mark.timeout(900)]
 
 SPEAKERS = [f"speaker{number:02}@conference.test" for number in range(30)]
+MAKE_TABLES = """
+import django
+from django.apps import apps
+from django.conf import settings
+from django.core.management import call_command
+
+django.setup()
+settings.MIGRATION_MODULES = {app.label: None for app in apps.get_app_configs()}
+call_command("migrate", run_syncdb=True)
+"""
+"""Makes the tables from the models, because pretalx's hundreds of migrations take long."""
 RESET_PASSWORDS = f"""
 import django
 django.setup()
@@ -82,7 +93,7 @@ def test_pretalx_sends_each_mail_once_although_its_worker_is_killed(tmp_path: Pa
 
         (server := Controller(mails, "127.0.0.1", port)).start()
         site.callback(server.stop)
-        run("-m", "pretalx", "migrate")
+        run("-c", MAKE_TABLES)
         site.callback(oncekeeper, tmp_path, "cluster", "down", "--timeout", "5")
         first = site.worker("first")
         assert "Could not connect" not in run("-m", "pretalx", "check")
