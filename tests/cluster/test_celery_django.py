@@ -21,7 +21,7 @@ from oncekeeper.chaos.harness.waiting import eventually
 from tests.support.celery_programs import START_S, Programs
 from tests.support.docs import examples
 from tests.support.places import PLACES
-from tests.support.postgres import running_server
+from tests.support.postgres import PostgresServer, running_server
 from tests.support.procedures import commands_of
 from tests.support.programs import run_program
 from tests.support.real_cluster import RealCluster
@@ -66,17 +66,30 @@ class Site:
             self.cluster.up(leader)
 
 
-@contextmanager
-def running(folder: Path, nodes: int, is_remote: bool = False, **env: str) -> Iterator[Site]:
+@pytest.fixture(scope="module")
+def migrated(tmp_path_factory: pytest.TempPathFactory) -> Iterator[PostgresServer]:
+    """A server with the project's empty tables. Each site gets a copy, which is quicker than the migrations."""
+    folder = tmp_path_factory.mktemp("migrated")
+    shutil.copytree(PROJECT, folder / "mysite")
     with running_server() as server:
+        env = os.environ | {"SITE_PORT": str(server.port)}
+        run_program([sys.executable, "-m", "mysite.steps", "migrate"], cwd=folder, env=env)
+        yield server
+
+
+@contextmanager
+def running(
+    migrated: PostgresServer, folder: Path, nodes: int, is_remote: bool = False, **env: str
+) -> Iterator[Site]:
+    with ExitStack() as undo:
+        server = PostgresServer(migrated, follows=False)
+        undo.callback(server.remove)
+        server.start()
         site = Site(folder, server.port, nodes, is_remote, env)
-        try:
-            site.step("migrate")
-            site.cluster.start()
-            site.cluster.wait_up()
-            yield site
-        finally:
-            site.cluster.close()
+        undo.callback(site.cluster.close)
+        site.cluster.start()
+        site.cluster.wait_up()
+        yield site
 
 
 MODELS = """
@@ -142,17 +155,11 @@ def test_a_project_that_follows_the_page_survives_the_death_of_a_process(
             )
 
 
-def test_a_wrong_row_is_one_dead_letter_and_stops_no_other(tmp_path: Path) -> None:
-    with running(tmp_path, 1) as site:
-        site.step("wrong_row")
-        eventually("the other row goes on", lambda: site.notes("right").total() >= 5)
-        (dead,) = site.cluster.client.tasks("dead")
-        assert "periodic task 'wrong'" in json.dumps(site.cluster.client.handle(dead["id"]).why())
-
-
 @pytest.mark.parametrize("pool", ["prefork", "threads"])
-def test_a_burst_leaves_connections_for_the_web_site(tmp_path: Path, pool: str) -> None:
-    with running(tmp_path, 1, SITE_POOL=pool) as site:
+def test_a_burst_leaves_connections_for_the_web_site(
+    migrated: PostgresServer, tmp_path: Path, pool: str
+) -> None:
+    with running(migrated, tmp_path, 1, SITE_POOL=pool) as site:
         found = site.step("burst")
         assert found["notes"] == 50
         # Celery runs a task for each core. The node also looks at the periodic tasks.
@@ -162,10 +169,10 @@ def test_a_burst_leaves_connections_for_the_web_site(tmp_path: Path, pool: str) 
 @pytest.mark.parametrize("kills", first(1, [2, 4]))
 @pytest.mark.parametrize(("kind", "is_remote"), each_once(["rows", "beat_schedule"], [False, True]))
 def test_each_periodic_run_is_sent_once_and_each_chord_ends_once_while_leaders_are_killed(
-    tmp_path: Path, kind: str, is_remote: bool, kills: int
+    migrated: PostgresServer, tmp_path: Path, kind: str, is_remote: bool, kills: int
 ) -> None:
     scheduler = {} if kind == "rows" else {"SITE_SCHEDULER": "celery.beat:PersistentScheduler"}
-    with running(tmp_path, 3, is_remote, **scheduler) as site:
+    with running(migrated, tmp_path, 3, is_remote, **scheduler) as site:
         site.step("orders")
         (rows_survive_kills if kind == "rows" else beat_schedule_survives_kills)(site, kills)
         eventually("all orders have ended", lambda: len(site.notes("order")) == 160, 120)
@@ -210,11 +217,13 @@ def without_effect(site: Site, beginning: str) -> Counter[str]:
     return Counter(text for text in texts if text.startswith(beginning))
 
 
-def test_a_row_runs_once_in_each_interval_under_two_beats_beside_a_hosted_node(tmp_path: Path) -> None:
+def test_a_row_runs_once_in_each_interval_under_two_beats_beside_a_hosted_node(
+    migrated: PostgresServer, tmp_path: Path
+) -> None:
     def sends(name: str) -> int:
         return programs.log(name).count("Sending due task from the settings")
 
-    with running(tmp_path, 1) as site, Programs(tmp_path, site.variables, app="mysite") as programs:
+    with running(migrated, tmp_path, 1) as site, Programs(tmp_path, site.variables, app="mysite") as programs:
         eventually("the node fires the row", lambda: site.notes("settings"))
         before = site.notes("settings").total()
         log = site.cluster.open_log()
@@ -231,8 +240,10 @@ def test_a_row_runs_once_in_each_interval_under_two_beats_beside_a_hosted_node(t
 
 # The tests of this fixture come last. Otherwise its node would fire its schedule beside all later tests.
 @pytest.fixture(scope="module", params=PLACES)
-def site(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
-    with running(tmp_path_factory.mktemp("site"), 1, request.param) as site:
+def site(
+    request: pytest.FixtureRequest, migrated: PostgresServer, tmp_path_factory: pytest.TempPathFactory
+) -> Iterator[Site]:
+    with running(migrated, tmp_path_factory.mktemp("site"), 1, request.param) as site:
         yield site
 
 
@@ -256,6 +267,13 @@ def test_rows_that_the_admin_writes_while_the_node_runs_fire_as_under_beat(site:
         "expired is enabled": False,
         "cleanup": True,
     }
+
+
+def test_a_wrong_row_is_one_dead_letter_and_stops_no_other(site: Site) -> None:
+    site.step("wrong_row")
+    eventually("the other row goes on", lambda: site.notes("right").total() >= 5)
+    (dead,) = site.cluster.client.tasks("dead")
+    assert "periodic task 'wrong'" in json.dumps(site.cluster.client.handle(dead["id"]).why())
 
 
 def test_the_projects_eager_and_patched_tests_need_no_cluster(site: Site, tmp_path: Path) -> None:
