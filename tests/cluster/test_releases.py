@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from functools import cache
 from pathlib import Path
+from typing import Any
 
 import psutil
 import pytest
@@ -21,6 +22,7 @@ from oncekeeper.node.cluster.build import installed_build
 from oncekeeper.node.cluster.directory import open_cluster
 from oncekeeper.node.cluster.locks import lock_holder
 from oncekeeper.raft.ledger.versions import NEWEST
+from tests.support.cli_shop import oncekeeper
 from tests.support.postgres import running_postgres
 from tests.support.programs import ROOT
 from tests.support.real_postgres import log_url
@@ -48,10 +50,16 @@ class Shop(Installation):
         self.data = self.project / "oncekeeper-data"
         self.programs: dict[str, subprocess.Popen[bytes]] = {}
         self._wheel_of = wheel_of
+        self._installed = ""  # the release
         shutil.copy(ROOT / "tests/support/upgraded_app.py", self.project)
 
     def change_to(self, release: str) -> None:
         self.install(self._wheel_of(release))
+        self._installed = release
+
+    def ask(self, *arguments: str) -> Any:
+        """Today's commands run in this process, because tests repeat their questions while they wait."""
+        return oncekeeper(self.project, *arguments) if self._installed == TODAY else super().ask(*arguments)
 
     def start(self, release: str, *flags: str) -> None:
         self._wheel_of(TODAY)
