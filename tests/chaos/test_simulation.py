@@ -41,47 +41,53 @@ FIRST = {
     "a-leap-ends-leases": 17,
     "a-line-for-each-limit": 1,
     "a-loan-is-an-end": 4,
+    "a-snapshot-of-a-later-row": 9,
     "absence-is-proof": 3,
     "acknowledged-during-the-sync": 3,
-    "answered-before-the-commit": 1,
     "barrier-lies": 5,
     "blocked-unseen": 1,
     "bloom-is-proof": 1,
     "carried-rule-ignored": 1,
     "catch-up-always": 8,
-    "catching-up-is-enough": 1,
+    "catching-up-is-enough": 2,
+    "changed-fires-again": 20,
     "check-not-asked": 9,
     "children-ignored": 28,
     "children-not-listed": 2,
     "conflict-fails-all": 3,
     "copied-journals-believed": 12,
+    "crash-uses-a-retry": 1,
     "damaged-snapshot-opened": 9,
     "dead-holds-nothing-back": 1,
     "debounce-not-awaited": 1,
+    "debounce-overtakes-a-retry": 1,
     "due-time-ignored": 2,
     "due-time-looked-at-once": 6,
     "failed-handler-submits": 1,
     "failed-node-lingers": 7,
     "failed-sync-forgiven": 1,
     "guests-are-not-claimed": 1,
-    "handler-submits-again": 50,
+    "handler-submits-again": 10,
     "held-is-granted": 29,
-    "holder-waits-again": 6,
+    "holder-waits-again": 2,
+    "joined-across-handlers": 1,
     "joined-passes-its-neighbours": 1,
     "last-failure-forgotten": 29,
     "late-work-is-taken": 1,
-    "leads-not-listed": 1,
-    "learner-counts": 1,
+    "leads-not-listed": 7,
+    "learner-counts": 2,
     "lease-from-the-answer": 3,
     "limit-per-claim": 6,
     "links-ignored": 1,
     "merged-into-a-stopped-task": 1,
     "never-loaded": 1,
+    "new-key-twice": 2,
     "no-window": 1,
     "old-rule-stays": 51,
     "old-snapshot-for-ever": 7,
-    "recovery-outruns-workers": 1,
-    "removed-still-votes": 20,
+    "older-arguments-run-last": 1,
+    "one-more-of-a-value": 1,
+    "removed-still-votes": 6,
     "retry-answered-early": 2,
     "ruled-has-started": 4,
     "runs-after-its-grace": 20,
@@ -92,12 +98,10 @@ FIRST = {
     "slow-line-takes-all-room": 1,
     "snapshot-without-retries": 19,
     "stale-sweep": 3,
-    "stands-after-a-slow-sync": 1,
     "stored-lines-not-found": 3,
-    "storing-is-stored": 1,
-    "sweeper-drops-first": 1,
+    "storing-is-stored": 6,
+    "sweeper-drops-first": 9,
     "testimony-twice": 10,
-    "unclaimed-so-ended": 1,
     "unfinished-is-waiting": 1,
     "workers-die-with-their-node": 1,
     "writer-knows-too-much": 7,
@@ -211,6 +215,8 @@ RUNS = {
 }
 """Runs that `make simulate` rarely or never makes, how many of each `make search` plays, and what they must
 reach. A change of the code shifts the course of a seed, so more seeds follow until that is reached."""
+REACHED_BY = {"clocks leap under schedules": (15,), "members change": (3, 5)}
+"""Which seeds reach what a kind of run must reach at present, if the first few do not."""
 
 
 @pytest.mark.parametrize("length", nightly({"short"}, ["short", "whole"]))
@@ -218,8 +224,10 @@ reach. A change of the code shifts the course of a seed, so more seeds follow un
 def test_nothing_is_lost_or_done_twice_though(kind: str, length: str):
     options, seeds, wanted = RUNS[kind]
     reached: set[str] = set()
+    for seed in range(seeds) if length == "whole" else REACHED_BY.get(kind, (0,)):
+        reached |= play_without_bugs(seed, options)
     for seed in range(SEARCHED):
-        if seed >= (seeds if length == "whole" else 1) and wanted <= reached:
+        if wanted <= reached:
             break
         reached |= play_without_bugs(seed, options)
     assert wanted <= reached
@@ -232,25 +240,19 @@ def test_a_run_without_faults_ends_soon_after_its_last_task():
     assert report.faults == []
 
 
-@pytest.mark.parametrize(
-    ("seed", "options"),
-    [
-        (41, {"workers": 2}),
-        pytest.param(3, {}, marks=pytest.mark.nightly),
-        pytest.param(1, {"members": True}, marks=pytest.mark.nightly),
-    ],
-)
 @pytest.mark.nightly
-def test_the_same_seed_is_the_same_run_in_another_process_under_another_hash_seed(seed, options):
-    here = run_seed(seed, RunOptions(**options))
-    assert here.violations == []  # a violation ends a run early
-    script = (
-        "from oncekeeper.chaos.simulation.simulated_cluster import run_seed\n"
-        "from oncekeeper.chaos.simulation.world import RunOptions\n"
-        "run_seed(77)\n"  # what ran before must not matter
-        f"print(run_seed({seed}, RunOptions(**{options})).digest)"
-    )
-    for hash_seed in ("1", "4242"):
+def test_the_same_seed_is_the_same_run_in_another_process_under_another_hash_seed():
+    runs = [(41, {"workers": 2}), (3, {}), (1, {"members": True})]
+    here = {seed: run_seed(seed, RunOptions(**options)) for seed, options in runs}
+    assert [report.violations for report in here.values()] == [[], [], []]  # a violation ends a run early
+    # Each process has another order, because what ran before must not matter.
+    for hash_seed, order in (("1", runs[::-1]), ("4242", [*runs[1:], runs[0]])):
+        script = (
+            "from oncekeeper.chaos.simulation.simulated_cluster import run_seed\n"
+            "from oncekeeper.chaos.simulation.world import RunOptions\n"
+            f"for seed, options in {order}:\n"
+            "    print(run_seed(seed, RunOptions(**options)).digest)"
+        )
         there = subprocess.run(
             [sys.executable, "-c", script],
             cwd=ROOT,
@@ -259,7 +261,7 @@ def test_the_same_seed_is_the_same_run_in_another_process_under_another_hash_see
             text=True,
             check=True,
         )
-        assert there.stdout.strip() == here.digest
+        assert there.stdout.split() == [here[seed].digest for seed, _ in order]
 
 
 HARMLESS = {
