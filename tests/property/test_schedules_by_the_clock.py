@@ -99,9 +99,20 @@ def disagreements(name: str, change: int) -> Iterator[str]:
                 break
 
 
-@pytest.mark.parametrize(
-    "years", nightly({(2023, 2027)}, [(year, year + 4) for year in range(1973, 2038, 5)]), ids=str
-)
+def kind_of(name: str, change: int) -> object:
+    """Returns what the same change has in each year: the month, weekday and time of the clock, and both offsets."""
+    before, after = (datetime.fromtimestamp(at, ZoneInfo(name)) for at in (change - 1_800, change))
+    return after.month, after.weekday(), after.time(), before.utcoffset(), after.utcoffset()
+
+
+@pytest.mark.nightly
+def test_lines_fire_as_the_clock_says_around_each_kind_of_change_of_five_years() -> None:
+    found = {kind_of(*each): each for each in changes(2023, 2027)}.values()
+    assert len(found) > 30
+    assert [wrong for name, change in found for wrong in disagreements(name, change)] == []
+
+
+@pytest.mark.parametrize("years", nightly((), [(year, year + 4) for year in range(1973, 2038, 5)]), ids=str)
 def test_lines_fire_as_the_clock_says_around_each_change_in_each_zone(years: tuple[int, int]) -> None:
     found = list(changes(*years))
     assert len(found) > 30
