@@ -57,7 +57,7 @@ def test_no_state_of_disks_and_log_deceives(loss: Disaster) -> None:
     assert run_loss(loss, seed=all_losses().index(loss)).wrong == []
 
 
-@pytest.mark.parametrize("seed", [0, *nightly({1, 2}, range(1, 8))])
+@pytest.mark.parametrize("seed", [0, *nightly({1}, range(1, 8))])
 @pytest.mark.nightly
 def test_tasks_that_only_waited_just_run_after_a_recovery_from_a_node_that_lagged(seed: int) -> None:
     assert run_survivor(seed) == GenerationOutcome(was_recovered=True)

@@ -13,7 +13,7 @@ from tests.support.values_suite import *  # noqa: F403
 
 NIGHTLY = [pytest.param(kind, marks=pytest.mark.nightly) for kind in ("postgresql", "remote")]
 STAGES = {
-    suite.test_accounts_keep_their_order_when_a_node_is_killed: ["postgresql"],
+    suite.test_accounts_keep_their_order_when_a_node_is_killed: [],
     suite.test_tasks_that_come_after_the_first_of_their_account_keep_their_turn: ["remote"],
     suite.test_all_rules_hold_for_all_ways_of_submitting_while_nodes_come_and_go: ["postgresql"],
     suite.test_a_dead_letter_holds_a_long_line_in_the_store_and_no_other_until_it_is_retried: ["postgresql"],
@@ -22,7 +22,7 @@ STAGES = {
     suite.test_a_flood_keeps_to_its_tenants_limits_and_holds_up_no_other_tenant: ["remote"],
     suite.test_submits_behind_a_running_task_are_merged_and_their_handles_end_with_one_run: [],
 }
-"""Where `make nightly` runs each test. The one without a stage runs in tests/cluster/test_aged.py."""
+"""Where `make nightly` runs each test. Those without a stage run in tests/cluster/test_aged.py."""
 STAGE_OF_NEW_RULE = {"ordered": "embedded", "limited": "remote", "by name": "remote", "unique": "remote"}
 
 

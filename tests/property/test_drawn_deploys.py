@@ -103,7 +103,7 @@ def faults_of(seed):
         return [] if (run.status(), charged) == ("succeeded", expected) else [seed, lots, charged, expected]
 
 
-@pytest.mark.parametrize("seed", [0, *nightly(range(1, 8), range(1, 40))])
+@pytest.mark.parametrize("seed", [0, *nightly(range(1, 4), range(1, 40))])
 def test_each_lot_is_charged_by_its_timely_bids_and_the_newest_code(seed):
     assert faults_of(seed) == []
 

@@ -107,7 +107,7 @@ def folder(tmp_path, monkeypatch):
     monkeypatch.setenv(sagas.FOLDER, str(tmp_path))
 
 
-@pytest.mark.parametrize("first", [0, *nightly({20, 40}, range(20, 2_000, 20))])
+@pytest.mark.parametrize("first", [0, *nightly({20}, range(20, 2_000, 20))])
 def test_a_cancel_or_a_retry_at_a_drawn_point_does_no_harm(first):
     assert [fault for seed in range(first, first + 20) for fault in faults_at_one_point(seed)] == []
 

@@ -58,7 +58,7 @@ def run_with_values(seed: int, twin: bool) -> None:
 
 
 @pytest.mark.usefixtures("few_places")
-@pytest.mark.parametrize("seeds", [range(tries(8)), *divided(8, 40, 300)], ids=str)
+@pytest.mark.parametrize("seeds", [range(tries(8)), *divided(8, 20, 300)], ids=str)
 def test_places_merges_and_rates_of_values_agree_also_after_snapshots(seeds: range) -> None:
     for seed in seeds:
         run_with_values(seed, twin=True)

@@ -60,7 +60,7 @@ def test_order_and_exclusion_hold_and_no_task_waits_for_a_sweep(seed):
     Storm(seed).run()
 
 
-@pytest.mark.parametrize("seeds", [range(tries(12)), *divided(12, 30, 120)], ids=str)
+@pytest.mark.parametrize("seeds", [range(tries(12)), *divided(12, 18, 120)], ids=str)
 def test_values_with_the_same_number_keep_their_orders_and_are_never_merged(monkeypatch, seeds):
     for module in (reservations, value_lines):
         monkeypatch.setattr(module, "when_admitted", lambda key: delay_port.WHEN_ADMITTED_MS)
@@ -233,9 +233,9 @@ def test_a_near_retry_is_not_late_because_a_node_with_a_fast_clock_has_stored_it
     assert [task_id for task_id, _ in storm.started] == [*task.ids]
 
 
-@pytest.mark.parametrize("first", nightly({0}, range(0, 2_000, 40)))
+@pytest.mark.parametrize("first", nightly({0}, range(0, 2_000, 20)))
 def test_the_same_holds_in_many_storms(first):
-    run_storms(range(first, first + 40))
+    run_storms(range(first, first + 20))
 
 
 @pytest.mark.nightly
