@@ -65,7 +65,7 @@ def test_after_a_restore_nothing_runs_twice_and_no_id_is_given_out_again(tmp_pat
         shop.start("a")
         shop.wait_up()
         shop.stop("a")
-        assert shop.command("status")["lost_times"] == []
+        assert shop.ask("status")["lost_times"] == []
         copied_ms = wall_ms()
         waited = shop.submit("note", "waited", key="waited")
         if noticed_by == "the timeline":
@@ -93,9 +93,9 @@ def test_after_a_restore_nothing_runs_twice_and_no_id_is_given_out_again(tmp_pat
             shop.command("database", "recover")
 
         def told_loss():
-            (lost,) = shop.command("status")["lost_times"]
+            (lost,) = shop.ask("status")["lost_times"]
             assert began_ms < lost["from_ms"] < copied_ms
-            assert "The database went back" in str(shop.command("attention", "--check", expect=6)["needs"])
+            assert "The database went back" in str(shop.ask("attention", "--check", expect=6)["needs"])
             return lost
 
         shop.command("database", "acknowledge", expect=1)
@@ -108,7 +108,7 @@ def test_after_a_restore_nothing_runs_twice_and_no_id_is_given_out_again(tmp_pat
         assert sum("this cluster was recovered" in shop.log_text(name) for name in "bc") == 1
         # The container that ran it may have moved the restored log's position past it, before it stopped.
         is_known = noticed_by == "a running container" and waited.status() == "executed"
-        assert is_known or waited.id in str(shop.command("in-doubt", "list"))
+        assert is_known or waited.id in str(shop.ask("in-doubt", "list"))
         shop.submit("note", "old-range")
         for text in ("new-1", "new-2"):
             shop.command("submit", "shop.note", "--body", f'{{"text": "{text}"}}')
@@ -117,7 +117,7 @@ def test_after_a_restore_nothing_runs_twice_and_no_id_is_given_out_again(tmp_pat
         assert shop.effects() == ["lost", "new-1", "new-2", "old-range", "waited"]
         assert told_loss() == lost
         assert shop.command("database", "acknowledge") == {"acknowledged": 1}
-        assert shop.command("status")["lost_times"] == []
+        assert shop.ask("status")["lost_times"] == []
 
 
 @pytest.mark.nightly
@@ -145,9 +145,9 @@ def test_a_child_that_the_copy_has_only_as_a_note_runs_once_by_a_person_s_word(t
         shop.command(*resolve, "--executed", parent)
         shop.submit("note", "later")
         shop.wait_for("later")
-        shop.command("wait", "--idle")
+        shop.ask("wait", "--idle")
         assert shop.effects() == sorted([*before, "later"])
-        (child,) = shop.command("in-doubt", "list")["suspects"]
+        (child,) = shop.ask("in-doubt", "list")["suspects"]
         assert (child["handler"], f"task {parent} had submitted it" in child["reason"]) == ("shop.note", True)
         shop.command(*resolve, verdict, child["id"])
         shop.wait_for("child")
@@ -199,7 +199,7 @@ def test_after_a_promotion_old_rows_of_the_outbox_are_in_doubt_and_new_tasks_run
         shop.wait_for("new-task")
         run_program([sys.executable, "-c", "import tasks; tasks.order('new-row')"], cwd=tmp_path)
         shop.wait_for("new-row")
-        assert shop.command("status")["tasks"]["suspect"] == 1
+        assert shop.ask("status")["tasks"]["suspect"] == 1
         assert (shop.stop("b"), shop.effects()) == ([0], ["new-row", "new-task"])
 
 
@@ -231,7 +231,7 @@ def test_a_staging_copy_runs_no_task_and_no_schedule_of_production(tmp_path):
         shop.wait_up("b")
         shop.command("submit", "shop.note", "--body", '{"text": "own"}', "--delay", "3s")
         shop.wait_for("own")
-        assert (shop.effects(), shop.command("status")["tasks"]["suspect"]) == (["own"], 0)
+        assert (shop.effects(), shop.ask("status")["tasks"]["suspect"]) == (["own"], 0)
         shop.command("schedule", "resume", "shop.tick")
         shop.wait_for("tick")
         assert shop.stop("b") == [0]
@@ -265,7 +265,7 @@ def test_people_hear_of_each_wait_after_a_restore_and_at_once_of_lost_marks(tmp_
 
             eventually(in_attention, lambda: re.search(in_attention, needs()))
             assert "No node takes tasks" not in needs()
-            assert re.search(in_why or in_attention, str(shop.command("why", task.id)))
+            assert re.search(in_why or in_attention, str(shop.ask("why", task.id)))
 
         told(r"confirms within \d+ s")
         told(r"No task starts for \d+ s")

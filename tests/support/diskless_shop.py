@@ -13,6 +13,7 @@ from typing import Any
 from oncekeeper import Client
 from oncekeeper.chaos.harness.container_processes import ContainerProcesses
 from oncekeeper.chaos.harness.waiting import eventually
+from tests.support.cli_shop import ask_nodes
 from tests.support.programs import run_program
 
 PASSWORD = "hush-hush"
@@ -67,6 +68,13 @@ class DisklessShop(ContainerProcesses):
         )
         assert PASSWORD not in ran.stdout + ran.stderr
         return json.loads(ran.stdout) if ran.stdout else {"error": ran.stderr}
+
+    def ask(self, *words: str, expect: int = 0) -> Any:
+        """Like ``command``, but in this process, which saves a second. It is for commands that only read."""
+        code, out, error = ask_nodes(*words, folder=self.app_dir, ONCEKEEPER_CLUSTER=self.url)
+        assert code == expect, f"{words}: {code}\n{out}\n{error}"
+        assert PASSWORD not in out + error
+        return json.loads(out)
 
 
 @contextmanager
