@@ -54,10 +54,20 @@ def test_a_part_that_needs_the_machine_ends_before_the_others_start(tmp_path):
     assert run_parts(parts, tmp_path / "results", tmp_path, jobs=2, alone={"alone"}) == []
 
 
-def test_a_part_that_only_computes_runs_once_beside_the_jobs_with_the_lowest_priority(tmp_path):
-    def waiting_for(file):
-        return f"timeout 60 sh -c 'until test -f {file}; do sleep 0.01; done'"
+def waiting_for(file):
+    return f"timeout 60 sh -c 'until test -f {file}; do sleep 0.01; done'"
 
+
+def test_heavy_parts_run_one_after_the_other_beside_the_light_ones(tmp_path):
+    parts = {
+        "heavy": f"{waiting_for('light')} && touch heavy",
+        "heavy too": "test -f heavy && touch last",
+        "light": f"touch light; {waiting_for('last')}",
+    }
+    assert run_parts(parts, tmp_path / "results", tmp_path, jobs=2, heavy={"heavy", "heavy too"}) == []
+
+
+def test_a_part_that_only_computes_runs_once_beside_the_jobs_with_the_lowest_priority(tmp_path):
     parts = {
         "waits": waiting_for("first"),
         "first": f"nice >> first; {waiting_for('second')}",

@@ -7,7 +7,7 @@ import json
 import sys
 import time
 
-from tests.nightly.parts import ALONE, ONLY_COMPUTE, ROOT, all_parts, files_with_nightly_tests
+from tests.nightly.parts import ALONE, HEAVY, ONLY_COMPUTE, ROOT, all_parts, files_with_nightly_tests
 from tests.nightly.runner import JOBS, chosen, has_passed, run_parts, state_of
 
 
@@ -32,7 +32,8 @@ def main() -> int:
         return 0
     began = time.monotonic()
     only_compute = [name for name in parts if f"{name}.py".startswith(ONLY_COMPUTE)]
-    failed = run_parts(parts, folder, ROOT, given.jobs, ALONE, only_compute)
+    heavy = [name for name in parts if name.startswith(HEAVY)]
+    failed = run_parts(parts, folder, ROOT, given.jobs, ALONE, only_compute, heavy)
     minutes = (time.monotonic() - began) / 60
     print(
         f"{len(parts) - len(failed)} passed, {len(failed)} failed, in {minutes:.0f} minutes",

@@ -21,6 +21,9 @@ ONLY_COMPUTE = "tests/property/", "tests/chaos/test_simulation.py", "tests/chaos
 in the background."""
 ALONE = ("celery-tests", "celery-hosted")
 """They start several workers of their own, and Celery's tests have time limits that a busy machine misses."""
+HEAVY = "oldest-kafka", "tests/kafka/"
+"""Their brokers and nodes need more than one core. Three at once starve each other, while other parts leave the
+processors idle."""
 ON_OLDEST_KAFKA = "group opening rights rights_contract rights_delayed"
 NOT_ON_OLDEST_KAFKA = "without_the_new_protocol or (outlives_the_broker and auto)"
 """It has only the classic protocol, so these tests would repeat others."""

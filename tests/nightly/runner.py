@@ -115,12 +115,14 @@ def run_parts(
     jobs: int,
     alone: Container[str] = (),
     only_compute: Container[str] = (),
+    heavy: Container[str] = (),
 ) -> list[str]:
     """Runs the parts that have not passed, also after one has failed. Returns the names of those that failed.
 
     The parts in ``only_compute`` run one by one in the background, so that they use the processors while others
     wait. The jobs take what is left of them at the end. Those in ``alone`` run first, with only the background
-    beside them."""
+    beside them. One job begins with those in ``heavy``, and the others take them last, so that they run beside
+    parts that mostly wait."""
     runner = Runner(folder, tree, jobs + 1)
     left = [name for name in parts if not has_passed(folder, name)]
     unbegun = dict(parts)
@@ -135,12 +137,14 @@ def run_parts(
     print(f"{len(parts) - len(left)} of {len(parts)} parts have passed before", flush=True)
     together = [name for name in left if name not in alone]
     computing = [name for name in together if name in only_compute]
-    others = [name for name in together if name not in only_compute]
+    heavy_ones = [name for name in together if name in heavy]
+    light_ones = [name for name in together if name not in only_compute and name not in heavy]
     with ThreadPoolExecutor(jobs + 1) as pool:
         try:
             lanes = [pool.submit(run, computing, in_background=True)]
             run(name for name in left if name in alone)
-            lanes += [pool.submit(run, others + computing) for _ in range(jobs)]
+            lanes.append(pool.submit(run, heavy_ones + light_ones + computing))
+            lanes += [pool.submit(run, light_ones + heavy_ones + computing) for _ in range(jobs - 1)]
             for lane in lanes:
                 lane.result()
         except BaseException:  # Ctrl-C reaches the other running parts by itself
