@@ -55,8 +55,8 @@ class Runner:
         self._folder = folder
         self._tree = tree
         self._printing = threading.Lock()
-        self._background_pid = 0
-        """The shell of the command that runs in the background; 0 if there is none."""
+        self._background_pids: set[int] = set()
+        """The shells of the commands that run in the background."""
         self._ports: queue.SimpleQueue[str] = queue.SimpleQueue()
         """A range for each job, because two clusters must not choose the same port at once."""
         first, after = port_range()
@@ -70,7 +70,7 @@ class Runner:
     def passes(self, name: str, command: str, *, in_background: bool = False) -> bool:
         """Runs a command, and prints how it went.
 
-        ``in_background``: it gets only the processor time that others leave. One command at a time may run so."""
+        ``in_background``: it gets only the processor time that others leave."""
         log = self._folder / f"{name}.log"
         log.parent.mkdir(parents=True, exist_ok=True)
         ports = self._ports.get()
@@ -84,10 +84,9 @@ class Runner:
                 words, cwd=self._tree, env=variables, start_new_session=in_background, **streams
             ) as shell:
                 if in_background:
-                    self._background_pid = shell.pid
+                    self._background_pids.add(shell.pid)
                 _, code, used = os.wait4(shell.pid, 0)
-                if in_background:
-                    self._background_pid = 0
+                self._background_pids.discard(shell.pid)
         self._ports.put(ports)
         times = f"{time.monotonic() - began:.0f} s ({used.ru_utime + used.ru_stime:.0f} s of a processor)"
         lines = [f"{'FAILED' if code else 'passed'} {name} in {times}"]
@@ -98,8 +97,8 @@ class Runner:
         return code == 0
 
     def end_background(self) -> None:
-        """Ends the command in the background, because Ctrl-C does not reach its session."""
-        if pid := self._background_pid:
+        """Ends the commands in the background, because Ctrl-C does not reach their sessions."""
+        for pid in self._background_pids.copy():
             with suppress(ProcessLookupError):
                 os.killpg(pid, signal.SIGTERM)
 
@@ -119,11 +118,12 @@ def run_parts(
 ) -> list[str]:
     """Runs the parts that have not passed, also after one has failed. Returns the names of those that failed.
 
-    The parts in ``only_compute`` run one by one in the background, so that they use the processors while others
-    wait. The jobs take what is left of them at the end. Those in ``alone`` run first, with only the background
-    beside them. One job begins with those in ``heavy``, and the others take them last, so that they run beside
-    parts that mostly wait."""
-    runner = Runner(folder, tree, jobs + 1)
+    The parts in ``only_compute`` run in the background, one for each core, so that they use the processors
+    while others wait. The jobs take what is left of them at the end. Those in ``alone`` run first, with only
+    the background beside them. One job begins with those in ``heavy``, and the others take them last, so that
+    they run beside parts that mostly wait."""
+    cores = max(1, jobs - 1)
+    runner = Runner(folder, tree, jobs + cores)
     left = [name for name in parts if not has_passed(folder, name)]
     unbegun = dict(parts)
 
@@ -139,9 +139,9 @@ def run_parts(
     computing = [name for name in together if name in only_compute]
     heavy_ones = [name for name in together if name in heavy]
     light_ones = [name for name in together if name not in only_compute and name not in heavy]
-    with ThreadPoolExecutor(jobs + 1) as pool:
+    with ThreadPoolExecutor(runner.jobs) as pool:
         try:
-            lanes = [pool.submit(run, computing, in_background=True)]
+            lanes = [pool.submit(run, computing, in_background=True) for _ in range(cores)]
             run(name for name in left if name in alone)
             lanes.append(pool.submit(run, heavy_ones + light_ones + computing))
             lanes += [pool.submit(run, light_ones + heavy_ones + computing) for _ in range(jobs - 1)]
