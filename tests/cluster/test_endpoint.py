@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import re
+import shlex
 import shutil
 import subprocess
 import time
@@ -24,6 +25,7 @@ from oncekeeper.errors import AlreadyExecuted
 from oncekeeper.handlers import Running
 from tests.support.cli_shop import oncekeeper
 from tests.support.places import both_places, cluster_up
+from tests.support.programs import GO_BUILD
 
 EXAMPLE = Path(__file__).resolve().parents[2] / "examples" / "any_language"
 NODE_JS = Path(playwright.__file__).parent / "driver" / "node"
@@ -86,11 +88,16 @@ def test_each_letter_is_written_although_the_server_is_killed(
 
 
 def in_go(folder: Path) -> list[str | Path]:
-    go = shutil.which("go")
-    if go is None:
+    if shutil.which("go") is None:
         pytest.skip("there is no Go")
     program = folder / "server"
-    subprocess.run([go, "build", "-o", program, EXAMPLE / "server.go"], check=True, timeout=240)
+    subprocess.run(
+        f"{GO_BUILD} -o server {shlex.quote(str(EXAMPLE / 'server.go'))}",
+        shell=True,
+        cwd=folder,
+        check=True,
+        timeout=240,
+    )
     return [program]
 
 

@@ -20,6 +20,7 @@ from oncekeeper.node.cluster.certs import make_all
 from oncekeeper.node.cluster.files import CertFiles
 from tests.support.hosts import Hosts
 from tests.support.procedures import listing, procedure
+from tests.support.programs import GO_BUILD
 from tests.support.terminal import ON_HOSTS, Terminal
 
 pytestmark = ON_HOSTS
@@ -34,8 +35,6 @@ TOOLS = {
     "kafka-consumer-groups.sh": "consumer.group.ConsumerGroupCommand",
 }
 """Kafka's scripts are not in its jars. Each only starts this class."""
-GO_BUILD = "CGO_ENABLED=0 GOGC=400 go build -gcflags='all=-N -l -dwarf=false' -ldflags='-s -w'"
-"""It has the options of tools/get.sh, so Go finds its standard library compiled. It does not optimize the rest."""
 LOSE_FIRST_OF_TWO = """
 import json
 from confluent_kafka import Producer, TopicPartition

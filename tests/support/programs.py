@@ -6,6 +6,8 @@ from pathlib import Path
 from typing import Any
 
 ROOT = Path(__file__).resolve().parents[2]
+GO_BUILD = "CGO_ENABLED=0 GOGC=400 go build -gcflags='all=-N -l -dwarf=false' -ldflags='-s -w'"
+"""It has the options of tools/get.sh, so Go finds its standard library compiled. It does not optimize the rest."""
 
 
 def run_program(
