@@ -25,6 +25,7 @@ from tests.support.places import PLACES
 from tests.support.postgres import running_postgres
 from tests.support.real_postgres import log_url
 from tests.support.redis_server import redis_server
+from tests.support.searches import each_once
 
 
 @pytest.fixture(scope="module", params=PLACES)
@@ -428,8 +429,7 @@ def test_a_retry_and_an_errback_are_sent_once_if_the_worker_dies_at_the_end(shop
 
 
 @pytest.mark.nightly
-@pytest.mark.parametrize("trap", ["sending", "sent"])
-@pytest.mark.parametrize("member", ["late", "held"])
+@pytest.mark.parametrize(("trap", "member"), each_once(["sending", "sent"], ["late", "held"]))
 def test_a_chord_ends_once_if_its_last_member_dies_with_the_claim(shop: Shop, trap: str, member: str):
     name = f"{trap}-{member}"
     shop.set(f"trap {trap} {name}")

@@ -27,10 +27,11 @@ def url(brokers):
     delete_topics(brokers.kafka.bootstrap(), prefix)
 
 
-@pytest.mark.parametrize("kind", first(1, ["nodes", "https"]))
+@pytest.mark.search  # the next test has workflows under these faults, and tests/cluster has this comparison
+@pytest.mark.parametrize("kind", ["nodes", "https"])
 def test_results_and_effects_are_those_of_plain_python(url, brokers, kind, tmp_path, monkeypatch):
     faults, effects = faults_on_nodes(
-        tmp_path, monkeypatch, url, kind, runs=12, strikes=4, other_faults=brokers.meanwhile
+        tmp_path, monkeypatch, url, kind, runs=8, strikes=4, other_faults=brokers.meanwhile
     )
     print(f"{effects[1]} effects happened once")
     assert (faults, effects.keys()) == ([], {1})
