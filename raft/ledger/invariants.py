@@ -3,10 +3,16 @@
 In production, the functions in raft/ledger/state.py check only the ids that they change.
 
 The *ledger* is the replicated record of tasks. An id's *value* is its state there, and its *home* is the
-``IdIndex`` that lists it, such as its holder's claims. A *claim* is the right to run a task, and its *fence* is the
-index of the Raft entry that granted it. Its holder is the *session* of a node or the *lease* of a remote worker. A
-*suspect* is a task in doubt. ``state.values`` is something else: the *permits* that limit or order the tasks of one
-customer or the like.
+``IdIndex`` that lists it, if any, such as its holder's claims. A *claim* is the right to run a task, and its
+*fence* is the index of the Raft entry that granted it. Its holder is the *session* of a node or the *lease* of a
+remote worker. A *suspect* is a task whose claim has ended without a known result, for example because the holder
+went silent ("lapsed") or does not know it either ("doubt"). It stays one until evidence, the handler's policy or a
+person decides whether it took effect. If only a person may decide, it is *held*.
+
+In ``state.values``, "value" means something else: what a task has in the arguments that the option ``per`` names,
+such as one customer. Such a task can be claimed only while it has a *permit*, by which the tasks of a value are
+limited or ordered. With ``unique`` or ``debounce``, tasks are *merged* into a *lead*, which runs in their place.
+They name it by the number ``merge`` of its permit. A permit is *open* while further tasks are merged into its task.
 """
 
 from __future__ import annotations
@@ -27,7 +33,9 @@ def check_invariants(state: LedgerState) -> None:
     numbers: dict[type[TaskValue], int] = dict.fromkeys(
         (OpenClaim, Suspect, Waiting, Dead, Cancelled, Closed, MergedTask), 0
     )
-    by_home: dict[tuple[int, int], int] = {}  # how many ids belong under each (id of an index, number)
+    # How many ids belong under each (``id()`` of a home, number). A home groups its ids by a number: claims and
+    # suspects by fence, merged tasks by ``merge``, and waiting ones by the minute in which they may be forgotten.
+    by_home: dict[tuple[int, int], int] = {}
     held = 0
     failed = state.states.failed.view()
     for ids, value in chain(state.states.unended.items(), batches(failed.each_run(), failed.each_key())):

@@ -12,8 +12,9 @@ So a proposer must not run so far ahead that an unanswered sequence is forgotten
 takes a new random id at each start, because its sequences begin at 1 again.
 
 A proposer that was idle for an hour of ledger time is forgotten, and so is the least recently used one if there are
-too many proposers or spans. The ledger would take its next proposal for that of a new proposer, and apply it. So
-nobody may repeat a proposal that is an hour old.
+too many proposers or spans. In both cases the ledger takes its next proposal for that of a new proposer, and
+applies it even if it is a repeat. Only the size of the limits makes that unlikely. So commands that a node repeats
+without a time limit must be safe to apply twice.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ import msgspec
 
 from oncekeeper.raft.ledger.commands import Answer, Answered, Effects, Rejected
 
-UINT64_MAX = 2**64 - 1
+UINT64_MAX = 2**64 - 1  # the largest proposer id, and the largest sequence, that the ledger accepts
 _FORGOTTEN = ": older answers are forgotten"
 
 
@@ -62,7 +63,8 @@ class Tokens:
         self._proposers: dict[int, _Proposer] = {}  # the least recently used first
 
     def set_limits(self, per_proposer: int, spans_max: int, proposers_max: int, idle_ms: int) -> None:
-        """Changes the limits. Answers above the new limits are dropped when the next answer is added."""
+        """Changes the limits. What exceeds them is dropped only by later calls of ``keep``, or of ``retire`` for
+        ``idle_ms``."""
         self._per_proposer = per_proposer
         """How many of each proposer's last sequences are remembered."""
         self._spans_max = spans_max

@@ -36,9 +36,10 @@ from oncekeeper.node.coordinator.base.slices import SliceState, TaskSlice
 from oncekeeper.raft.ledger.reads import LedgerReads
 
 FRESH_MS = 10_000
-"""Most rounds stop at the first tasks that have not ended, and so may miss a failure. After this time, the next
-round looks at all tasks, and a dependent that is checked asks for a new round. Dependents in the store of waiting
-tasks are checked every RELOAD_MS (delays.py), and this is less, so each such check gets a full round."""
+"""Most rounds stop at the first tasks that have not ended, and so may miss a failure. A round looks at all tasks if
+the last such *full* one is this old. A dependent that is checked asks for a new round if the last of any kind is
+this old. This is less than the time between two checks of the dependents in the store of waiting tasks (RELOAD_MS
+in delays.py), so these checks find a failure even if nothing else causes a round."""
 KEPT_MS = 60_000
 """What is known of a flow is forgotten if it was not walked for so long."""
 FLOWS_AT_ONCE = 256  # in one WalkFlows
@@ -54,8 +55,9 @@ class Flows:
         self._states: dict[Flow, tuple[int, FlowState]] = {}
         """What the last walk of each flow has found, with its time (monotonic clock). The oldest is first."""
         self._to_walk: dict[Flow, list[TaskSlice]] = {}
-        """The flows for the next walk, each with the pieces that wait for it. There are none if the walk was only
-        asked for to keep the order of tasks in several partitions (strays.py)."""
+        """The flows for the next walk, each with the pieces that wait for it. A list is empty if only strays.py has
+        asked. That keeps a customer's tasks in order across partitions: a task may overtake an earlier dependent
+        only while that one's flow is not over."""
         self._walking: dict[Flow, list[TaskSlice]] = {}
         """The same for the walk that is under way."""
 

@@ -19,6 +19,9 @@ may be gone at any moment. So a copy is skipped only if the ledger says that not
 If it has other arguments than the first, it usually becomes a dead letter instead. The node first makes sure that
 its replica is up to date (a *Confirm*). Once a task was claimed, the ledger itself tells the copies apart
 (node/coordinator/waiting/later_submits.py).
+
+An id is 16 bytes (``is_keyed``: the hash of a key, or random) or a *number*. Usually Oncekeeper has given out the
+number (``has_own_number``). But another Kafka producer may write any number, even that of an existing task.
 """
 
 from __future__ import annotations
@@ -57,7 +60,7 @@ class _Read:
     """The offset of each task's first copy, until the position may pass it."""
     fingerprints: dict[TaskId, bytes] = field(factory=dict)
     """A checksum of handler, arguments and options of each first copy, by which a later copy is found to be a
-    repeat or a conflict. Tasks without a key have none if Oncekeeper has given out their ids."""
+    repeat or a conflict. There is none if the id is a number that Oncekeeper has given out."""
     pieces: dict[StreamName, deque[tuple[int, Ids]]] = field(factory=dict)
     """For each stream: the offset and the ids of each noted piece, in the order of the log. By these, ids are
     forgotten again."""
@@ -96,12 +99,13 @@ class _Look:
     firsts: set[TaskId]
     """The ids of ``pieces`` that have no earlier copy among the tasks that this node has read."""
     fingerprints: dict[TaskId, bytes | None]
-    """For the other ids: the checksum of the first copy's arguments and options; None if it has none."""
+    """For the other ids: the first copy's checksum from ``_Read.fingerprints``; None if it has none."""
 
 
 def may_have_copies(piece: TaskSlice) -> bool:
     """Whether the tasks may have a second copy that would wait differently. Two submits of a key may have any
-    options. Copies without a key are equal, so they differ only if they are delayed, and one was rescheduled."""
+    options. Copies that Oncekeeper writes without a key are equal, so they differ only if they are delayed, and one
+    was rescheduled. A copy that was appended because its task is due (ENQUEUED) always counts as first."""
     return bool(piece.batch.keys or piece.batch.due_ms) and piece.batch.then != ENQUEUED
 
 
@@ -169,8 +173,9 @@ class SecondCopies:
             if not pieces:
                 del read.pieces[stream]
         if not read.pieces:
-            # The count may be a little off, because a second read may group tasks with and without keys
-            # differently. Correct it here.
+            # The count may be a little off, so correct it here. A task with a random id is counted only if its
+            # batch has a key or a due time. Batches are formed at each read, so a second read, which counts down,
+            # may give it other neighbours than the first, which counted up.
             read.left = 0
 
     def look_up(self, pieces: list[TaskSlice]) -> m.LookUp:
@@ -228,9 +233,10 @@ class SecondCopies:
     def _forget_at_rows(self, look: _Look, rows: Iterable[WaitRow]) -> None:
         """Forgets the noted tasks at whose offsets the store has rows.
 
-        If the Kafka topic was created anew, such a row may belong to another task from before. Then the store
-        appends our task to the log again, and that copy must not be skipped as a second one. A task at an offset
-        without a row stays noted, because nothing else knows of it."""
+        The store keeps one task for each offset. A Kafka topic that was created anew begins at offset 0 again, so
+        such a row may hold a task of the old topic. When the store is to keep our task, and finds another id there,
+        it appends ours to the log again to get a free offset. That copy must not be skipped as a second one. A task
+        at an offset without a row stays noted, because nothing else knows of it."""
         read = self._read[look.pieces[0].partition]
         taken = {offset for row in rows for offset in range(row.offset, row.end)}
         for piece in look.pieces:
@@ -262,7 +268,9 @@ class SecondCopies:
             if not self._is_untouched(task_id):
                 fates.append(Fate.GOES_ON)
             elif likeness is Likeness.UNKNOWN and not (is_keyed(piece) or has_own_number(piece.batch)):
-                fates.append(Fate.TO_COMPARE)  # Oncekeeper has numbered the first copy, but not this one
+                # Another producer may have named this number, and we have no checksum of the first copy. So the
+                # node searches the log for that copy, to tell a repeat from another task with the same number.
+                fates.append(Fate.TO_COMPARE)
             else:
                 fates.append(fate_of(piece, task_id, likeness))
         return divided(piece, in_spans(fates))
