@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from oncekeeper.check_strategy import Found
 from oncekeeper.context import CurrentTask, attempt_of, enter
 from oncekeeper.errors import InDoubt
-from oncekeeper.raised.asking import ask_apart
+from oncekeeper.raised.asking import AskElsewhere, ask_apart
 from oncekeeper.raised.error_rule import ErrorRule, found_note
 from oncekeeper.raised.reading import one_line
 from oncekeeper.worker.attempt_runner import NO_RESULT, Noted
@@ -56,7 +56,7 @@ def with_error_checks(calls: Calls, check: Check) -> Calls:
             for pause_s in errors.pauses_s(task, error):
                 await asyncio.sleep(pause_s)
                 async with turns:
-                    asked = ask_apart(task, partial(_ask, calls, task, given[1], check))
+                    asked = ask_apart(task, partial(_ask, calls, task, given[1], error, check))
                     if answer := await asyncio.wrap_future(asked):
                         break
             if (noted := _noted(answer if errors.conclude(error, answer) else None, error)) is None:
@@ -77,7 +77,7 @@ def after_error(
     """Returns the task's result if it took effect, and None if ``error`` says how it ended. Raises InDoubt."""
     if calls.errors is None or not _is_open(calls.errors, error):
         return None
-    return _noted(calls.errors.decide(task, error, partial(_ask, calls, task, body, check)), error)
+    return _noted(calls.errors.decide(task, error, partial(_ask, calls, task, body, error, check)), error)
 
 
 def wait_ms(calls: Calls, error: BaseException) -> int:
@@ -97,10 +97,14 @@ def _is_open(errors: ErrorRule, error: BaseException) -> bool:
     return not forked and not is_in_doubt and errors.leaves_open(error)
 
 
-def _ask(calls: Calls, task: CurrentTask, body: bytes, check: Check) -> Found | bool | None:
+def _ask(
+    calls: Calls, task: CurrentTask, body: bytes, raised: BaseException, check: Check
+) -> Found | bool | None:
     checked = replace(task)  # what the handler's threads still submit must not count as the check's
     try:
         answer = check(checked, calls.decode(body), after_error=True)
+    except AskElsewhere as reason:
+        raise InDoubt(f"{reason}. It had raised {one_line(raised)}") from raised
     except Exception as error:
         if attempt_of(checked).found:
             raise InDoubt(

@@ -27,7 +27,7 @@ def distrust_if_interrupted(attempt: RunningAttempt) -> None:
     if attempt.host is not None and attempt.host.has_interrupted:
         attempt.found = False
         raise AskElsewhere(
-            "its check is asked again in another process, because an interrupted task in this one may mislead it"
+            "its check's answer did not count, because TimeIsUp had interrupted a task in the same process"
         )
 
 

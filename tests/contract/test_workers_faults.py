@@ -181,15 +181,15 @@ async def test_no_check_is_believed_in_a_process_in_which_a_thread_was_interrupt
         await eventually_async("all have begun", lambda: len(lines(f"{path}.begun")) == 4)
         it.submit("bad.tidy", [body(path=path, then="return")], start=5)
 
-        doubt = (
-            "AskElsewhere: its check is asked again in another process, because an interrupted task in this one "
-            "may mislead it"
+        reason = (
+            "its check's answer did not count, because TimeIsUp had interrupted a task in the same process"
         )
+        doubt = f"InDoubt: {reason}. It had raised RuntimeError: no answer"
         assert [(end.ended, end.error) for end in await it.ends(runs, 2)] == [(CRASHED, doubt)] * 2
         await it.ends(checks, 2)
         parts = [part for report in it.reports if report.number == checks for part in report.parts]
         told = {(part.ended, part.culprit, part.error) for part in parts}
-        assert told == {(Ended.UNSURE, Culprit.ANY_TASK, doubt)}
+        assert told == {(Ended.UNSURE, Culprit.ANY_TASK, f"AskElsewhere: {reason}")}
         again = it.submit("bad.fails_later", bodies, mode=Mode.CHECK, runs_apart=True)
         assert [end.ended for end in await it.ends(again, 2)] == [Ended.FALSE, Ended.TRUE]
 
