@@ -76,7 +76,6 @@ def _die() -> None:
     """Stands in for ``die`` in node/chaos_hooks.py: kills the simulated process."""
     world = current.loop.machine.world
     world.judge.note(current.loop.machine.name, "KILL", None, "at its crash point")
-    world.struck_s = world.scheduler.now
     current.loop.on_killed()
     raise Killed
 

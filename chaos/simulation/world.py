@@ -157,6 +157,8 @@ class NodeIncarnation(Protocol):
 
     def die(self) -> None: ...
 
+    def strike(self) -> None: ...
+
 
 class World:
     def __init__(self, seed: int, options: RunOptions) -> None:
@@ -237,7 +239,7 @@ class World:
         """If above 0, people pause their schedules, or reschedule tasks, more often."""
         self.people_away_until = 0.0
         self.struck_s = 0.0
-        """When a kill last struck that had waited for a step of its node. That may be long after ``healed_s``."""
+        """When a kill last struck that had waited for a step of its process. It may be long after ``healed_s``."""
         self.crash_at: dict[str, str] = {}
         """For each node: the crash point for its next start."""
         self.kill_after_write = ""

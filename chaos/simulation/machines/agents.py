@@ -39,7 +39,7 @@ class AgentProcess:
             world.scheduler, clock, 10 * self.machine.number, self.name, world.judge.callback_raised
         )
         self.loop.machine = self.machine
-        self.loop.on_killed = self.die
+        self.loop.on_killed = self._strike
         self.up = network.Path()
         self.down = network.Path()
         self.agent: Agent[WorkerPools] | None = None
@@ -94,6 +94,10 @@ class AgentProcess:
 
     def _stop(self) -> None:
         self.die() if self.agent is None else self.agent.stop()
+
+    def _strike(self) -> None:
+        self._world.struck_s = self._world.scheduler.now
+        self.die()
 
     def die(self, power: bool = False) -> None:
         if self.loop.dead:

@@ -69,7 +69,7 @@ class _Writer:
         if world.kill_after_write == name:
             world.kill_after_write = ""
             world.judge.note(process.name, "KILL", None, f"after its {name}")
-            process.die()
+            process.strike()
             raise Killed
         return result
 

@@ -119,7 +119,7 @@ class Process:
         self.loop.machine = machine
         self.loop.speed = machine.speed
         self.loop.process = self
-        self.loop.on_killed = self.die
+        self.loop.on_killed = self.strike
         self.transport: SimulatedTransport | None = None
         self.on_wake: Callable[[frozenset[int] | None], None] | None = None
         self.node: Node | None = None
@@ -187,6 +187,11 @@ class Process:
         self.world.links.process_ended(self.loop, power)
         self._on_end(self, power)
 
+    def strike(self) -> None:
+        """Like ``die``, for a kill that has waited for a step of this process."""
+        self.world.struck_s = self.world.scheduler.now
+        self.die()
+
     def _file_step(self, operation: str) -> None:
         if self.loop.dead:
             raise Killed
@@ -194,8 +199,7 @@ class Process:
             self.files_left -= 1
             if not self.files_left:
                 self.world.judge.note(self.name, "KILL", None, f"at {operation}")
-                self.world.struck_s = self.world.scheduler.now
-                self.die()
+                self.strike()
                 raise Killed
         if operation in ("fdatasync", "fsync", "sync_directory"):
             self.loop.wait_for_disk()

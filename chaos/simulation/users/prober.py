@@ -37,7 +37,9 @@ class Prober(SimulatedUser):
         world.judge.violated(13, text)
 
     async def _round_s(self, until: float) -> float:
-        """Submits tasks one by one, so that they go to several partitions. Returns how long they took."""
+        """Submits tasks one by one, so that they go to several partitions. Returns how long they took.
+
+        A kill ends the round without a result: tasks that it has hit may have to wait for their time limit."""
         world = self.clients.world
         ids = [self.random.randbytes(16) for _ in range(ROUND_TASKS)]
         began = world.scheduler.now
@@ -46,7 +48,7 @@ class Prober(SimulatedUser):
                 TaskBatch(queue="default", handler="count", ids=Ids((), (each,)), bodies=(b"{}",))
             )
         while set(world.open_tasks()).intersection(ids):
-            if world.scheduler.now > until:
+            if world.scheduler.now > until or world.struck_s > began:
                 return float("inf")
             await asyncio.sleep(LOOK_S)
         return world.scheduler.now - began
