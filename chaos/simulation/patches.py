@@ -158,6 +158,9 @@ def patched(seed: int, options: RunOptions) -> Iterator[None]:
     # Tasks with at least this delay go to the log's store of delayed tasks. In some runs the delay is short, and in
     # some of these runs retries go to the store, too.
     store_from_ms = HAND_ON_MS[seed % len(HAND_ON_MS)]
+    forget_ms = FORGET_ALL_MS if options.fault == LONG_PAUSE else FORGET_MS
+    if options.long_lives:  # as in reality, a delayed task leaves memory before the ledger forgets its cancel
+        store_from_ms = min(store_from_ms, forget_ms * 2 // 3)
     places.append((oncekeeper.node.coordinator.waiting.delay_rules, "HAND_ON_MS", store_from_ms))
     if seed % 4 == 3:
         places.append((oncekeeper.node.coordinator.waiting.delay_rules, "RETRY_HAND_ON_MS", store_from_ms))
