@@ -7,6 +7,7 @@ state of a single id is the ledger's, which the model checks against the effects
 from __future__ import annotations
 
 import math
+from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
@@ -54,12 +55,13 @@ def audit(
     paused: set[str],
     exists: Callable[[str], bool],
     open_ids: Callable[[str], Mapping[str, str]],
-    is_merged: Callable[[str], bool],
+    merged_into: Callable[[str], str | None],
 ) -> Iterator[Audited]:
     """An owner that is in doubt, or was killed in the middle of its submits, may or may not have stored a task.
     Only then the cluster is asked: ``exists`` about an id, and ``open_ids`` for a handler's tasks that have not
     run, with their states, because the owner may have died before it wrote their ids down. Nor does the plan
-    say which tasks were merged: these are shown only if they were cancelled."""
+    say which tasks were merged: these are shown only if they were cancelled. ``merged_into`` returns the id of
+    the task that runs in place of this one, if any."""
     for app, verdict in zip(apps, verdicts, strict=True):
         waits = {wait.id: wait for wait in verdict.waits}
         sure = set(verdict.ids)
@@ -88,7 +90,7 @@ def audit(
                     waits_for = "queue"
                 states[job.name].append(state)
                 runs = [run for run in facts.tasks[job.name, n].runs if run.id == task_id]
-                if job.rule and job.rule.merges and not runs and is_merged(task_id):
+                if job.rule and job.rule.merges and not runs and merged_into(task_id):
                     if state in ("dead", "cancelled"):
                         head = task_id, "cancelled", queue, f"drawn.{job.name}"
                         yield Audited(*head, is_merged=True)
@@ -102,6 +104,38 @@ def audit(
                 yield Audited(
                     *head, waits_for, errors, is_recorded, is_forgettable, queue in paused, seen_at=seen_at
                 )
+            for task_id in _cancelled_duplicates(job, facts, open_ids, merged_into):
+                yield Audited(task_id, "cancelled", queue, f"drawn.{job.name}", is_merged=True)
+
+
+def _cancelled_duplicates(
+    job: Job,
+    facts: Facts,
+    open_ids: Callable[[str], Mapping[str, str]],
+    merged_into: Callable[[str], str | None],
+) -> Iterator[str]:
+    """Yields the cancelled tasks whose ids no submit has returned.
+
+    A duplicate submit of a ``unique`` task returns the id of the first task. If no node had read the first task
+    yet, the submit has also stored a task of its own, which was then merged. That task is cancelled when the first
+    one dies or is cancelled, and stays so if a person retries the first. So each such submit explains one
+    cancelled task that was merged into the id that it returned, and no more."""
+    returned = facts.ids[job.name].get("program", [])
+    duplicates = Counter(returned) - Counter(set(returned))
+    # People act only on the first task of a job.
+    is_retried = any(
+        act["act"] == "retry" and act["answer"] != "refused" for act in facts.tasks[job.name, 0].acts
+    )
+    for first in list(duplicates):
+        if facts.states.get(first) not in ("dead", "cancelled") and not (is_retried and first == returned[0]):
+            del duplicates[first]
+    if not duplicates:
+        return
+    known = _ids(job, facts)
+    for task_id, state in open_ids(f"drawn.{job.name}").items():
+        if state == "cancelled" and task_id not in known and duplicates[first := merged_into(task_id) or ""]:
+            duplicates[first] -= 1
+            yield task_id
 
 
 def _is_retold(job: Job, run: Run, facts: Facts) -> bool:

@@ -217,8 +217,9 @@ class Cluster(NodeProcesses):
             return False
         return True
 
-    def is_merged(self, task_id: str) -> bool:
-        return whole(lambda: self.request("GET", f"/v1/tasks/{task_id}"))["merged_into"] is not None
+    def merged_into(self, task_id: str) -> str | None:
+        lead: str | None = whole(lambda: self.request("GET", f"/v1/tasks/{task_id}"))["merged_into"]
+        return lead
 
     def lacks_end(self, task_id: str) -> bool:
         """Whether no history says how an executed or dead task has ended."""

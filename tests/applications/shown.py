@@ -86,7 +86,7 @@ def _of_searches(cluster: Cluster, tasks: Sequence[Audited], random: Random) -> 
         names = {"handler": task.handler}
         rows = found(text=task.handler.removeprefix("drawn."), state=state, **names)
         # A text search finds merged tasks, too, with the state of their lead. The audit has only cancelled ones.
-        ids = sorted(row["id"] for row in rows if row["id"] in audited or not cluster.is_merged(row["id"]))
+        ids = sorted(row["id"] for row in rows if row["id"] in audited or not cluster.merged_into(row["id"]))
         alike = (
             each for each in tasks if each.handler == task.handler and state in (each.state, each.shown_as)
         )

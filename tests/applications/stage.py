@@ -426,7 +426,7 @@ class _Stage:
         paused = {app.queue for app in self.apps if app.pauses_queue and not self.goes_on.is_set()}
         with self.lock:
             verdicts = [judge(app, self.facts) for app in self.apps]
-            asks = self.cluster.has_task, self.cluster.unstarted, self.cluster.is_merged
+            asks = self.cluster.has_task, self.cluster.unstarted, self.cluster.merged_into
             tasks = [*audit(self.apps, verdicts, self.facts, paused, *asks), *extras]
         handlers = HANDLERS | {f"{MODULE}.{job.name}" for app in self.apps for job in app.jobs()}
         # While tasks may still move, the first difference ends the comparison, which is then done again.
