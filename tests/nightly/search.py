@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import itertools
+import os
 import random
 import re
 import sys
@@ -14,9 +15,11 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from tests.nightly.parts import FAILED_BEFORE, ROOT, failed_before
-from tests.nightly.runner import JOBS, Runner, chosen, state_of
+from tests.nightly.runner import Runner, chosen, state_of
 from tests.nightly.searches import SEEDS_OF_A_ROUND, all_searches
 
+ROUNDS_AT_ONCE = min(os.cpu_count() or 1, 8)
+"""Unlike most nightly tests, a round keeps a core busy. With more rounds than cores, clusters would starve."""
 _AGAIN = re.compile(r"^ *again: (.+)$", re.MULTILINE)
 """With such a line a search says how to repeat one failure by itself."""
 
@@ -66,7 +69,7 @@ def main() -> int:
     parser = argparse.ArgumentParser("python -m tests.nightly.search", description=__doc__)
     parser.add_argument("searches", nargs="*", help="only those whose names begin so, such as simulate")
     parser.add_argument("--minutes", type=float, default=60, help="for so long new rounds begin")
-    parser.add_argument("--jobs", type=int, choices=range(1, 9), default=JOBS)
+    parser.add_argument("--jobs", type=int, choices=range(1, 9), default=ROUNDS_AT_ONCE)
     given = parser.parse_args()
     searches = list(chosen(all_searches(), given.searches).items())
     random.shuffle(searches)  # otherwise short searches would never reach the last ones

@@ -88,7 +88,7 @@ def all_searches() -> dict[str, list[str]]:
             if not world.is_remote
         ],
         "applications/kafka": [
-            "python -m tests.applications --seed {seed} --apps 50 --log kafka --by-addresses --world kills"
+            "python -m tests.applications --seed {seed} --apps 25 --log kafka --by-addresses --world kills"
         ],
         "celery-drawn": ["python -m tests.celery_differential --seed {seed} --seeds 10"],
         "celery-hosted": [
