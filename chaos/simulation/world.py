@@ -238,6 +238,8 @@ class World:
         self.pausing = self.moving = 0
         """If above 0, people pause their schedules, or reschedule tasks, more often."""
         self.people_away_until = 0.0
+        self.loses_wake_ups = True
+        """False: the fault that ``wake`` injects has been ended early."""
         self.struck_s = 0.0
         """When a kill last struck that had waited for a step of its process. It may be long after ``healed_s``."""
         self.crash_at: dict[str, str] = {}
@@ -409,10 +411,10 @@ class World:
         if is_new and batch.handler in self.rules:
             self.values.submitting(batch, self.rules[batch.handler], [0])
 
-    def wake(self, partitions: frozenset[int], may_be_lost: bool = True) -> None:
+    def wake(self, partitions: frozenset[int]) -> None:
         """Tells all nodes that these partitions have new tasks. Some nodes do not get the message. That fault
         ends some seconds after the others, because a task then waits for a second, however quick the cluster is."""
-        share = 0.95 if may_be_lost and self.scheduler.now < self.healed_s + 5 else 1.0
+        share = 0.95 if self.loses_wake_ups and self.scheduler.now < self.healed_s + 5 else 1.0
         for process in list(self.processes.values()):
             on_wake = process.on_wake
             if process.alive and on_wake is not None and self.random.random() < share:

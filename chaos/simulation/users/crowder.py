@@ -92,5 +92,7 @@ class Crowder(SimulatedUser):
             world.judge.note("client", "SUBMIT", task_id, TOIL)
         world.judge.history.submit(row.ids, POLICY[TOIL], acknowledged=True, t_ns=world.judge.t_ns)
         world.seen_appended(lambda: world.log.append_to([(partition, row)]))
-        world.wake(frozenset({partition}), may_be_lost=False)  # the invariant holds outside of faults
+        # The invariant holds outside of faults. A node that passes the row on to another one wakes that, too.
+        world.loses_wake_ups = False
+        world.wake(frozenset({partition}))
         world.judge.reached.add("a row for all slots")
