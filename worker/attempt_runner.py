@@ -325,9 +325,8 @@ class AttemptRunner:
         attempt = _attach(task, Holding.NONE if self._holding is Holding.NONE else Holding.HELD)
         attempt.phase = Phase.RUNNING
         try:
-            _answer_or_none(
-                ask, _RESULT_LOST
-            )  # the task is executed anyway, and those after it learn of a loss
+            # If the check raises, the task is executed anyway, and the tasks after it learn of the lost result.
+            _answer_or_none(ask, _RESULT_LOST)
         finally:
             attempt.phase = Phase.ENDED
             attempt.owned = None
