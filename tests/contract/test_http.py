@@ -396,6 +396,7 @@ async def test_a_result_that_was_lost_or_could_not_be_kept_is_not_known(node: Fa
     body = (await call.get("/v1/tasks/1/result")).body
     assert (body["state"], body["known"]) == ("executed", False)
     assert "settled by evidence" in body["note"]
+    assert "Found(result)" in body["note"]
     node.log.keep_results([TaskResult(1, "shop.charge", b'"paid"')])
     body = (await call.get("/v1/tasks/1/result")).body
     assert (body["known"], body["result"]) == (True, "paid")

@@ -100,8 +100,10 @@ async def find_result(node: NodeApi, task_id: TaskId) -> FoundResult:
     if kept := await node.with_log(partial(_kept_result, task_id=task_id)):
         return FoundResult(True, kept)
     missing = f" (no answer from {', '.join(sorted(silent))})" if silent else ""
-    note = "it is executed, and no result is recorded: it was settled by evidence, or its history is lost"
-    return FoundResult(False, note=note + missing, unreachable=tuple(sorted(silent)))
+    note = f"it is executed, and no result is recorded: it was settled by evidence, or its history is lost{missing}"
+    if _settled_by_evidence(known.events):
+        note += ". If the handler has keep_result=True, its check can return Found(result) to supply it"
+    return FoundResult(False, note=note, unreachable=tuple(sorted(silent)))
 
 
 def _kept_result(log: TaskLog, task_id: TaskId) -> bytes | None:
