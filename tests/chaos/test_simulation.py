@@ -66,6 +66,7 @@ FIRST = {
     "failed-handler-submits": 1,
     "failed-node-lingers": 7,
     "failed-sync-forgiven": 1,
+    "forgotten-means-free": 1,
     "guests-are-not-claimed": 1,
     "handler-submits-again": 10,
     "held-is-granted": 29,
