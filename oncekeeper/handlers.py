@@ -379,7 +379,7 @@ class Handler:
         arguments: Arguments,
         wait: Callable[[Coroutine[Any, Any, Any]], Any] | None = None,
     ) -> bool | None:
-        """Asks the check whether the task took effect; None if it cannot tell. Raises AskElsewhere if no answer
+        """Asks the check whether the task took effect; None if it cannot tell. Raises CheckNotTrusted if no answer
         counts in this process. May block, so do not call it on an event loop.
 
         ``wait`` runs the coroutine of an async check to its end. Without it, a new event loop does that.

@@ -47,7 +47,7 @@ from oncekeeper.handlers import Handler
 from oncekeeper.host.systems import at_fork
 from oncekeeper.log.port import TaskResult
 from oncekeeper.message.rows import encode_batch
-from oncekeeper.raised.asking import AskElsewhere
+from oncekeeper.raised.asking import CheckNotTrusted
 from oncekeeper.raised.reading import one_line
 from oncekeeper.retries import Retry
 from oncekeeper.runs.item_sender import StepItems
@@ -508,10 +508,10 @@ def _storing() -> Iterator[None]:
 
 
 def _answer_or_none(ask: Callable[[], bool | None], outcome: str) -> bool | None:
-    """Calls the check. If it raises, this logs the error with its ``outcome``. Only AskElsewhere passes."""
+    """Calls the check. If it raises, this logs the error with its ``outcome``. Only CheckNotTrusted passes."""
     try:
         return ask()
-    except AskElsewhere:
+    except CheckNotTrusted:
         raise
     except Exception as error:  # noqa: BLE001 - also from the function given to checks.sql(result=...)
         _log.warning("its check raised, so %s: %s", outcome, one_line(error), exc_info=error)

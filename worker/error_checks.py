@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from oncekeeper.check_strategy import Found
 from oncekeeper.context import CurrentTask, attempt_of, enter
 from oncekeeper.errors import InDoubt
-from oncekeeper.raised.asking import AskElsewhere, ask_apart
+from oncekeeper.raised.asking import CheckNotTrusted, ask_apart
 from oncekeeper.raised.error_rule import ErrorRule, found_note
 from oncekeeper.raised.reading import one_line
 from oncekeeper.worker.attempt_runner import NO_RESULT, Noted
@@ -103,7 +103,7 @@ def _ask(
     checked = replace(task)  # what the handler's threads still submit must not count as the check's
     try:
         answer = check(checked, calls.decode(body), after_error=True)
-    except AskElsewhere as reason:
+    except CheckNotTrusted as reason:
         raise InDoubt(f"{reason}. It had raised {one_line(raised)}") from raised
     except Exception as error:
         if attempt_of(checked).found:

@@ -17,16 +17,16 @@ T = TypeVar("T")
 _log = logging.getLogger("oncekeeper.worker")
 
 
-class AskElsewhere(InDoubt):
+class CheckNotTrusted(InDoubt):
     """Takes the place of a check's answer, or of its error, in a process in which neither can be trusted."""
 
 
 def distrust_if_interrupted(attempt: RunningAttempt) -> None:
-    """Call it when a check has ended, and before its answer is used. Raises AskElsewhere if a thread of this
+    """Call it when a check has ended, and before its answer is used. Raises CheckNotTrusted if a thread of this
     process was interrupted, because that may have damaged what the check relies on."""
     if attempt.host is not None and attempt.host.has_interrupted:
         attempt.found = False
-        raise AskElsewhere(
+        raise CheckNotTrusted(
             "its check's answer did not count, because TimeIsUp had interrupted a task in the same process"
         )
 

@@ -178,18 +178,22 @@ async def test_no_check_is_believed_in_a_process_in_which_a_thread_was_interrupt
         bodies = [body(path=path, found=found) for found in (False, True)]
         checks = it.submit("bad.fails_later", bodies, mode=Mode.CHECK)
         runs = it.submit("bad.fails_later", bodies, start=3)
-        await eventually_async("all have begun", lambda: len(lines(f"{path}.begun")) == 4)
-        it.submit("bad.tidy", [body(path=path, then="return")], start=5)
+        refused = it.submit("bad.is_refused_later", bodies, start=5)
+        await eventually_async("all have begun", lambda: len(lines(f"{path}.begun")) == 6)
+        it.submit("bad.tidy", [body(path=path, then="return")], start=7)
 
         reason = (
             "its check's answer did not count, because TimeIsUp had interrupted a task in the same process"
         )
         doubt = f"InDoubt: {reason}. It had raised RuntimeError: no answer"
         assert [(end.ended, end.error) for end in await it.ends(runs, 2)] == [(CRASHED, doubt)] * 2
+        # A check's yes outweighs even an error that says "no effect", so another process must ask it.
+        doubt = f"InDoubt: {reason}. It had raised RuntimeError: refused"
+        assert [(end.ended, end.error) for end in await it.ends(refused, 2)] == [(CRASHED, doubt)] * 2
         await it.ends(checks, 2)
         parts = [part for report in it.reports if report.number == checks for part in report.parts]
         told = {(part.ended, part.culprit, part.error) for part in parts}
-        assert told == {(Ended.UNSURE, Culprit.ANY_TASK, f"AskElsewhere: {reason}")}
+        assert told == {(Ended.UNSURE, Culprit.ANY_TASK, f"CheckNotTrusted: {reason}")}
         again = it.submit("bad.fails_later", bodies, mode=Mode.CHECK, runs_apart=True)
         assert [end.ended for end in await it.ends(again, 2)] == [Ended.FALSE, Ended.TRUE]
 

@@ -21,6 +21,7 @@ import uvloop
 from oncekeeper import App
 from oncekeeper.context import CurrentTask, current_task
 from oncekeeper.errors import AlreadyExecuted, CommitUnknown, SecondTransaction, TimeIsUp
+from oncekeeper.raised.error_rule import no_effect
 from oncekeeper.worker.frames import ReportFrame, encode
 from oncekeeper.worker.messages import Ended, Part, Report
 from tests.support.hostile_deeds import ASYNC_DEEDS
@@ -414,6 +415,13 @@ def fails_later(path: str, found: bool) -> None:
     raise RuntimeError("no answer")
 
 
+@app.task(kind="io", on_doubt="check", ttr=60)
+def is_refused_later(path: str, found: bool) -> None:
+    wait_for_lines(path)
+    raise no_effect(RuntimeError("refused"))
+
+
+@is_refused_later.check
 @fails_later.check
 def answers_later(path: str, found: bool) -> bool:
     wait_for_lines(path)
