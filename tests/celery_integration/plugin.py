@@ -15,6 +15,8 @@ NOT_RUN = ("test_run_worker", "test_on_failure_returns_fast_with_unreachable_bac
 """They do not use the broker under test, and connect to a fixed host or port that is not the test's own."""
 ON_ANOTHER_BROKER = "*::test_fixture_teardown_releases_backend_connections"
 """It starts twenty workers on Celery's broker in memory, which takes minutes and tells nothing of ours."""
+WITHOUT_A_BROKER = "*test_redis_backend.py::test_pubsub_*"
+"""They send no task, and expect that nobody is subscribed in Redis. So they fail after other tests."""
 _outcomes = set()
 
 if os.environ["ONCE_TEST_SIDE"] == "hosted":
@@ -27,7 +29,8 @@ def pytest_ignore_collect(collection_path):
 
 def pytest_collection_modifyitems(items):
     part, parts = map(int, os.environ["ONCE_TEST_PART"].split("/"))
-    left_out = [ON_ANOTHER_BROKER, *json.loads(Path(os.environ["ONCE_TEST_LEFT_OUT"]).read_text())]
+    left_out = json.loads(Path(os.environ["ONCE_TEST_LEFT_OUT"]).read_text())
+    left_out += ON_ANOTHER_BROKER, WITHOUT_A_BROKER
     # Divide before leaving out, so that Redis gets the same part as the side whose tests it tries again.
     of_part = [each for each in items if each.name not in NOT_RUN][part::parts]
     items[:] = [each for each in of_part if not any(fnmatchcase(each.nodeid, one) for one in left_out)]
