@@ -1,16 +1,17 @@
 """The states of a task that is neither new nor executed, and ``IdIndex``, which lists ids by fence.
 
-The *ledger* is the replicated record of tasks. It maps each id to at most one of these states
+The *ledger* is the record of tasks that Raft replicates. It maps each id to at most one state
 (dedup/task_states.py). States are frozen and compared by content: ids that one command moved together share one
 state and are one entry of the map. A *claim* is the right to run a task, held by a node's *session* or a remote
-worker's *lease* (their registrations). A claim's *fence* is its fencing token, and to *settle* is to close a claim
-with a result. The fence of a state is that of the last claim (0: never claimed). It stays when the claim is closed.
-So the ledger can tell whether a settlement repeats the last one, or is about an older claim. A fence is the index
-of a Raft entry, so it also shows if the entry that is being applied has granted the id already.
+worker's *lease* (their registrations). To *settle* is to close a claim with a result.
+
+A claim's *fence* is the index of the Raft entry that granted it, so it grows with each claim of a task. The fence
+of a state is that of the last claim (0: the ledger knows of none). So the ledger can tell whether a settlement
+repeats the last one, or is about an older claim, and whether the present entry has granted the id already.
 
 ``attempt`` counts a task's attempts from 1, and from 1 again after a person's retry. ``at_ms`` is when the task got
-its state (but see ``Dead``). Times are *ledger time*, the clock that all replicas share. A *suspect* is a task in
-doubt: it may or may not have taken effect.
+its state, but it can move later in ``Dead``, ``Cancelled`` and ``Closed``. Times are *ledger time*, the clock that
+all replicas share. A *suspect* is a task in doubt: it may or may not have taken effect (dedup/suspects.py).
 
 ``IdIndex`` finds the ids under a fence without a walk over the whole map. So closing a session takes time for its
 own claims only, not for those of the whole cluster. The index may also list ids that have another fence or state by
@@ -43,8 +44,8 @@ class OpenClaim(msgspec.Struct, frozen=True, array_like=True, tag="o", gc=False)
 
 
 class Waiting(msgspec.Struct, frozen=True, array_like=True, tag="w", gc=False):
-    """The task may be claimed for this attempt from ``due_ms`` (ledger time) on. If it was rescheduled, it must
-    also wait for its new time, which is by the wall clock and is kept elsewhere."""
+    """The task may be claimed for this attempt from ``due_ms`` (ledger time) on. If a person has given it a new
+    start time (a *reschedule*), it must also wait for that time, by the wall clock (raft/ledger/steering.py)."""
 
     fence: int
     attempt: int
@@ -65,8 +66,9 @@ class Dead(msgspec.Struct, frozen=True, array_like=True, tag="d", gc=False):
     fence: int
     attempt: int
     at_ms: int
-    """When it was given up. The ledger forgets a dead letter some weeks after this time. But if the letter still
-    holds back later tasks that must run in order, it stays, and this is set to the present time."""
+    """When it was given up, at first. The ledger forgets a dead letter ``closed_retention_ms`` (weeks) after this
+    time. To keep it longer, the ledger sets this to the present time: if another task still waits for it
+    (raft/ledger/renewal.py), or if it holds back later tasks that must run in order (raft/ledger/retention.py)."""
 
 
 class Cancelled(msgspec.Struct, frozen=True, array_like=True, tag="x", gc=False):
@@ -77,6 +79,8 @@ class Cancelled(msgspec.Struct, frozen=True, array_like=True, tag="x", gc=False)
     by: str
     """Who or what has cancelled it, in words for people."""
     at_ms: int
+    """When it was cancelled, at first. As in ``Dead``, the ledger sets this to the present time to remember the
+    task longer, if another task still waits for it."""
 
 
 class Closed(Cancelled, frozen=True, array_like=True, tag="z", gc=False):
@@ -89,9 +93,9 @@ class Closed(Cancelled, frozen=True, array_like=True, tag="z", gc=False):
 
 
 class MergedTask(msgspec.Struct, frozen=True, array_like=True, tag="m", gc=False):
-    """The task never runs, because another one of the same customer or the like runs in its place (the options
-    ``unique`` and ``debounce``). It counts as executed when that task is, and is cancelled if that task becomes a
-    dead letter or is cancelled."""
+    """The task never runs, because another one with the same value of ``per``, such as the same customer, runs in
+    its place: with ``unique`` the one that was there first, with ``debounce`` the newest. It counts as executed
+    when that task is, and is cancelled if that task becomes a dead letter or is cancelled."""
 
     fence: int
     merge: int

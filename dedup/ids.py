@@ -1,13 +1,16 @@
 """Task ids, and ``Ids``, a batch of them.
 
-A task id is fixed before the first send and never reused. There are two kinds:
+A task id is fixed before the first send. There are two kinds:
 
 - a *range id* is an ``int`` in ``1 .. 2**63 - 1`` out of a range that the cluster allocated by consensus.
   Ids that were allocated together stay together, so thousands of them are sent and stored as one run
-  ``(start, count)``;
+  ``(start, count)``. The cluster never gives out a number twice;
 - a *keyed id* is 16 ``bytes``: the BLAKE2b digest of queue and idempotency key. A faster, non-cryptographic hash
   would let somebody craft a key with the id of another task, and that task would then never run. A client
   that has no range ids also uses such ids for tasks without a key, and draws them at random (SERIAL_BYTES).
+
+An *idempotency key* is a name that the user gives a task. Submits with the same key and queue get the same id, and
+so are one task, until the cluster forgets that id some weeks after the task's end (raft/ledger/retention.py).
 
 Text form (JSON, command line): decimal digits for a range id, ``k`` and 32 hexadecimal digits for a keyed id.
 """
@@ -163,7 +166,7 @@ def as_named(ids: Ids) -> Iterator[TaskId]:
 def in_order(parts: Sequence[tuple[int, int] | bytes]) -> Ids:
     """Returns these runs and keys as a batch that keeps their order. A repeated id keeps its first place.
 
-    If the order needs more than ORDERED_PARTS_MAX parts, the ids are sorted, which may need fewer parts."""
+    If the order needs more than ORDERED_PARTS_MAX parts, the range ids are sorted, which may need fewer."""
     runs: list[tuple[int, int]] = []
     places: dict[bytes, int] = {}
     bounds: list[int] = []  # of the range ids seen so far, as in _add_new

@@ -14,6 +14,11 @@ runs.
 A *piece* is some neighbouring tasks of one batch, and a *lane* has those that wait for one pool of workers. A
 *guest* is a task that this node has borrowed from another one. A *scope* is a queue or handler that has a limit of
 rate or concurrency.
+
+A node holds its claims under its *session*, and a *remote worker* (one that connects over the network) under its
+*lease*. Both are registrations in the ledger, which end unless they are renewed. A *slot* is a worker's room for
+one running task. The *fleet* knows the slots of the remote workers, and a piece's *seat* names the one that gets
+it. A *span* is the ledger's answer for several ids in a row.
 """
 
 from __future__ import annotations
@@ -125,8 +130,9 @@ class Claimer:
             return True
         if self._borrower.has_business:
             return True
-        # If any task has used ``per``: lines may want permits, and the ledger may have to hear of ordered tasks
-        # that stand in the wrong partition.
+        # If any task has used ``per``: lines may want permits, and the ledger may have to hear of *strays*. These
+        # are ordered tasks whose submitter lacked the handler's rule, so they may be in another partition of the
+        # log than the rest of their value. The note makes all nodes search for them (waiting/strays.py).
         if self._state.lines.has_met_rules and (
             self._state.admissions.has_business or self._state.strays.notes
         ):
@@ -340,7 +346,8 @@ class Claimer:
         lease = piece.seat.lease if piece.seat is not None else 0
         rule = self._lanes.rule_of(piece)
         window_ms = None if rule is None else rule.window_ms
-        # How long the tasks may run on if their node or worker loses its lease.
+        # How long the tasks may run on after the node's session or the remote worker's lease has expired. Then
+        # they are stopped, and are in doubt.
         grace_ms = grace_ms_of(self._state, piece, scopes, rule)
         later_submits = self._state.later_submits
         free, others = self._claimed_ids.take(piece)
@@ -350,8 +357,10 @@ class Claimer:
             part.enter(SliceState.CLAIMING)
             self._lanes.claimed(part)
             self._gate.claimed(lane, scopes, part.count)
-            # If the log may have several submits of these ids, the claim names a checksum (*fingerprint*) of each
-            # task, and the ledger grants only the first submit.
+            # The log may have several submits of one id (``is_compared``). Then the claim names a checksum
+            # (*fingerprint*) of each task. The ledger keeps the first one that it gets, and refuses any other.
+            # Tasks that Oncekeeper has numbered itself usually need none (``has_fingerprints`` is False). Then the
+            # ledger only checks that it knows no fingerprint for their ids (waiting/later_submits.py).
             is_compared = later_submits.is_compared(part)
             has_fingerprints = is_compared and later_submits.needs_fingerprints(part)
             alike = lane, scopes, is_keyed(part), lease, window_ms, grace_ms, is_compared, has_fingerprints
@@ -421,8 +430,8 @@ class Claimer:
         spans = self._state.admissions.answered(admitting, answer, self._state.now_ms)
         for piece, span in share_out(admitting.pieces, spans) if spans else ():
             piece.enter(SliceState.SORTING)
-            # For an admit, SETTLED means that the task has its permit, and LIMITED that its value has none free.
-            # UNALLOCATED: the task's id is a number that the cluster has never given out.
+            # For an admit, SETTLED means that the task has its permit. LIMITED: none is free, or the whole command
+            # was refused. UNALLOCATED: the task's id is a number that the cluster has never given out.
             if span.outcome is Outcome.SETTLED:
                 admitted.append(piece)
             elif span.outcome is Outcome.LIMITED:

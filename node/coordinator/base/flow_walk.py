@@ -6,19 +6,20 @@ cluster's replicated record of tasks) has shown the walk that it is executed:
 
     open --it has ended--> its lists are read (oncekeeper/log/children.py) --> its children are open
 
-The log has *lists* of each task's children. By the time a task ends, all of them are listed, or are rows of the
-*outbox* (a table in the user's database, from which they will be submitted). So the caller first sees the end in
-the ledger, then waits for the outbox, and then reads the lists. A task without a list has no children, unless the
-log shows that its list is missing (``unlisted``). "Executed" is final, so a walk forgets such a task and never
-reads its lists again. A walk is only in memory, so after a restart it begins anew.
+The *log*, which stores the submitted tasks, has *lists* of each task's children. By the time a task ends, all of
+them are listed, or are rows of the *outbox* (a table in the user's database, from which they will be submitted). So
+the caller first sees the end in the ledger, then waits for the outbox, and then reads the lists. A task without a
+list has no children, unless the log shows that its list is missing (``unlisted``). "Executed" is final, so a walk
+forgets such a task and never reads its lists again. A walk is only in memory, so after a restart it begins anew.
 
 With ``unique`` or ``debounce``, a task may be *merged* into another one, its *lead*, which runs in its place. The
 merged task then also has the children of its lead. At first only the ledger records which task is the lead, and
 later the log does, so a walk asks the ledger first. The lead itself is no part of the flow: if it fails, so does
 the merged task. If a recovery from a backup has lost that record, each possible lead is a part of the flow.
 
-A failed task stays open, because a person may retry it. With ``if_fails="run"`` its lists are read, too: before it
-failed, it may have submitted tasks that did not wait for its success.
+A *failed* task is *dead* (given up after its last attempt) or cancelled. It stays open, because a person may retry
+it. With ``if_fails="run"`` its lists are read, too: before it failed, it may have submitted tasks that did not wait
+for its success.
 
 A task in a flow may itself wait for that flow, as may the tasks after it. Such tasks are *inner* ones. They do not
 wait for each other, because none of them could ever start. Dependents outside of the flow do wait for them.
@@ -49,7 +50,8 @@ class Flow(NamedTuple):
     """What some dependents wait for."""
 
     after: Ids
-    """The tasks that the dependents wait for. Children count only for those that were named ``with_children``."""
+    """The tasks that the dependents wait for. Children count only for those that were named ``with_children``. The
+    subclass ``FlowIds`` lists these, and ``parents_in`` returns them (oncekeeper/message/flows.py)."""
     if_fails: str
     """What the dependents do if one of the tasks fails: "wait" (or ""), "cancel" or "run"."""
 
@@ -62,8 +64,8 @@ class FlowState(NamedTuple):
     failed: Ids = NO_IDS
     """The dead and cancelled tasks, except inner ones."""
     unlisted: TaskId | None = None
-    """A task that has children, but whose list of them is missing or unreadable, so that nobody can tell whether
-    the flow is over. None: there is none."""
+    """A task whose children are unknown, so that nobody can tell whether the flow is over. Its list is missing or
+    unreadable, or the record that would name its lead is unreadable. None: there is no such task."""
     inner: Ids = NO_IDS
     """The inner tasks that have not ended."""
     inner_failed: Ids = NO_IDS

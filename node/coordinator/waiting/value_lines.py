@@ -22,8 +22,10 @@ There may be millions of lines, so most are only in the *store*, a table of wait
 line's rows by a short hash of the value. To *load* a line is to fetch its next tasks from there. A *sweep* goes
 through a range of hashes, to find the lines of which this node knows nothing (hash_range.py).
 
-A *piece* is some neighbouring tasks of one batch; ``piece.row`` is set if they came from the store. The *position*
-of a partition is the offset at which its next owner would begin to read.
+The *log* has the submitted tasks in *partitions*, each owned by one node at a time. A task's *offset* is its place
+in its partition. A *piece* is some neighbouring tasks of one batch; ``piece.row`` is set if they came from the
+store. The *position* of a partition is the offset at which its next owner would begin to read. ``Admit`` is the
+command that asks the ledger for permits, and a *proposal* is the commands that the node sends to it together.
 """
 
 from __future__ import annotations
@@ -113,7 +115,9 @@ class OwnedLines(msgspec.Struct, eq=False):
     missing_holders: dict[TaskId, int] = {}
     """A task may hold its value's permit while this node does not have it in memory, for example because a former
     owner asked for that permit. The whole value might then wait for ever. So the next loads look for these tasks in
-    the store, by id. Each has a time (wall clock): if its row is due only after that, it is left to wait."""
+    the store, by id. Each has a time (wall clock): a row that is due later stays there, because a person may have
+    chosen its time. That limit is about the end of the permit's debounce, or near 0 without a debounce. It is ALL
+    (no limit) if the node itself has chosen the row's time. value_holders.py sets it."""
     to_read_whole: deque[int] = msgspec.field(default_factory=deque)
     """Two values can have the same short hash, and a sweep reads only the first tasks of each hash. If the value of
     those tasks is stuck, the other value would never be found. So these hashes, which have more rows than a sweep
@@ -127,6 +131,8 @@ class OwnedLines(msgspec.Struct, eq=False):
 @define(eq=False, slots=False)
 class ValueLines:
     _settings: ValueSettings
+    """Says when a piece may join an overflow: it has at least ``overflow_row`` tasks, and its line is long, for
+    example because it lists ``line_tasks`` tasks."""
     _ledger: LedgerReads
     _partitions: Partitions  # the partitions that this node owns
     _dependents: Dependents  # knows whether a task in the store still waits for other tasks
@@ -153,8 +159,8 @@ class ValueLines:
     ready: dict[LineGroup, deque[ValueLine]] = field(factory=dict, init=False)
     """The lines whose first task would get a permit, by group, in the order in which they will ask for it."""
     changed: dict[ValueLine, None] = field(factory=dict, init=False)
-    """The lines to which something has happened. ``ValueCache`` decides next whether each asks for a permit, needs
-    a load, or leaves the memory. It is an ordered set."""
+    """The lines to which something has happened, as an ordered set. ``ValueCache`` (value_cache.py) decides next
+    whether each asks for a permit, needs a load, or leaves the memory."""
     overflows: dict[ValueLine, None] = field(factory=dict, init=False)
     """The lines that have an overflow. They take turns to move it to the store, and the first one is next."""
     ending: Mapping[bytes, int] = field(factory=dict, init=False)
@@ -176,7 +182,8 @@ class ValueLines:
         """Returns the line of this value, which is made if it is not in memory, and wakes it (see ``wake``)."""
         line = owned.lines.get(key)
         if line is None:
-            # The offset below which the store has no further task of the line. UNKNOWN: it must be asked first.
+            # The offset below which the store has no further task of the line. ALL: it has none at any offset.
+            # UNKNOWN: it must be asked first.
             known_to = ALL if owned.is_bare else UNKNOWN
             self.has_met_rules = True
             line = ValueLine(owned.partition, key, when_admitted(key), known_to, known_to, self.now_ms)
@@ -217,7 +224,9 @@ class ValueLines:
         holders = []
         entry = InLine(piece, rule)
         # A large batch of one value may join its line's overflow as a whole, so that a flood costs no work for each
-        # task. Not if it is from the store, has large arguments, or has a task with a permit.
+        # task. Not a piece from the store: an overflow is for tasks that are not stored yet. Not one with large
+        # arguments (``piece.weight``): ``ValueCache`` frees their memory only if they are listed. Not one that has
+        # a task with a permit: the caller must get that task back.
         is_run = self._settings.overflow_row <= piece.count == keys.count(keys[0]) and self.may_store
         if is_run and not (piece.row or piece.weight or any(permits)):
             line = self.open(owned, keys[0])
@@ -235,6 +244,7 @@ class ValueLines:
                     self._finish(owned, key, offset)
                 continue
             line = self.open(owned, key)
+            # A spare is a task that the line does not keep in memory, such as a second copy. It goes to the store.
             spare = line.put(offset, None) or entry if joins_in_store else line.put(offset, entry)
             if spare is None:
                 self.tasks += 1
