@@ -20,6 +20,7 @@ from __future__ import annotations
 import hashlib
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
 from functools import lru_cache
 
 import msgspec
@@ -123,10 +124,9 @@ def parse_id(text: str) -> TaskId:
             return number
         raise ValueError(f"id={_shown(text)} must be from 1 to {RANGE_ID_MAX}")
     if len(text) == 1 + 2 * KEY_BYTES and text[0] == "k":
-        try:
-            return bytes.fromhex(text[1:])
-        except ValueError:
-            pass
+        with suppress(ValueError):
+            if len(digest := bytes.fromhex(text[1:])) == KEY_BYTES:  # ``fromhex`` skips spaces
+                return digest
     raise ValueError(
         f"id={_shown(text)} must be decimal digits, or 'k' and {2 * KEY_BYTES} hexadecimal digits"
     )

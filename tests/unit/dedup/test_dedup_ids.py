@@ -16,7 +16,21 @@ def test_text_names_the_id_it_came_from(task_id: int | bytes) -> None:
 
 @pytest.mark.parametrize(
     "text",
-    ["", "0", "-1", "+1", " 1", "1.0", str(RANGE_ID_MAX + 1), "k", "k" + "0" * 31, "k" + "g" * 32, "²", "١"],
+    [
+        "",
+        "0",
+        "-1",
+        "+1",
+        " 1",
+        "1.0",
+        str(RANGE_ID_MAX + 1),
+        "k",
+        "k" + "0" * 31,
+        "k" + "g" * 32,
+        "²",
+        "١",
+        "k" + "00" * 15 + "  ",
+    ],
 )
 def test_text_that_names_no_id_is_refused_with_the_text_in_the_message(text: str) -> None:
     with pytest.raises(ValueError, match="must be"):
