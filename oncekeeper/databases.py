@@ -8,6 +8,7 @@ database library.
 
 from oncekeeper.context import running_task
 from oncekeeper.message.formats import FORMATS_TABLE
+from oncekeeper.raised.undecidable import Undecidable
 from oncekeeper.sql import drivers, statements
 from oncekeeper.sql.database import DIALECTS, Execute, UserDatabase, check_format
 from oncekeeper.sql.mark_table import MarkedRun, MarkTable, cluster_of_marks
@@ -30,6 +31,7 @@ __all__ = [
     "MarkedRun",
     "OutboxTable",
     "RowClient",
+    "Undecidable",
     "UserDatabase",
     "Witness",
     "arguments_text",

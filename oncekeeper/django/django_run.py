@@ -34,6 +34,9 @@ class DjangoRun(MarkedRun):
         self.repeatable = repeatable
         self.is_partial = False
         """Whether the mark says "partial" until the run has ended."""
+        self.sent_loose_marks: set[object] = set()
+        """Those of ``unsure_loose_marks`` whose insert has ended. Django does not tell of a thread's rollback, so
+        only the table knows what became of them."""
 
     def set_partial(self) -> None:
         self.marks.set_partial(self.database.execute, self.task, True)
@@ -59,7 +62,6 @@ class DjangoRun(MarkedRun):
         self.set_partial()
         self.marks.insert_loose(self.database.execute, self.task)
         driver.commit()
-        self.has_loose_writes = True
         self.has_loose_mark = True
         if self.is_strict:
             raise self.refusal(
@@ -75,7 +77,6 @@ class DjangoRun(MarkedRun):
                 f"the handler writes to the database {alias!r} in another thread, whose connection does not have "
                 "its mark: write in the handler's own thread, or submit this write as a task of its own"
             )
-        self.has_loose_writes = True
         # On SQLite the handler holds the only lock. A write to the same file waits for it in any case.
         if not self.is_traced and (alias == self.database.alias or self.database.dialect != "sqlite"):
             self._insert_loose_mark()
@@ -87,12 +88,15 @@ class DjangoRun(MarkedRun):
             self.has_loose_mark = True
 
         database = self.database
+        token = object()
+        self.unsure_loose_marks.add(token)
         try:
             with database.borrowed(), transaction.atomic(database.alias):
                 self.marks.insert_loose(database.execute, self.task)
                 transaction.on_commit(note_commit, database.alias)
         except Error as error:
             self.tell_untraced(error)
+        self.sent_loose_marks.add(token)
 
 
 def watch(connection: Any, **_: Any) -> None:

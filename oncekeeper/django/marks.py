@@ -24,7 +24,16 @@ from django.db import Error, IntegrityError, OperationalError, connections, tran
 
 from oncekeeper.check_strategy import Found
 from oncekeeper.context import CurrentTask, current_task
-from oncekeeper.databases import DIALECTS, Execute, MarkedRun, MarkTable, Witness, cluster_of_marks, running
+from oncekeeper.databases import (
+    DIALECTS,
+    Execute,
+    MarkedRun,
+    MarkTable,
+    Undecidable,
+    Witness,
+    cluster_of_marks,
+    running,
+)
 from oncekeeper.django.conf import read_settings, vendor_of
 from oncekeeper.django.database import DjangoDatabase
 from oncekeeper.django.django_run import DjangoRun
@@ -115,6 +124,8 @@ class DjangoMarks:
         except BaseException as error:
             if run.is_committing and self._is_refusal(error):
                 run.refused()
+            if isinstance(error, Exception):
+                self._drop_rolled_back(run)
             run.end(error)
             raise
         run.end(None)
@@ -123,6 +134,17 @@ class DjangoMarks:
                 marks.set_partial(execute, task, False)
             except Error as error:  # all has happened, so the task must not fail
                 _log.warning("the mark of task %s still says that it is partial: %s", task.id_text, error)
+
+    def _drop_rolled_back(self, run: DjangoRun) -> None:
+        """Lets the run forget its loose marks, if the table proves that their threads have rolled them back."""
+        sent = run.sent_loose_marks.copy()
+        if sent and run.has_no_mark and not run.has_loose_mark:
+            with suppress(Error, Undecidable), self._database.borrowed():
+                # On SQLite, ``_can_insert`` waits until the transactions of these threads have ended.
+                if self._can_insert(run.task) and self._marks.lacks_loose_marks(
+                    self._database.execute, run.task
+                ):
+                    run.unsure_loose_marks -= sent
 
     def returning(self, handler: Handler, value: object) -> None:
         """Keeps the result of a step in the transaction of its mark. Its run cannot go on without it."""

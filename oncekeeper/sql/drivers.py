@@ -79,3 +79,8 @@ def end(driver: Any, how: str) -> None:
     # With sqlite3's autocommit=False the next transaction has begun already.
     if in_transaction(driver) and sqlite_autocommit(_own(driver)) is not False:
         run(driver, how)
+
+
+def is_refusal(driver: Any, dialect: Any, error: BaseException) -> bool:
+    """Whether the database has answered a commit with this error. Otherwise the commit may have succeeded."""
+    return isinstance(error, dialect.loaded_dbapi.Error) and not dialect.is_disconnect(error, driver, None)

@@ -161,14 +161,10 @@ class LentConnection:
                 run.commit(self._connection())
                 self.lent.info.pop(_MUST_END, None)
             else:
-                traced = self._before_unmarked_commit(parties)
-                self._end("COMMIT")
-                for each in traced:
-                    each.has_loose_mark = True
+                self._commit_unmarked(parties)
         self._count_anew()
 
-    def _before_unmarked_commit(self, parties: _Parties) -> Sequence[Recording]:
-        """Returns the runs whose loose marks are in the transaction now."""
+    def _commit_unmarked(self, parties: _Parties) -> None:
         foreign = parties.foreign
         # Only PostgreSQL has functions that write. All other writes were seen as statements.
         is_asked = foreign is not None and foreign.is_strict and self._engine.dialect.name == "postgresql"
@@ -179,10 +175,16 @@ class LentConnection:
                 self.rollback()
                 raise
         runs = [each for each in parties.loose if not each.is_traced]
-        if not runs or not self._can_commit_writes():
-            return ()
-        self._insert_loose_marks(runs)
-        return runs
+        tokens = self._insert_loose_marks(runs) if runs and self._can_commit_writes() else {}
+        try:
+            self._end("COMMIT")
+        except BaseException as error:
+            if drivers.is_refusal(self._driver, self._engine.dialect, error):
+                for run, token in tokens.items():
+                    run.unsure_loose_marks.remove(token)
+            raise
+        for run in tokens:
+            run.has_loose_mark = True
 
     def rollback(self) -> None:
         is_closing = transactions.is_closing(sys._getframe(1))
@@ -233,13 +235,18 @@ class LentConnection:
 
     # --- writes without the mark ------------------------------------------------------------------------------
 
-    def _insert_loose_marks(self, runs: Sequence[Recording], is_alone: bool = False) -> None:
+    def _insert_loose_marks(
+        self, runs: Sequence[Recording], is_alone: bool = False
+    ) -> dict[Recording, object]:
         """Inserts them into the open transaction. ``is_alone``: there is none, so commit them. The write goes on if
-        that fails, because the connection may have the privileges only for the application's own tables."""
+        that fails, because the connection may have the privileges only for the application's own tables.
+
+        Returns the runs that have got one, each with its token in ``unsure_loose_marks``."""
         execute = executor(self._connection())
         has_savepoint = not self._is_sqlite and not is_alone
+        tokens = {run: object() for run in runs}
         for run in runs:
-            run.has_loose_writes = True
+            run.unsure_loose_marks.add(tokens[run])
             if has_savepoint:
                 execute("SAVEPOINT oncekeeper")
             try:
@@ -248,6 +255,7 @@ class LentConnection:
                 if not self.lent.is_valid:
                     raise
                 run.tell_untraced(error)
+                run.unsure_loose_marks.remove(tokens.pop(run))
                 if has_savepoint:
                     execute("ROLLBACK TO SAVEPOINT oncekeeper")
                 continue
@@ -255,6 +263,7 @@ class LentConnection:
                 if drivers.in_transaction(self._driver):
                     self._driver.commit()
                 run.has_loose_mark = True
+        return tokens
 
     def _look_for_commit(self, run: Recording) -> None:
         """If the handler has written and no transaction is open, it may have committed on the driver."""
@@ -271,9 +280,8 @@ class LentConnection:
                 f"the handler writes to {self._engine.url.set(query={})}, which does not have its mark: write "
                 "through the engine of checks.sql, or submit this write as a task of its own"
             )
-        if run.has_loose_writes or run.is_traced:
+        if run.is_untraced or run.is_traced:
             return
-        run.has_loose_writes = True
         if run.lock_holder is not None:
             return  # SQLite: the loose mark would wait for the handler, and the handler for it
         with ThreadPoolExecutor(1) as thread:  # this thread may have an event loop
@@ -281,7 +289,8 @@ class LentConnection:
             try:
                 if self._engine.dialect.is_async:
                     await_only(asyncio.wrap_future(inserted))
-                inserted.result()
+                if inserted.result():
+                    run.has_loose_mark = True
             except (SQLAlchemyError, OSError) as error:
                 run.tell_untraced(error)
 

@@ -154,10 +154,13 @@ class MarkedRun:
         self.is_strict = task.strict
         self.has_ended = False
         self.has_returned = False
-        self.has_loose_writes = False
-        """Whether something may have written for this run without its mark."""
         self.has_loose_mark = False
-        """Whether a loose mark for that is known to be committed."""
+        """Whether a loose mark (oncekeeper/sql/writers.py) of this run is known to be committed."""
+        self.unsure_loose_marks: set[object] = set()
+        """A token for each loose mark that may be committed. One that is known to be rolled back must be removed.
+        Otherwise each error becomes a doubt that the check ends with "no effect", and so uses up no retry."""
+        self.is_untraced = False
+        """Whether a loose mark could not be inserted."""
         self._outcome = _Outcome.NONE
         self._refusal: SecondTransaction | None = None
 
@@ -209,6 +212,9 @@ class MarkedRun:
 
     def tell_untraced(self, error: Exception) -> None:
         """A loose mark could not be inserted."""
+        if self.is_untraced:
+            return
+        self.is_untraced = True
         _log.warning(
             "task %s may write without its mark, and that cannot be recorded, so a crash can repeat the write: %s",
             self.task.id_text,
@@ -238,6 +244,6 @@ class MarkedRun:
             raise CommitUnknown(
                 f"task {text}: the connection was lost in the COMMIT, so the effect may stand: {error}"
             ) from error
-        may_have_written = self.has_loose_writes and not self.has_committed
+        may_have_written = (self.has_loose_mark or self.unsure_loose_marks) and not self.has_committed
         if may_have_written and isinstance(error, Exception) and leaves_open(self.task, error):
             raise InDoubt(f"task {text} raised {type(error).__name__}, and {_LOOSE}") from error

@@ -125,9 +125,7 @@ class Recording(MarkedRun):
         try:
             drivers.end(lent.dbapi_connection, "COMMIT")
         except BaseException as error:
-            dialect = connection.dialect
-            is_answer = isinstance(error, dialect.loaded_dbapi.Error)
-            if is_answer and not dialect.is_disconnect(cast(Any, error), lent.dbapi_connection, None):
+            if drivers.is_refusal(lent.dbapi_connection, connection.dialect, error):
                 self.refused()
             else:
                 self.lost()

@@ -108,6 +108,44 @@ def test_an_error_of_retry_on_is_tried_again_in_spite_of_a_loose_mark(shop: Shop
 
 
 @everywhere
+@strict_or_not
+@pytest.mark.parametrize("has_written", [False, True], ids=["alone", "after a write"])
+def test_a_loose_mark_that_the_database_refused_leaves_no_doubt(
+    shop: Shop, strict: bool, has_written: bool
+) -> None:
+    """The check would end the doubt with "no effect", so the task would run again, and use up no retry."""
+    write(
+        shop.engine,
+        "CREATE TABLE orders (id int PRIMARY KEY)",
+        "CREATE TABLE items (order_id int REFERENCES orders DEFERRABLE INITIALLY DEFERRED)",
+    )
+    attempts = []
+
+    def refused_at_the_commit() -> None:
+        with shop.engine.connect() as connection:
+            if shop.engine.dialect.name == "sqlite":
+                connection.exec_driver_sql("PRAGMA foreign_keys = ON")
+            if has_written:
+                connection.exec_driver_sql(INSERT)
+                connection.exec_driver_sql("COMMIT")
+                connection.rollback()
+            connection.exec_driver_sql("INSERT INTO items VALUES (1)")
+            with pytest.raises(sa.exc.IntegrityError):
+                connection.commit()
+            connection.invalidate()  # SQLite has kept the transaction open
+
+    def work() -> None:
+        attempts.append(current_task().attempt)
+        thread = threading.Thread(target=refused_at_the_commit)
+        thread.start()
+        thread.join()
+        raise KeyError
+
+    state, _ = outcome(shop.engine, work, strict, retries=1)
+    assert (state, attempts, shop.rows()) == (("suspect", [1], 1) if has_written else ("dead", [1, 2], 0))
+
+
+@everywhere
 def test_without_strict_a_handler_may_still_write_in_all_these_ways(shop: Shop) -> None:
     loose = [way for way, (_, state) in WAYS.items() if state != "executed"]
 

@@ -15,7 +15,7 @@ import asyncio, json, sys, threading
 from concurrent.futures import ThreadPoolExecutor, wait
 from django.core.management import call_command
 from django.db import connection, transaction
-from oncekeeper import checks
+from oncekeeper import checks, current_task
 from oncekeeper.chaos.testing import InMemoryCluster
 from oncekeeper.django import app, task
 from shop.models import Effect
@@ -47,6 +47,23 @@ def in_a_thread(text):
     thread.start()
     thread.join()
 
+def rolled_back_in_a_thread(text):
+    def undone():
+        with transaction.atomic():
+            note(text)
+            transaction.set_rollback(True)
+
+    if current_task().attempt > 2:  # more than ``retries`` allows
+        return note(text)
+    thread = threading.Thread(target=undone)
+    thread.start()
+    thread.join()
+    raise KeyError
+
+def fails_after_a_thread(text):
+    in_a_thread(text)
+    raise KeyError
+
 def by_the_application(text):
     wanted.append(text)
     wanted[0].release()
@@ -67,7 +84,7 @@ def commit_of_the_driver(text):
 
 def end(): ...
 
-@task(on_doubt=checks.django(), name="work")
+@task(on_doubt=checks.django(), name="work", retries=1, retry_delay=0)
 def work(way: str, text: str) -> None:
     globals()[way](text)
     end()
@@ -111,6 +128,7 @@ def test_no_write_passes_the_mark(
     if strict or kind == "postgresql":
         expected |= {"in_a_pool": own, "by_to_thread": own}
     if kind == "postgresql":
+        expected |= {"rolled_back_in_a_thread": ["dead 0"] * 2, "fails_after_a_thread": ["suspect 1"] * 2}
         expected |= {"in_a_thread": TO_A_PERSON} | ({"by_the_application": TO_A_PERSON} if strict else {})
     (tmp_path / "cases.py").write_text(f"WAYS = {list(expected)}\n{CASES}")
     assert json.loads(project.script("import cases")) == expected
