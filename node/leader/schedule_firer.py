@@ -187,6 +187,8 @@ class ScheduleFirer:
     _notes: dict[str, str]
     _reached: Callable[[str], None] = lambda step: None
     _handlers: Callable[[], Mapping[str, HandlerInfo]] = dict
+    _follows_clock: bool = True
+    """False if ``wall_ms`` gives a time of the past, to which no schedule may be moved."""
 
     declarer: ScheduleDeclarer | None = field(default=None, init=False)
     _running = False
@@ -257,7 +259,14 @@ class ScheduleFirer:
 
     async def fire_for_recovery(self, until_ms: int, append: Append) -> None:
         """Fires what was due by that time, whether or not this node leads. ``append`` stores the tasks."""
-        past = evolve(self, wall_ms=lambda: until_ms, is_leader=lambda: True, append=append, notes={})
+        past = evolve(
+            self,
+            wall_ms=lambda: until_ms,
+            is_leader=lambda: True,
+            append=append,
+            notes={},
+            follows_clock=False,
+        )
         await past._launch()
         await past._fire_due()
 
@@ -333,7 +342,7 @@ class ScheduleFirer:
         moves: list[MoveSchedule] = []
         stopped: list[str] = []
         for name, schedule in ledger.schedules.items():
-            to_ms = goes_on_after(schedule, ledger.schedule_clock(name), now_ms, ledger.now_ms)
+            to_ms = self._goes_on_after(name, schedule, now_ms)
             if to_ms == schedule.last_ms or schedule.paused:
                 continue
             if ledger.version >= LEAPS_SINCE and (to_ms > schedule.last_ms or most_agree(schedule, clocks)):
@@ -349,6 +358,9 @@ class ScheduleFirer:
                     _log.warning(
                         "schedule %s: the clock has leapt, so it goes on after %s, not %s", move.name, *times
                     )
+
+    def _goes_on_after(self, name: str, schedule: Schedule, now_ms: int) -> int:
+        return goes_on_after(schedule, self._ledger.schedule_clock(name), now_ms, self._ledger.now_ms)
 
     def _note_stopped(self, names: Sequence[str]) -> None:
         self._notes.pop(_BEHIND, None)
@@ -378,6 +390,8 @@ class ScheduleFirer:
                     await asyncio.sleep(0)
             if known[1] is None or known[1] > now_ms or schedule.timetable.queue in self._unwritable:
                 continue
+            if self._follows_clock and self._goes_on_after(name, schedule, now_ms) != schedule.last_ms:
+                continue  # the clock has leapt since ``_follow_clock`` read it, so the next turn moves the schedule
             timetable = schedule.timetable
             owed = due(schedule, parse(timetable.when, timetable.zone), now_ms, self._late_ms)
             commands += owed.commands(name, schedule)

@@ -83,6 +83,18 @@ def test_a_clock_that_shows_1970_for_a_moment_repeats_no_run(catch_up):
     assert world.run(1) == [7200]
 
 
+@pytest.mark.parametrize("catch_up", ["latest", "all"])
+def test_a_clock_that_comes_back_while_the_schedule_is_being_moved_repeats_no_run(catch_up):
+    world = Clocked(catch_up, "every 1h")
+    world.now_ms += HOUR
+    assert world.run(1) == [3600]
+    # It is wrong only until the ledger has moved the schedule, which is in the middle of the leader's turn.
+    world.leader.clock_ms = lambda: world.now_ms - (0 if world.ledger.schedule_clock("tick").era else DAY)
+    assert world.run(3) == []
+    world.now_ms += HOUR
+    assert (world.run(1), world.ledger.schedule_clock("tick").era) == ([7200], 1)
+
+
 def test_a_clock_that_comes_back_an_hour_short_catches_up_nothing():
     world = Clocked("all", "every 1m")
     world.now_ms += 2000 * MINUTE
