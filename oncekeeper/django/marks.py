@@ -124,7 +124,8 @@ class DjangoMarks:
         except BaseException as error:
             if run.is_committing and self._is_refusal(error):
                 run.refused()
-            if isinstance(error, Exception):
+            # In a test's own transaction, the lock that the question takes would never be released.
+            if run.has_loose_doubt(error) and not connection.in_atomic_block:
                 self._drop_rolled_back(run)
             run.end(error)
             raise

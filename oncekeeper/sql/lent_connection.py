@@ -63,6 +63,9 @@ _ATTRIBUTE = "_oncekeeper"
 _MUST_END = "oncekeeper_must_end"
 """In ``info``: a handler has a transaction on this SQLite connection, which a driver with autocommit would not end.
 The value says whether it exists only because we have begun it."""
+_REFUSED = "oncekeeper_refused"
+"""In ``info``: the loose marks in a transaction whose commit was refused, as (run, token). They count until the
+rollback, because SQLite keeps such a transaction open, and a later commit may succeed."""
 _SAVEPOINT = re.compile(r"(ROLLBACK TO )?SAVEPOINT (\S+)")  # as SQLAlchemy writes it
 _READS = ("SELECT", "WITH", "VALUES", "EXPLAIN")
 _OUTSIDE = ("PRAGMA", "VACUUM", "ATTACH", "DETACH", "BEGIN", "COMMIT", "END", "ROLLBACK")
@@ -179,10 +182,10 @@ class LentConnection:
         try:
             self._end("COMMIT")
         except BaseException as error:
-            if drivers.is_refusal(self._driver, self._engine.dialect, error):
-                for run, token in tokens.items():
-                    run.unsure_loose_marks.remove(token)
+            if tokens and drivers.is_refusal(self._driver, self._engine.dialect, error):
+                self.lent.info.setdefault(_REFUSED, []).extend(tokens.items())
             raise
+        self.lent.info.pop(_REFUSED, None)
         for run in tokens:
             run.has_loose_mark = True
 
@@ -196,6 +199,7 @@ class LentConnection:
             transactions.rolling_back(self.lent, is_closing, self._has_written)
         finally:
             self._end("ROLLBACK")
+            _drop_refused(self.lent.info)
             self._count_anew()
 
     def _end(self, how: str) -> None:
@@ -280,17 +284,18 @@ class LentConnection:
                 f"the handler writes to {self._engine.url.set(query={})}, which does not have its mark: write "
                 "through the engine of checks.sql, or submit this write as a task of its own"
             )
-        if run.is_untraced or run.is_traced:
+        if run.writes_elsewhere or run.is_traced:
             return
         if run.lock_holder is not None:
             return  # SQLite: the loose mark would wait for the handler, and the handler for it
+        run.writes_elsewhere = True
+        run.unsure_loose_marks.add(object())
         with ThreadPoolExecutor(1) as thread:  # this thread may have an event loop
             inserted = thread.submit(run.store.commit_loose_mark, run.task)
             try:
                 if self._engine.dialect.is_async:
                     await_only(asyncio.wrap_future(inserted))
-                if inserted.result():
-                    run.has_loose_mark = True
+                inserted.result()
             except (SQLAlchemyError, OSError) as error:
                 run.tell_untraced(error)
 
@@ -485,6 +490,15 @@ def _before_execute(
 
 
 def _on_return(driver: Any, record: Any) -> None:
-    """The garbage collector returns a connection without our ``rollback``, and the driver's may do nothing."""
-    if record is not None and record.info.pop(_MUST_END, None) is not None and driver is not None:
+    """The garbage collector returns a connection without our ``rollback``, and the driver's may do nothing. After
+    a refused commit, SQLAlchemy may return it without any rollback."""
+    if record is None:
+        return
+    if (record.info.pop(_MUST_END, None) is not None or _REFUSED in record.info) and driver is not None:
         drivers.end(driver, "ROLLBACK")
+    _drop_refused(record.info)
+
+
+def _drop_refused(info: dict[str, Any]) -> None:
+    for run, token in info.pop(_REFUSED, ()):
+        run.unsure_loose_marks.remove(token)

@@ -145,10 +145,9 @@ class MarkStore:
             with suppress(SQLAlchemyError, OSError), engine.connect() as connection:
                 self._witness.renew(self._each_alone(connection), self.marks, task)
 
-    def commit_loose_mark(self, task: CurrentTask) -> bool:
-        """Commits a loose mark on a new connection, because the handler may hold the last one of the pool. Returns
-        False for a database in memory, which no new connection can reach. Call it in a thread without an event
-        loop."""
+    def commit_loose_mark(self, task: CurrentTask) -> None:
+        """Commits a loose mark on a new connection, because the handler may hold the last one of the pool. Call it
+        in a thread without an event loop."""
 
         def insert(shared: sa.Engine) -> None:
             with _apart(shared) as engine, engine.connect() as connection:
@@ -157,10 +156,8 @@ class MarkStore:
                 with real_transaction(connection):
                     self.marks.insert_loose(executor(connection), task)
 
-        if self._place is None and self.is_sqlite:
-            return False
-        self._with_engine(insert)
-        return True
+        if self._place is not None or not self.is_sqlite:  # a new connection cannot reach one in memory
+            self._with_engine(insert)
 
     # --- the table --------------------------------------------------------------------------------------------
 

@@ -159,7 +159,7 @@ class MarkedRun:
         self.unsure_loose_marks: set[object] = set()
         """A token for each loose mark that may be committed. One that is known to be rolled back must be removed.
         Otherwise each error becomes a doubt that the check ends with "no effect", and so uses up no retry."""
-        self.is_untraced = False
+        self._is_untraced = False
         """Whether a loose mark could not be inserted."""
         self._outcome = _Outcome.NONE
         self._refusal: SecondTransaction | None = None
@@ -212,9 +212,9 @@ class MarkedRun:
 
     def tell_untraced(self, error: Exception) -> None:
         """A loose mark could not be inserted."""
-        if self.is_untraced:
+        if self._is_untraced:
             return
-        self.is_untraced = True
+        self._is_untraced = True
         _log.warning(
             "task %s may write without its mark, and that cannot be recorded, so a crash can repeat the write: %s",
             self.task.id_text,
@@ -225,6 +225,11 @@ class MarkedRun:
         """With strict, a refused write fails the task even if nobody sees the error, as in a pool."""
         if self.is_strict and self._refusal is not None:
             raise self._refusal
+
+    def has_loose_doubt(self, error: BaseException) -> bool:
+        """Whether this error of the handler puts the task in doubt, because of a loose mark."""
+        may_have_written = bool(self.has_loose_mark or self.unsure_loose_marks) and not self.has_committed
+        return may_have_written and isinstance(error, Exception) and leaves_open(self.task, error)
 
     def end(self, error: BaseException | None) -> None:
         """Call it at the end of the run. The handler may have raised another error after it had caught ours. Then
@@ -244,6 +249,5 @@ class MarkedRun:
             raise CommitUnknown(
                 f"task {text}: the connection was lost in the COMMIT, so the effect may stand: {error}"
             ) from error
-        may_have_written = (self.has_loose_mark or self.unsure_loose_marks) and not self.has_committed
-        if may_have_written and isinstance(error, Exception) and leaves_open(self.task, error):
+        if self.has_loose_doubt(error):
             raise InDoubt(f"task {text} raised {type(error).__name__}, and {_LOOSE}") from error

@@ -56,6 +56,8 @@ class Recording(MarkedRun):
         self.relies_on_autocommit = False
         """SQLite: whether the handler has written in spite of autocommit, and has neither committed nor rolled
         back."""
+        self.writes_elsewhere = False
+        """Whether the handler has begun to write to another database. It gets one loose mark for all of that."""
         self.sessions: weakref.WeakSet[Session] = weakref.WeakSet()
         self._put_owned = put_owned
         self._unmarked = unmarked

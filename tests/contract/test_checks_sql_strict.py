@@ -21,6 +21,7 @@ from oncekeeper.chaos.testing import InMemoryCluster
 from oncekeeper.context import Phase, attempt_of
 from oncekeeper.errors import OncekeeperError
 from oncekeeper.sql import statements
+from oncekeeper.sql.mark_store import MarkStore
 from oncekeeper.sql.writers import our_own
 from tests.support.postgres import running_postgres
 from tests.support.unmarked_writes import INSERT, WAYS, Shop, Way, in_a_new_thread, write
@@ -132,7 +133,6 @@ def test_a_loose_mark_that_the_database_refused_leaves_no_doubt(
             connection.exec_driver_sql("INSERT INTO items VALUES (1)")
             with pytest.raises(sa.exc.IntegrityError):
                 connection.commit()
-            connection.invalidate()  # SQLite has kept the transaction open
 
     def work() -> None:
         attempts.append(current_task().attempt)
@@ -143,6 +143,31 @@ def test_a_loose_mark_that_the_database_refused_leaves_no_doubt(
 
     state, _ = outcome(shop.engine, work, strict, retries=1)
     assert (state, attempts, shop.rows()) == (("suspect", [1], 1) if has_written else ("dead", [1, 2], 0))
+
+
+def test_an_error_while_the_loose_mark_of_a_write_elsewhere_is_on_its_way_leaves_a_doubt(
+    shop: Shop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    is_committed = threading.Event()
+    may_go_on = threading.Event()
+    commit = MarkStore.commit_loose_mark
+    writes = []
+
+    def with_late_answer(*given: Any) -> None:
+        commit(*given)
+        is_committed.set()
+        assert may_go_on.wait(30)
+
+    def work() -> None:
+        writes.append(shop.pool.submit(write, shop.elsewhere))
+        assert is_committed.wait(30)
+        raise KeyError
+
+    monkeypatch.setattr(MarkStore, "commit_loose_mark", with_late_answer)
+    state, _ = outcome(shop.engine, work, strict=False)
+    may_go_on.set()
+    wait(writes)
+    assert (state, shop.rows()) == ("suspect", 1)
 
 
 @everywhere
