@@ -272,7 +272,9 @@ class SimulatedCluster:
         if not rows:
             return
         for process in self.processes.values():
-            if process.alive and (node := process.node) is not None and node.jobs.leads():
+            node = process.node if process.alive else None
+            # With two nodes, the follower applies an entry first. A leader that is behind would keep the row.
+            if node is not None and node.jobs.leads() and node.ledger.applied_index >= self.judge.highest:
                 self._searched_for |= rows
                 self.judge.reached.add("the leader searches for a row")
                 self.scheduler.after(0.0, process.loop, process.loop.enter, _search, node)
