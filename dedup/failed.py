@@ -1,5 +1,5 @@
 """The tasks that have ended without being executed: dead letters, and cancelled, expired and closed tasks. A
-*closed* task is a dead letter that a person has given up for good.
+*closed* task is a dead letter that a person, its workflow or a recovery has given up.
 
 The ledger (the replicated record of tasks) remembers them for weeks, so there may be millions. This map from ids to
 states therefore keeps its entries as sorted bytes (dedup/sorted_records.py). An entry is a *key* (an id that is the
@@ -33,6 +33,8 @@ from oncekeeper.dedup.runmap import Runs, extend
 from oncekeeper.dedup.sorted_records import NAME_BYTES, TIME_BYTES, RecordsView, SortedRecords, name_of
 
 Failure = Dead | Cancelled | Closed
+"""``Dead`` is a *dead letter*: a task that has failed, and gets no further attempt. ``Cancelled`` also stands for
+tasks that have expired. ``Closed`` is a subclass of it."""
 
 _RUN = Struct(">QQ")  # end (exclusive), start
 _PREFIX_BITS = 25  # 4 MiB; with two million keys here, 6 % of all others need a search

@@ -11,9 +11,9 @@ answered in *spans*: (how many ids in a row, whether they are in the set). The i
 - many runs: a bitmap of 8 KB.
 
 Adding or reading a run (start, count) takes a bisection and a splice, or an operation on many bits in C. So no
-Python loop depends on ``count``. The limits for going from an array to a bitmap and back are far apart, so that no
-sequence of adds makes a container change to and fro. The bytes in a snapshot depend on a container's ids alone, not
-on how it is stored, so equal sets give equal bytes.
+Python loop depends on ``count``. The limits for going from an array to a bitmap and back are far apart, so a
+container needs hundreds of adds to become a bitmap again. The bytes in a snapshot depend on a container's ids
+alone, not on how it is stored, so equal sets give equal bytes.
 
 A task that is never executed leaves a gap for ever, so an old cluster has many containers. A copy of the set shares
 them, and the set replaces a shared container before it changes it. So another thread can write a snapshot from the

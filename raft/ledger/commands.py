@@ -467,7 +467,7 @@ class Revive(msgspec.Struct, frozen=True, array_like=True, tag="V"):
     forgotten: bool = False  # as in Close. Version 8
     reopens: bool = False
     """Whether to revive also dead letters that were closed (``Close``), as a workflow's retry does for its step.
-    ``seen_index`` and ``seen_ms`` are then the fence and the time of the failure that is meant. A task that has
+    ``seen_index`` and ``seen_ms`` are then the task's ``fence`` and ``at_ms`` when the retry began. A task that has
     ended later stays as it is, so the command can be sent any number of times. Version 8."""
     fingerprints: tuple[bytes, ...] = ()
     """The checksums of the parked messages, one for each id (see ``Claim``). From now on, only a message with that

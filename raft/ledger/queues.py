@@ -60,8 +60,11 @@ HOLD_MS_MAX = 60_000
 SCOPES = ("queue", "handler")
 OWNERS = ("code", "hand")  # who has set a limit: the application, or a person
 LIMIT_MAX = 1_000_000_000
+"""The most for a limit's ``starts`` (tasks that start within ``window_ms``), ``running`` (tasks that run at once),
+and ``reserved`` (worker slots on each node that other queues' long tasks must leave free)."""
 WINDOW_MS_MAX = 31 * 86_400_000
 WEIGHT_MAX = 1_000
+"""The highest weight of a queue. Queues that have work share the workers' time in the ratio of their weights."""
 
 
 def allocate_ids(state: LedgerState, command: AllocateIds) -> Allocated:
@@ -111,13 +114,13 @@ def cancel(state: LedgerState, command: Cancel) -> Answered:
                 state.steering.last_attempts.set(part, command.by)
                 if isinstance(value, OpenClaim):
                     state.events.append(LastAttempt(part, value.session))
-            # ``running`` also makes the holder stop the attempt.
+            # ``running`` also makes the node or remote worker that runs the task interrupt it.
             if command.running and isinstance(value, OpenClaim) and state.version >= STOPPED_SINCE:
                 state.stopped.set(part, command.by)
                 for permit in state.values.of(part) if state.version >= IN_TURNS_SINCE else ():
-                    # A *permit* is the task's turn under its handler's option ``per`` (raft/ledger/value_table.py).
-                    # With the option ``unique``, new submits are merged into a task whose permit is open. Close it,
-                    # because they would be cancelled with this task.
+                    # With a handler's option ``per="customer"``, a task needs a *permit* for its customer. With the
+                    # option ``unique``, new submits are merged into a task whose permit is *open*, and would be
+                    # cancelled with it. ``values.close`` ends only that merging: the task keeps its permit.
                     state.values.close(permit)
             put(spans, count, Outcome.BUSY)
     return Answered(tuple(spans))
@@ -158,8 +161,9 @@ def revive(state: LedgerState, command: Revive) -> Answered:
             put(spans, count, Outcome.MERGED)
         elif isinstance(value, Dead | Cancelled) and command.reopens and state.version >= STEERING_SINCE:
             # A workflow runs tasks as its *steps*, and itself closes the dead letter of a failed step. So its retry
-            # may undo a close, as nothing else may. Here ``seen_index`` and ``seen_ms`` are the fence and the time
-            # of that failure, so that a repeated command does not undo a later end.
+            # (``reopens``) may undo a close, as nothing else may. ``Closed`` is a subclass of ``Cancelled``. Here
+            # ``seen_index`` and ``seen_ms`` are the ``fence`` and ``at_ms`` that the task had when the retry began,
+            # so that a late or repeated command does not undo a later end.
             if value.fence <= command.seen_index and value.at_ms <= command.seen_ms:
                 revive_part(part, count, value)
             else:
@@ -167,8 +171,9 @@ def revive(state: LedgerState, command: Revive) -> Answered:
         elif isinstance(value, Closed) or _was_cancelled_later(state, command, value):
             put(spans, count, Outcome.CANCELLED)
         elif isinstance(value, Dead | Cancelled):
-            # The ledger's clock moves in steps, so ``_was_cancelled_later`` misses a cancel within the step that
-            # the proposer saw. For such cancels, ``steering.cancels`` has the index of the entry.
+            # The ledger's clock advances in ticks. So a cancel that came after the proposer had looked may have the
+            # very time ``seen_ms``, and ``_was_cancelled_later`` misses it. If a cancel falls into the same tick as
+            # a revive, ``state.move`` therefore notes the index of its Raft entry in ``steering.cancels``.
             for some, number, index in cut(part, state.steering.cancels.spans(part)):
                 if index is not None and 0 < command.seen_index < index:
                     put(spans, number, Outcome.CANCELLED)
@@ -257,8 +262,9 @@ def hold(state: LedgerState, command: Hold) -> Answered:
                 if not command.hold_ms:
                     state.events.append(Freed(part))
             if new_ms:
-                # When the hold ends, the task log has the new time, and the ledger lets no copy of the task start
-                # before it. Until then the reschedule may fail, so the time only replaces a later recorded one.
+                # The task log may have several messages of this task, some with the old due time. So the ledger
+                # records the new time when the hold ends, and lets none start before it. When the hold begins, the
+                # reschedule may still fail, so the new time can only lower one that a former reschedule recorded.
                 state.steering.reschedule(part, new_ms, is_stored=not command.hold_ms)
             put(spans, count, Outcome.SETTLED)
     return Answered(tuple(spans))
@@ -299,8 +305,8 @@ def put_limit(state: LedgerState, command: PutLimit) -> Done:
         _check_limit(limit)
         limit = msgspec.structs.replace(limit, since_ms=state.now_ms)
         if known is not None and msgspec.structs.replace(known, by=limit.by, since_ms=state.now_ms) == limit:
-            # Nothing has changed but ``by``. Note which application has declared the limit last, because only that
-            # one may remove it.
+            # Nothing has changed but ``by``. Note which application has declared the limit last: a node whose code
+            # no longer declares a queue's limit asks to remove it only if ``by`` is its own application.
             if owner == "code":
                 state.limits.by_scope[command.scope] = msgspec.structs.replace(known, by=limit.by)
             return Done()

@@ -118,7 +118,9 @@ class Admissions:
     _ledger: LedgerReads
     _lines: ValueLines
     """The lines of this node's partitions. Its ``ready`` lists those whose first task would get a permit."""
-    _cache: ValueCache  # decides which of the lines that have changed become ready
+    _cache: ValueCache
+    """Decides which lines stay in memory. Its ``examine`` makes a line ready if something has happened to it, and
+    its next task is now in memory and may get a permit."""
 
     rest_ms: int | None = None
     """After the ledger has refused a whole request: until when no other is made (monotonic clock). None: there is
@@ -185,7 +187,9 @@ class Admissions:
             line = waiting[0]
             head = lines.head(line)
             if paused and head is not None and head.rule.ordered and head.piece.batch.queue in paused:
-                # Give no permit in a paused queue: an earlier task of the value may become ready during the pause.
+                # With ``ordered``, a value's tasks run in the order of their submits. Such a task gets no permit
+                # while its queue is paused, because one that was submitted before it with a delay may become due
+                # during the pause. The lines behind this one wait, too, even if they are in another queue.
                 break
             count = most - total
             if head is not None and adds:
@@ -202,7 +206,9 @@ class Admissions:
                 continue
             rule = head.rule
             if rule.debounce_ms and lines.strays.has_other_lines(line.key):
-                # The value also has tasks in another partition, and the next one in order may be there.
+                # With ``debounce`` each task replaces the one before it, so they must ask in the order of their
+                # submits. Usually many ask at once. But this value also has tasks in another partition (*strays*,
+                # whose submitter did not know the rule), and one of those may be next. So take only one.
                 count = 1
             tasks = lines.take(line, line.next_tasks(head, count if rule.merges or count < free else free))
             for task in tasks:

@@ -46,8 +46,8 @@ DEFER_ROWS_MAX = 512
 """Rows of one write to the store. They are made on the event loop, and holding it for long would delay Raft."""
 MOVE_STEP_MS = 100  # a row's new due time is rounded up to this, so that many share one write
 _LATEST_MS = WHEN_RESUMED_MS - MOVE_STEP_MS
-"""The latest due time that a row can have, because higher numbers mean that a task waits for something else. A
-message from another producer may name any year, so its time is cut to this."""
+"""A message from another producer may name any year, so its due time is cut to this. Even rounded up, it then stays
+below WHEN_RESUMED_MS, from which on a number means that a task waits for something else."""
 _Write = tuple[TaskSlice, int]
 """A piece, and the ``due_ms`` that its row shall have."""
 
