@@ -115,7 +115,7 @@ class Job:
     parts: int = 1  # of its effect
     partner: Requests | None = None  # None: the effect is a line of the witness, or a row
     effect_thread: str = ""  # it takes effect in a "thread" of its own, or in a "pool"
-    mishap: str = ""  # of its first run: see MISHAPS in source.py
+    mishap: str = ""  # it happens once, or always: see MISHAPS in source.py
     mishap_place: str = "before"  # the effect; or "between" its parts, or "after" it
     error: str = ""  # the class that a mishap raises, if not its usual one; give_up_on names Declined
     crash_calls: int = 0  # for the mishap "crash later"

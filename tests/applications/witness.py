@@ -179,6 +179,11 @@ class Run:
         """1 in the first run of a task. It does not rely on the attempts that the cluster counts."""
         return len(self._witness.find("start", self._job, self._n))
 
+    @property
+    def has_wished(self) -> bool:
+        """Whether any run of the task has asked for a fault. The first may die before it gets so far."""
+        return bool(self._witness.find("wish", self._job, self._n))
+
     def effect(self, part: int) -> None:
         self._write("effect", part=part)
 
