@@ -304,8 +304,9 @@ class Admit(msgspec.Struct, frozen=True, array_like=True, tag="AD"):
     """For each task, the task whose handler has submitted it, or 0. Empty if none has a parent, or the rule is not
     ``unique="unfinished"``. A task is not merged into its own parent. Version 7."""
     queue: str = ""
-    """The tasks' queue; only with ``unique="waiting"``. They are not merged into a task that waits in a paused
-    queue, unless theirs is paused, too. Version 7."""
+    """The tasks' queue. With ``unique="waiting"``, they are not merged into a task that waits in a paused queue,
+    unless theirs is paused, too. Version 7 has it only with that rule. From version 8 on, the ledger also counts
+    the permits of each queue."""
     submits: tuple[SubmitTimes, ...] = ()
     """For each task, when it was submitted and whether it has waited; only if the rule merges. Version 8."""
     expires_ms: int = 0

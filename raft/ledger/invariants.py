@@ -179,7 +179,7 @@ def _check_limits(state: LedgerState) -> None:
 def _check_permits(state: LedgerState) -> None:
     values = state.values
     # A table that is built anew from the permits must have the same counts and indexes.
-    built = ValueTable(state.values.row())
+    built = ValueTable(values.row(), values.added_row())
     for task_id, permit in values.permits.items():
         value = state.states.get(task_id)
         has_ended = isinstance(value, Cancelled | MergedTask) or state.executed.spans(ids_of([task_id]))[0][1]
@@ -193,6 +193,8 @@ def _check_permits(state: LedgerState) -> None:
         )
         _require(values.wait_ms(permit) == built.wait_ms(permit), f"the counts for {permit} are wrong")
     _require(values.unclaimed == built.unclaimed, f"{values.unclaimed} must be {built.unclaimed}")
+    unclaimed = {each.id for each in values.permits.values() if not each.was_claimed}
+    _require(values.unclaimed_queues.keys() <= unclaimed, "the queue of a task is kept after its claim")
     _require(values.submits.keys() <= values.permits.keys(), "the submit of a task without a permit is kept")
     _require(values.leads == built.leads, "the merges are listed wrongly")
     _require(values.starts.total == built.starts.total, "the starts of values are counted wrongly")

@@ -70,7 +70,6 @@ LEAD_FAILED = "the failure of task "
 """A merged task is cancelled if its lead dies or is cancelled. People see this text and the lead's id in place of
 the name of who has cancelled it."""
 EXPIRED = "its expiry"  # shown to people in place of the name of who cancelled the task
-_where = attrgetter("partition", "handler")
 
 
 class Permit(msgspec.Struct, array_like=True, gc=False):
@@ -145,6 +144,7 @@ class AddedRow(msgspec.Struct, frozen=True, array_like=True):
     last_runs: LastRunsRow = LastRunsRow()
     lost_leads: LostLeadsRow = LostLeadsRow()
     strays_until_ms: tuple[tuple[str, int], ...] = ()
+    unclaimed_queues: tuple[tuple[TaskId, str], ...] = ()
 
 
 class ValueTable:
@@ -153,12 +153,15 @@ class ValueTable:
         """All permits, by task."""
         self._values: dict[bytes, _Value] = {}
         """The same permits, by the key of their value."""
-        self.unclaimed: dict[tuple[int, str], int] = {}
-        """How many tasks have a permit and were never claimed, by (partition, handler)."""
+        self.unclaimed: dict[tuple[int, str, str], int] = {}
+        """How many tasks have a permit and were never claimed, by (partition, handler, queue). Nodes bound each of
+        these numbers, so a paused queue does not use up the room of another. The queue is "" if it is not known."""
+        self.unclaimed_queues = dict(added.unclaimed_queues)
+        """The queue of each of these tasks, where it is known. From version 8 on."""
         self.leads: dict[int, Permit] = {}
         """The permits into whose tasks others were merged, by ``Permit.merge``."""
         self.queues: dict[TaskId, str] = {}
-        """With ``unique`` or ``debounce``, new tasks are merged into the open one (``is_open``). But if its queue
+        """With ``unique="waiting"``, new tasks are merged into the open one (``is_open``). But if its queue
         is paused and theirs is not, they must run themselves. So raft/ledger/values.py notes here the queue of each
         open task. Without an entry, the queues count as equal. From version 7 on."""
         self.submits = dict(added.submits)
@@ -207,6 +210,7 @@ class ValueTable:
             self.last_runs.row(),
             self.lost_leads.row(),
             tuple(self.strays_until_ms.items()),
+            tuple(self.unclaimed_queues.items()),
         )
 
     # --- questions --------------------------------------------------------------------------------------------
@@ -214,6 +218,10 @@ class ValueTable:
     def holders(self, key: bytes) -> Iterable[Permit]:
         value = self._values.get(key)
         return () if value is None else value.permits.values()
+
+    def unclaimed_in(self, partition: int, handler: str, queue: str) -> int:
+        """Returns how many tasks have a permit, were never claimed, and may be in this queue."""
+        return sum([self.unclaimed.get((partition, handler, each), 0) for each in (queue, "")])
 
     def is_in_use(self, key: bytes) -> bool:
         """Whether the value has a permit or a recent start. If so, ``freed`` will name the value when that ends,
@@ -323,9 +331,9 @@ class ValueTable:
 
     # --- changes ----------------------------------------------------------------------------------------------
 
-    def add(self, permits: Iterable[Permit]) -> None:
+    def add(self, permits: Iterable[Permit], queue: str = "") -> None:
         """Adds the permits one by one. So a generator of permits sees the table with those that it has yielded
-        before."""
+        before. ``queue``: that of their tasks, if it is known."""
         by_id = self.permits
         values = self._values
         unclaimed = []
@@ -343,6 +351,8 @@ class ValueTable:
                 self.leads[permit.merge] = permit
             if not permit.was_claimed:
                 unclaimed.append(permit)
+        if queue:
+            self.unclaimed_queues.update({permit.id: queue for permit in unclaimed})
         self._count_unclaimed(unclaimed, 1)
 
     def remove(self, permits: Iterable[Permit]) -> None:
@@ -381,7 +391,10 @@ class ValueTable:
                 self.permits[other.id] = self.permits.pop(other.id)  # a snapshot has them in this order
 
     def _count_unclaimed(self, permits: Iterable[Permit], sign: int) -> None:
-        for where, same in groupby(map(_where, permits)):
+        queue_of = self.unclaimed_queues.get if sign > 0 else self.unclaimed_queues.pop
+        for where, same in groupby(
+            [(each.partition, each.handler, queue_of(each.id, "")) for each in permits]
+        ):
             if count := self.unclaimed.pop(where, 0) + sign * len([*same]):
                 self.unclaimed[where] = count
 

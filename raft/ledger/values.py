@@ -245,8 +245,13 @@ def _give_permits(state: LedgerState, command: Admit, ids: Ids, at: int) -> list
     )
     if not (values.are_free(keys, rule) and len(set(tasks).difference(values.permits)) == len(tasks)):
         permits = (each for each in permits if each.id not in values.permits and values.free(each.key, rule))
-    values.add(permits)
+    values.add(permits, _queue_of(state, command))
     return in_spans(map(values.permits.__contains__, tasks))
+
+
+def _queue_of(state: LedgerState, command: Admit) -> str:
+    """Returns the queue under which the command's permits are counted; "": the ledger's version counts none."""
+    return command.queue if state.version >= SUBMITS_SINCE else ""
 
 
 def _admit_one(state: LedgerState, command: Admit, task_id: TaskId, at: int) -> Outcome:
@@ -292,11 +297,11 @@ def _admit_one(state: LedgerState, command: Admit, task_id: TaskId, at: int) -> 
             # The ledger may hold only ``entries_max`` entries. A merged task takes one, also while it is in
             # ``ended`` (``runs`` counts those). Merging stops at half of the limit, so that there is room for
             # claims. Beyond that, the task gets a permit of its own below, and runs itself.
-            return _merge(state, permit, submit, other)
-    values.add([permit])
+            return _merge(state, permit, submit, other, _queue_of(state, command))
+    values.add([permit], _queue_of(state, command))
     if submit is not None:
         values.submits[task_id] = submit
-    if permit.is_open and command.queue and state.version >= IN_TURNS_SINCE:
+    if permit.is_open and rule.unique == "waiting" and command.queue and state.version >= IN_TURNS_SINCE:
         values.queues[task_id] = command.queue
     if rule.debounce_ms and permit.was_claimed:
         # The permits of a value must be in the order of the submits, because only the first can be claimed. But a
@@ -411,10 +416,10 @@ def _is_untouched(state: LedgerState, task_id: TaskId) -> bool:
     return task_state is None or (isinstance(task_state, Waiting) and task_state.how == "held")
 
 
-def _merge(state: LedgerState, new: Permit, submit: SubmitTimes | None, old: Permit) -> Outcome:
+def _merge(state: LedgerState, new: Permit, submit: SubmitTimes | None, old: Permit, queue: str) -> Outcome:
     """Merges a task that asks (``new``) with the open one (``old``). The open one stays the lead (MERGED), unless
     the rule is a debounce and ``new`` has the newer arguments. Then ``new`` takes over the permit and all merged
-    tasks (SETTLED)."""
+    tasks (SETTLED). ``queue``: that of ``new``."""
     values = state.values
     is_newer = new.offset > old.offset if new.partition == old.partition else new.last_ms >= old.last_ms
     # A late debounced task gets here only if ``_merge_into_newer`` has found no newer one.
@@ -432,7 +437,7 @@ def _merge(state: LedgerState, new: Permit, submit: SubmitTimes | None, old: Per
     new.since_ms = old.since_ms
     new.first_ms = min(old.first_ms, new.first_ms)
     new.last_ms = max(old.last_ms, new.last_ms)
-    values.add([new])
+    values.add([new], queue)
     _merge_into(state, old.id, new, had_permit=True)
     return Outcome.SETTLED
 

@@ -103,6 +103,7 @@ programs that know only version 2 would count other majorities (raft/messages.py
 8  A lost node's report counts also after its task's doubt was resolved (raft/ledger/late_reports.py).
    A task that runs in place of newer ones does not expire before they would, and an older debounced task never
    runs last (``SUBMITS_SINCE``).
+   Permits that wait for a worker are counted for each queue (``ValueTable.unclaimed``).
    A recovery from a backup can name the tasks that may have run in place of others (raft/ledger/lost_leads.py).
    A recovery can put the runs of workflows in doubt (raft/ledger/run_doubts.py).
    Nodes tell each other of ordered tasks that a client may have put into the wrong partition.

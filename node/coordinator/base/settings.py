@@ -17,8 +17,9 @@ class ValueSettings(msgspec.Struct, frozen=True):
     """Tasks in memory in all lines. Beyond this, each line keeps one task, and a blocked line none."""
     line_tasks: int = 256  # tasks of one line in memory; a 16th of it from half of ``tasks_max`` on
     ready_max: int = 4_096
-    """Lines of one handler and partition that wait in memory to ask for a permit."""
-    admitted_max: int = 512  # tasks of one handler and partition that have a permit, and were not claimed yet
+    """Lines of one partition, handler and queue that wait in memory to ask for a permit."""
+    admitted_max: int = 512
+    """Tasks of one partition, handler and queue that have a permit, and were not claimed yet."""
     merging_max: int = 4_096
     """The same with ``unique`` or ``debounce``, where a task may hold its permit for long before it is claimed."""
     sweep_rows: int = 128  # rows of one step of a sweep (node/coordinator/waiting/hash_range.py)

@@ -35,7 +35,7 @@ from oncekeeper.node.coordinator.waiting.value_cache import ValueCache
 from oncekeeper.node.coordinator.waiting.value_line import OPEN, InLine, ValueLine, slices_of
 from oncekeeper.node.coordinator.waiting.value_lines import LineGroup, ValueLines
 from oncekeeper.raft.ledger.commands import Admit, Answered, Outcome, Result, Span
-from oncekeeper.raft.ledger.value_table import VALUES_SINCE
+from oncekeeper.raft.ledger.value_table import SUBMITS_SINCE, VALUES_SINCE
 
 TASKS_MAX = 4_096  # in one proposal
 COMMANDS_MAX = 500  # Admit commands in one proposal
@@ -50,8 +50,11 @@ class Admitting(msgspec.Struct):
     handler: str
     rule: ValueRule  # the rule that the tasks obey: their handler's, or a stricter one in their message
     queue: str
-    """Their queue, only with ``unique="waiting"``; else "". The ledger needs it, because it does not merge a new
-    task into one that waits in another queue, which is paused."""
+    """The queue against whose bound on permits they count. With ``unique``: that of each line's first task."""
+    named_queue: str
+    """The queue that the command names. With ``unique="waiting"`` it is each task's own, because the ledger does
+    not merge a new task into one that waits in another queue, which is paused. With other rules it is ``queue``, or
+    "" if the ledger's version does not count permits by queue."""
     tasks: list[tuple[int, InLine]] = []
     """Each task's offset, and its entry in its line."""
     lines: dict[int, ValueLine] = {}
@@ -83,7 +86,15 @@ class Admitting(msgspec.Struct):
         ids = gather_ids(pieces)
         parents = _parents(pieces) if self.rule.unique == "unfinished" else ()
         admit = Admit(
-            ids, self.handler, self.rule, keys, self.partition, offsets, tuple(times), parents, self.queue
+            ids,
+            self.handler,
+            self.rule,
+            keys,
+            self.partition,
+            offsets,
+            tuple(times),
+            parents,
+            self.named_queue,
         )
         if not self.rule.merges:
             return admit
@@ -125,9 +136,9 @@ class Admissions:
     rest_ms: int | None = None
     """After the ledger has refused a whole request: until when no other is made (monotonic clock). None: there is
     no such pause."""
-    _asked: Counter[tuple[int, str]] = field(factory=Counter, init=False)
-    """How many permits the unanswered requests will probably add, by partition and handler. The ledger does not
-    show these yet, but they count against the bound on permits that are not claimed (``admitted_max`` or
+    _asked: Counter[tuple[int, str, str]] = field(factory=Counter, init=False)
+    """How many permits the unanswered requests will probably add, by partition, handler and queue. The ledger
+    does not show these yet, but they count against the bound on permits that are not claimed (``admitted_max`` or
     ``merging_max``)."""
 
     @property
@@ -173,23 +184,25 @@ class Admissions:
                 yield from [permit.key for permit in self._ledger.values.of(closing.piece.ids)]
 
     def _take(self, group: LineGroup, most: int, found: _Found) -> int:
-        """Takes the first tasks of the ready lines of one handler and partition, line by line, and adds them to
-        ``found``. Returns how many it has taken, which is at most ``most``."""
+        """Takes the first tasks of the ready lines of one group, line by line, and adds them to ``found``.
+        Returns how many it has taken, which is at most ``most``."""
         lines = self._lines
         waiting = self._lines.ready[group]
-        partition, handler, adds = group
-        where = (partition, handler)
+        partition, handler, queue, adds = group
+        where = (partition, handler, queue)
         total = 0
-        paused = self._ledger.paused_queues()
-        used = self._ledger.values.unclaimed.get(where, 0) + self._asked[where]
+        is_paused = queue in self._ledger.paused_queues()
+        unclaimed = self._ledger.values.unclaimed_in(*where)
+        used = unclaimed + self._asked[where]
+        known_queue = queue if self._ledger.version >= SUBMITS_SINCE else ""
         entry: InLine | None = None
         while waiting and total < most:
             line = waiting[0]
             head = lines.head(line)
-            if paused and head is not None and head.rule.ordered and head.piece.batch.queue in paused:
+            if is_paused and head is not None and head.rule.ordered and head.piece.batch.queue == queue:
                 # With ``ordered``, a value's tasks run in the order of their submits. Such a task gets no permit
                 # while its queue is paused, because one that was submitted before it with a delay may become due
-                # during the pause. The lines behind this one wait, too, even if they are in another queue.
+                # during the pause.
                 break
             count = most - total
             if head is not None and adds:
@@ -214,22 +227,22 @@ class Admissions:
             for task in tasks:
                 if task[1] is not entry:
                     entry = task[1]
-                    queue = entry.piece.batch.queue if rule.unique == "waiting" else ""
-                    if (alike := (where, rule, queue, is_keyed(entry.piece))) not in found:
-                        found[alike] = Admitting(partition, handler, rule, queue)
+                    named_queue = entry.piece.batch.queue if rule.unique == "waiting" else known_queue
+                    if (alike := (where, rule, named_queue, is_keyed(entry.piece))) not in found:
+                        found[alike] = Admitting(partition, handler, rule, queue, named_queue)
                     admitting = found[alike]
                 admitting.tasks.append(task)
                 admitting.lines[task[0]] = line
             admitting.counted += (added := adds if rule.merges else len(tasks))
             used += added
             total += len(tasks)
-        self._asked[where] = used - self._ledger.values.unclaimed.get(where, 0)
+        self._asked[where] = used - unclaimed
         return total
 
     def answered(self, admitting: Admitting, answer: object, now_ms: int) -> Sequence[Span]:
         """Lets the lines ask again, and returns the ledger's outcomes for the tasks. A task that got no permit
         (LIMITED) keeps its place in its line. Returns nothing if this node has lost the partition meanwhile."""
-        self._asked -= Counter({(admitting.partition, admitting.handler): admitting.counted})
+        self._asked -= Counter({(admitting.partition, admitting.handler, admitting.queue): admitting.counted})
         if not isinstance(answer, Answered):
             answer = Answered((Span(len(admitting.tasks), Outcome.LIMITED),))
             self.rest_ms = now_ms + REST_MS

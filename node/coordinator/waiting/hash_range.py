@@ -39,10 +39,10 @@ class HashRange(msgspec.Struct):
     line."""
     lines: int = 0
     """How many hashes the running or last sweep has found."""
-    crowded: dict[str, bool] = {}
-    """The handlers whose lines have ever found no room in memory. True: that was since the sweep's last step, and
-    because their tasks' arguments are large. The sweep slows down while one of them has no room, because it would
-    only load more of them."""
+    crowded: dict[tuple[str, str], bool] = {}
+    """Each handler and queue whose lines have ever found no room in memory. True: that was since the sweep's last
+    step, and because their tasks' arguments are large. The sweep slows down while one of them has no room, because
+    it would only load more of them."""
     long_hashes: dict[int, dict[bytes, None]] = {}
     """The hashes that have more rows than a sweep reads. Each has an ordered set of its values (by their full keys)
     whose lines have left the memory since the last sweep. The next sweep brings these lines back by key, because it

@@ -12,9 +12,9 @@ None of this can change the order in which a value's tasks start.
 
 A *sweep* finds the lines that are only in the store. It goes through the range of hashes under which one handler's
 lines are stored. A line's *overflow* has whole batches that hold only its value, and are not listed task by task
-yet. Tasks with large arguments are *heavy*, and ``piece.weight`` is 0 for all others. A *group* is the lines of one
-partition and handler that queue up to ask: (partition, handler, whether their next task needs a permit of its own,
-and is not just merged into another).
+yet. Tasks with large arguments are *heavy*, and ``piece.weight`` is 0 for all others. A *group* is the lines that
+wait in a row to ask: (partition, handler, queue, whether their next task needs a permit of its own, and is not just
+merged into another).
 """
 
 from __future__ import annotations
@@ -43,6 +43,8 @@ from oncekeeper.node.coordinator.waiting.value_line import (
 )
 from oncekeeper.node.coordinator.waiting.value_lines import LineGroup, OwnedLines, ValueLines
 
+ALL_GROUPS_FACTOR = 4
+"""Beyond so many times ``tasks_max`` tasks in memory, each group has room for only one line."""
 READY_IDLE = 120
 """A line that only waits for its group's turn to ask stays in memory this many times as long as a blocked one
 (``idle_ms``)."""
@@ -101,21 +103,24 @@ class ValueCache:
     def _is_crowded(self, line: ValueLine, first: InLine, group: LineGroup) -> bool:
         """Whether the line must leave the memory, because too many lines of its group wait to ask. In that case
         this also slows down the sweep, which would only bring more."""
-        is_heavy = first.piece.weight > 0 and group[2] and self._lacks_bytes(first)
+        _, handler, queue, adds = group
+        is_heavy = first.piece.weight > 0 and adds and self._lacks_bytes(first)
         if self.has_room(group, is_heavy) or not self._lines.may_store:
             return False
-        self.hash_range(line.partition, line.short_hash).crowded[group[1]] = is_heavy
+        self.hash_range(line.partition, line.short_hash).crowded[handler, queue] = is_heavy
         # A line that a sweep has brought has waited in the store already. So it gets some more room than a new one.
         return not (line.is_swept and self.has_room(group, is_heavy, 2 * self._settings.sweep_rows))
 
     def has_room(self, group: LineGroup, is_heavy: bool, more: int = 0) -> bool:
         """Whether a further line of the group may wait in memory to ask. ``more``: lines beyond the usual bound.
         ``is_heavy``: its tasks are heavy, and memory is short. Then it may only if no line of its group waits, and
-        no task of its handler and partition has a permit that it has not used yet."""
+        no task of its partition, handler and queue has a permit that it has not used yet."""
         waiting = len(self._lines.ready.get(group, ()))
         if is_heavy:
-            return not (waiting or group[:2] in self._ledger.values.unclaimed)
-        return waiting < self._settings.ready_max + more
+            return not (waiting or self._ledger.values.unclaimed_in(*group[:3]))
+        # A waiting line keeps a task, so many full groups would exceed ``tasks_max`` without any bound.
+        is_full = self._lines.tasks > ALL_GROUPS_FACTOR * self._settings.tasks_max
+        return waiting < (1 if is_full else self._settings.ready_max) + more
 
     def _lacks_bytes(self, entry: InLine | None) -> bool:
         if entry is None or not entry.piece.weight:

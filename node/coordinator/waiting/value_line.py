@@ -217,8 +217,8 @@ class ValueLine(msgspec.Struct, eq=False, gc=False):
 
     def next_tasks(self, head: InLine, count: int) -> list[tuple[int, InLine]]:
         """Returns up to ``count`` tasks that may ask together, beginning with ``head``, the line's first. It stops
-        before a task that is absent, that an unlisted one may precede, or that has another rule or handler than the
-        head (``_kind_of``)."""
+        before a task that is absent, that an unlisted one may precede, or that is of another kind than the head
+        (``_kind_of``)."""
         if count == 1:
             return [(next(iter(self.tasks)), head)]
         found = []
@@ -260,5 +260,9 @@ def _kind_of(entry: InLine) -> object:
     """Returns what tasks must have in common to ask together.
 
     Tasks with an idempotency key and tasks without one ask in two commands, in any order. With a debounce, each
-    task replaces the one that asked before it, so there the two kinds must not ask together."""
-    return entry.rule, entry.piece.batch.handler, entry.rule.debounce_ms and is_keyed(entry.piece)
+    task replaces the one that asked before it, so there the two kinds must not ask together.
+
+    Each queue has its own room for permits. With ``unique`` only the first task takes one, whatever follows."""
+    rule = entry.rule
+    batch = entry.piece.batch
+    return rule, batch.handler, bool(rule.unique) or batch.queue, rule.debounce_ms and is_keyed(entry.piece)

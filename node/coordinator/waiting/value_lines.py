@@ -63,9 +63,10 @@ from oncekeeper.node.coordinator.waiting.value_line import (
 from oncekeeper.raft.ledger.commands import Outcome
 from oncekeeper.raft.ledger.value_table import VALUES_SINCE, Permit
 
-LineGroup = tuple[int, str, bool]
-"""Lines take turns to ask the ledger for permits, in one queue for each such group: a partition, a handler, and
-whether their next task needs a permit of its own. One that will be merged into another task does not."""
+LineGroup = tuple[int, str, str, bool]
+"""The lines of one such group take turns to ask the ledger for permits. It is a partition, the handler and the
+queue of their next task, and whether that task needs a permit of its own. One that will be merged into another task
+does not. Each queue has its own groups, so that a paused one holds back no other."""
 
 # About what a task in an overflow takes in memory beside its body: without an idempotency key, and with one.
 TASK_BYTES = 64
@@ -444,8 +445,14 @@ class ValueLines:
         )
 
     def group_of(self, line: ValueLine, head: InLine) -> LineGroup:
-        is_merged = head.rule.merges and self._ledger.values.open_permit(line.key) is not None
-        return head.piece.partition, head.piece.batch.handler, not is_merged
+        values = self._ledger.values
+        batch = head.piece.batch
+        permit = values.open_permit(line.key) if head.rule.merges else None
+        # A debounced task takes over the open permit. If that counts for another queue, it needs room in its own.
+        adds = permit is None or (
+            head.rule.debounce_ms > 0 and values.unclaimed_queues.get(permit.id, batch.queue) != batch.queue
+        )
+        return head.piece.partition, batch.handler, batch.queue, adds
 
     # --- all lines and their tasks ----------------------------------------------------------------------------
 

@@ -53,7 +53,7 @@ ABSENT_MS = 10  # how often lines are checked for absent tasks that have left th
 ABSENT_LINES = 128  # of a partition in one such check
 CROWDED_SWEEP_MS = 1_000
 """A sweep pauses while a handler of its range has no room for more lines in memory. It still makes one step in this
-time, because other handlers may share the range."""
+time, because other handlers or queues may share the range."""
 
 
 @define(eq=False, slots=False)
@@ -170,11 +170,14 @@ class ValueLoads:
             if not hash_range.wants_sweep(now_ms):
                 continue
             if not all(
-                has_room((owned.partition, name, True), heavy) for name, heavy in hash_range.crowded.items()
+                has_room((owned.partition, *names, True), heavy)
+                for names, heavy in hash_range.crowded.items()
             ):
                 if now_ms < self._crowded_sweep_ms:
                     continue
                 self._crowded_sweep_ms = now_ms + CROWDED_SWEEP_MS
+                # The partitions take turns for these steps, because a paused queue may crowd each of them for long.
+                self._lines.owned[owned.partition] = self._lines.owned.pop(owned.partition)
             hash_range.crowded = dict.fromkeys(hash_range.crowded, False)
             owned.hash_ranges[first] = owned.hash_ranges.pop(first)  # the hash ranges take turns
             return hash_range.next_hashes()

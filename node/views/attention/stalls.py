@@ -303,11 +303,11 @@ class StallWatch:
         return lane.room(handler, False, now_ms, reserved) <= 0
 
     def _could_get_permit(self, piece: TaskSlice) -> bool:
-        """Whether the task's value has a free permit, and no task of its handler waits with one."""
+        """Whether the task's value has a free permit, and no task of its handler and queue waits with one."""
         values = self._node.ledger.values
         handler = piece.batch.handler
         rule = self._coordinator.lanes.rule_of(piece)
-        if rule is None or values.unclaimed.get((piece.partition, handler)):
+        if rule is None or values.unclaimed_in(piece.partition, handler, piece.batch.queue):
             return False
         return bool(values.free(value_keys(rule, handler, piece.bodies[:1])[0], rule))
 

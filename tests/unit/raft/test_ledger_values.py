@@ -23,7 +23,7 @@ from oncekeeper.raft.ledger.commands import (
     Verdict,
 )
 from oncekeeper.raft.ledger.ledger import Ledger
-from oncekeeper.raft.ledger.value_table import IN_TURNS_SINCE, UNCLAIMED_MAX, VALUES_SINCE
+from oncekeeper.raft.ledger.value_table import IN_TURNS_SINCE, SUBMITS_SINCE, UNCLAIMED_MAX, VALUES_SINCE
 from tests.support.ledger_driver import Driver
 
 A = b"a" * 16
@@ -79,6 +79,23 @@ def test_after_a_change_of_the_rule_no_submit_is_swallowed_by_a_run_of_the_old_o
     it.admit(2, 3)
     it.end(1)
     assert sorted(it.states(2, 3)) == ["merged", "new"]
+
+
+def test_a_permit_counts_for_its_queue_until_its_claim_and_an_older_one_for_all():
+    it = Values(DEBOUNCED)
+
+    def counts():
+        return [it.ledger.values.unclaimed_in(0, "h", queue) for queue in ("old", "new")]
+
+    it.raise_version(IN_TURNS_SINCE)
+    it.admit(1, key=B)
+    it.raise_version(SUBMITS_SINCE)
+    it.admit(2, queue="old")
+    assert counts() == [2, 1]
+    it.admit(3, queue="new")
+    assert counts() == [1, 2]
+    assert it.start(1, 3) == [GRANTED, GRANTED]
+    assert counts() == [0, 0]
 
 
 @pytest.mark.parametrize("cause", ["stop", "successor"])
