@@ -421,7 +421,13 @@ def _merge(state: LedgerState, new: Permit, submit: SubmitTimes | None, old: Per
     the rule is a debounce and ``new`` has the newer arguments. Then ``new`` takes over the permit and all merged
     tasks (SETTLED). ``queue``: that of ``new``."""
     values = state.values
-    is_newer = new.offset > old.offset if new.partition == old.partition else new.last_ms >= old.last_ms
+    if new.partition == old.partition:
+        is_newer = new.offset > old.offset
+    elif submit is not None and (own := values.submits.get(old.id)) is not None:
+        # Not ``last_ms``: that may be when a delay ended, or belong to a task that was merged into ``old``.
+        is_newer = submit.at_ms >= own.at_ms
+    else:
+        is_newer = new.last_ms >= old.last_ms
     # A late debounced task gets here only if ``_merge_into_newer`` has found no newer one.
     is_newer |= submit is not None and _is_late(submit)
     if not (new.rule.debounce_ms and is_newer):

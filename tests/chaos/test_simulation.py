@@ -384,3 +384,8 @@ def test_bad_input_is_bad_usage_with_a_message(arguments: str, said: str, capsys
 @pytest.mark.nightly
 def test_a_crash_point_that_strikes_after_a_recovery_counts_as_the_last_fault() -> None:
     assert not run_seed(2239, RunOptions(diskless=True)).violations
+
+
+@pytest.mark.nightly
+def test_a_debounced_stray_replaces_a_task_that_has_replaced_one_without_a_time() -> None:
+    assert not run_seed(83037, RunOptions(values=True)).violations

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from oncekeeper.dedup.ids import ids_of
+from oncekeeper.dedup.submits import SubmitTimes
 from oncekeeper.dedup.value_rules import ValueRule
 from oncekeeper.raft.ledger.commands import (
     Admit,
@@ -79,6 +80,17 @@ def test_after_a_change_of_the_rule_no_submit_is_swallowed_by_a_run_of_the_old_o
     it.admit(2, 3)
     it.end(1)
     assert sorted(it.states(2, 3)) == ["merged", "new"]
+
+
+@pytest.mark.parametrize(("at_ms", "states"), [(210, ["merged", "new"]), (190, ["new", "merged"])])
+def test_a_debounced_task_of_another_partition_is_compared_with_the_leads_own_submit(at_ms, states):
+    """The first task's message has no time, so it counts as submitted when it asks."""
+    it = Values(DEBOUNCED)
+    it.raise_version(SUBMITS_SINCE)
+    for task_id, partition, ms in ((1, 0, 900), (2, 0, 200), (3, 1, at_ms)):
+        submits = (SubmitTimes(ms, ms),)
+        it.each(Admit(ids_of([task_id]), "h", DEBOUNCED, A, partition, (task_id,), (ms,), submits=submits))
+    assert it.states(2, 3) == states
 
 
 def test_a_permit_counts_for_its_queue_until_its_claim_and_an_older_one_for_all():
