@@ -43,6 +43,7 @@ FIRST = {
     "a-loan-is-an-end": 4,
     "a-snapshot-of-a-later-row": 9,
     "absence-is-proof": 3,
+    "absent-task-overtaken": 17,
     "acknowledged-during-the-sync": 3,
     "barrier-lies": 5,
     "blocked-unseen": 1,
@@ -129,8 +130,7 @@ AT_EACH_RUN = {  # a sample shows that the judge still sees
     "forgotten-means-free",
     "rule-by-release",
 }
-IN_STORMS = {  # tests/property/test_value_storms.py finds the same bugs, and takes less time
-    "absent-task-overtaken",
+IN_STORMS = {  # tests/property/test_value_storms.py finds these in a second; the simulation may need many minutes
     "reservation-ignored",
     "stored-line-overtaken",
     "stored-tail-forgotten",
@@ -142,7 +142,7 @@ IN_STORMS = {  # tests/property/test_value_storms.py finds the same bugs, and ta
 
 @pytest.mark.parametrize(
     "name",
-    [*sorted(AT_EACH_RUN), *nightly(BY_NAME.keys() - IN_STORMS, sorted(BY_NAME.keys() - AT_EACH_RUN))],
+    [*sorted(AT_EACH_RUN), *nightly(BY_NAME, sorted(BY_NAME.keys() - AT_EACH_RUN - IN_STORMS))],
 )
 def test_a_planted_bug_is_found_and_without_it_nothing_is_wrong(name: str):
     options = RunOptions(**BY_NAME[name].options)
