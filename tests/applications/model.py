@@ -162,9 +162,12 @@ class _Model:
         return run.pid in self.facts.dead and self.facts.lived_s(run.pid, since) < noted_s
 
     def _can_be_noted_from(self, run: Run) -> float:
-        """A run that has returned ends only when its result and the tasks that it has submitted are in the log."""
+        """A run that has returned ends only when its result and the tasks that it has submitted are in the log.
+        One that has raised ends only when its check's "no" counts."""
         job = self.jobs[run.token]
         since = run.last
+        if run.how == "raised" and raising.needs_evidence(job, run) and run.looks[:1] == [False]:
+            since += job.absent_s
         if run.how == "returned" and (job.keeps_result or job.steps or job.is_chain):
             for killed in self.facts.broker_kills:
                 if killed < since + NOTED_S["returned"]:

@@ -27,14 +27,19 @@ from tests.applications.plan import (
 from tests.applications.source import module_text
 
 
-def judged(jobs: list[Job], story: str, **states: str) -> Verdict:
+def judged(jobs: list[Job], story: str, dies_at: float = 0, **states: str) -> Verdict:
     """The program submits ``jobs``. ``story`` has events with commas between them, one in each second:
 
     "a1 returned": run 1 of the job a takes effect and returns; other endings have no effect, unless "+" follows.
     "a1 raised+ Busy" names the error, and "a1 raised 504" what the partner did. "a1 submits b", "a cancel done",
-    "a look no". A task's id is its job's name, and its state is "executed" if none is given.
+    "a look no". A task's id is its job's name, and its state is "executed" if none is given. ``dies_at``: when
+    the process of the runs dies, if it does.
     """
     facts = Facts()
+    if dies_at:
+        facts.looks = [step * facts_module.LOOK_S for step in range(1_000)]
+        facts.alive[1] = dies_at
+        facts.dead.add(1)
     facts.began[0] = 0
     by = {job.name: "program" for job in jobs}
     for name in by:
@@ -305,3 +310,18 @@ def test_a_kill_is_expected_while_its_task_can_start_without_a_person(
     story: str, states: dict[str, str], may_strike: bool
 ) -> None:
     assert judged([A, Job("b", after=[A], mishap="kill node")], story, **states).may_strike == may_strike
+
+
+@pytest.mark.parametrize(
+    ("first", "dies_at", "wrong"),
+    [
+        ("raised", 4, []),
+        ("raised", 6, ["a ran again after it had given up"]),
+        ("raised+", 4, ["a took effect twice"]),
+    ],
+)
+def test_a_final_error_is_lost_with_its_process_only_while_the_check_is_asked(
+    first: str, dies_at: float, wrong: list[str]
+) -> None:
+    job = Job("a", on_doubt="check", retry_on="Busy", absent_after_s=3)
+    assert judged([job], f"a1 {first}, a look no, a2 returned", dies_at).wrong == wrong
