@@ -20,7 +20,7 @@ import time
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from contextlib import closing, suppress
-from functools import partial
+from functools import cache, partial
 
 from aiohttp import web
 
@@ -61,6 +61,7 @@ from oncekeeper.text.cutting import quoted
 
 STRANGERS = StrangerLimits(unheard_ms=5000, heard_ms=5000)
 STOP_S = 2.0  # how long a stopping server lets answers finish
+_signature_of = cache(HandlerSignature)  # reading the types of all routes is most of a server's start
 
 
 class HttpServer:
@@ -169,7 +170,7 @@ class HttpServer:
         return app
 
     def _serve(self, route: Route) -> Callable[[web.Request], Awaitable[web.Response]]:
-        signature = HandlerSignature(route)
+        signature = _signature_of(route)
 
         async def serve(request: web.Request) -> web.Response:
             if route.path != HEALTH:
