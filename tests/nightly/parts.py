@@ -15,7 +15,10 @@ FAILED_BEFORE = ROOT / "tests" / "nightly" / "failed_before.txt"
 PYTEST = "python -m pytest -q -o tmp_path_retention_policy=failed -o tmp_path_retention_count=100"
 """By default pytest keeps the folders of its last three runs, so the next parts would delete a failure's logs."""
 NIGHTLY = "nightly and not search"
-FILES_ON_ONE_BROKER = 6
+IN_GROUPS = "tests/kafka/", "tests/contract/", "tests/unit/"
+"""Their files go in groups. The tests of a process share brokers and databases, and many files have so few nightly
+tests that the start of pytest would take longer."""
+FILES_OF_A_GROUP = 6
 ONLY_COMPUTE = "tests/property/", "tests/chaos/test_simulation.py", "tests/chaos/test_generations.py"
 """These may wait long for a processor, and no clock matters to them. So they have no time limit, and run
 in the background."""
@@ -72,10 +75,12 @@ def faults() -> dict[str, str]:
 
 
 def of_tests(files: list[str]) -> dict[str, str]:
-    """Returns a command for each file. Kafka's files go in groups, because the tests of a process share brokers."""
-    kafka = [file for file in files if file.startswith("tests/kafka/")]
-    groups = [kafka[at : at + FILES_ON_ONE_BROKER] for at in range(0, len(kafka), FILES_ON_ONE_BROKER)]
-    groups += [[file] for file in files if file not in kafka]
+    """Returns a command for each file, or group of files. A group has the name of its first file."""
+    groups = []
+    for folder in IN_GROUPS:
+        inside = [file for file in files if file.startswith(folder)]
+        groups += [inside[at : at + FILES_OF_A_GROUP] for at in range(0, len(inside), FILES_OF_A_GROUP)]
+    groups += [[file] for file in files if not file.startswith(IN_GROUPS)]
     parts = {}
     for group in groups:
         limit = " --timeout=0" if group[0].startswith(ONLY_COMPUTE) else ""
