@@ -12,9 +12,11 @@ import fcntl
 import functools
 import gc
 import inspect
+import itertools
 import os
 import re
-from collections.abc import Awaitable, Callable, Generator
+from collections import defaultdict
+from collections.abc import Awaitable, Callable, Generator, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -47,6 +49,8 @@ pytest.register_assert_rewrite(*(f"tests.support.{name}_suite" for name in ("log
 
 ROOT = Path(__file__).resolve().parents[1]
 SHARES = re.compile(r'scope="(module|class|package)"|import \*')
+CASE_NUMBERS: defaultdict[tuple[Path, str], Iterator[int]] = defaultdict(itertools.count)
+"""Counts the cases of each test, which is named by its file and its function."""
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -97,6 +101,20 @@ def pytest_make_collect_report(collector: pytest.Collector) -> Generator[None, o
 
 
 def pytest_itemcollected(item: pytest.Function) -> None:
+    mark_for_search(item)
+    mark_thinned_case(item)
+
+
+def mark_thinned_case(item: pytest.Function) -> None:
+    """Leaves all cases of a test with the mark ``thinned(n)`` to `make nightly`, except for every n-th."""
+    thinned = item.get_closest_marker("thinned")
+    if thinned and not (item.get_closest_marker("nightly") or item.get_closest_marker("search")):
+        (step,) = thinned.args
+        if next(CASE_NUMBERS[item.path, item.originalname]) % step:
+            item.add_marker(pytest.mark.nightly)
+
+
+def mark_for_search(item: pytest.Function) -> None:
     """Marks the nightly cases that a file leaves to `make search`: it has ``is_for_search(test, **params)``.
 
     A mark on a parameter cannot choose among the tests that share a fixture, or those imported from a suite."""

@@ -17,6 +17,7 @@ from tests.support.watched_schedule import first_time_ms
 EVERY_MS = 200
 
 
+@pytest.mark.nightly
 def test_each_time_takes_effect_once_though_the_leader_is_killed(tmp_path: Path) -> None:
     with RealCluster(tmp_path) as cluster:
         cluster.up()

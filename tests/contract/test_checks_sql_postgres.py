@@ -286,6 +286,7 @@ FAULTS = {
 """What is lost, how often the handler tries, how many effects stand then, and how its run ended (None: killed)."""
 
 
+@pytest.mark.thinned(5)
 @pytest.mark.parametrize("fault", FAULTS)
 @pytest.mark.parametrize("way", WAYS, ids=lambda way: way.__name__)
 def test_the_check_says_what_the_table_of_effects_says(

@@ -86,6 +86,7 @@ def outcome(
         return cluster.status(handle), " ".join(cluster.why(handle))
 
 
+@pytest.mark.thinned(3)
 @everywhere
 @each_way
 @pytest.mark.parametrize("then", ["dies", "raises"])
@@ -94,6 +95,7 @@ def test_a_strict_handler_never_writes_twice(shop: Shop, way: Way, then: str) ->
     assert (state, shop.rows()) == (WAYS[way][0], int(state != "dead"))
 
 
+@pytest.mark.thinned(3)
 @everywhere
 @pytest.mark.parametrize("way", [each for each in WAYS if WAYS[each][1]], ids=lambda way: way.__name__)
 @pytest.mark.parametrize("then", ["dies", "raises"])

@@ -106,6 +106,7 @@ def fork_unseen() -> int:
         sys.setswitchinterval(interval_s)
 
 
+@pytest.mark.thinned(2)
 @pytest.mark.parametrize("fork", [os.fork, fork_unseen])
 def test_threads_of_forked_workers_never_share_an_id(
     directory: Path, tmp_path: Path, node: ScriptedNode, fork: Callable[[], int]

@@ -25,6 +25,7 @@ def send() -> None: ...
 """
 
 
+@pytest.mark.thinned(3)
 @pytest.mark.parametrize(
     ("source", "requires", "error"),
     [

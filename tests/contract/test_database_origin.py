@@ -119,6 +119,7 @@ def may_have_run(url):
         return [task for item in items if isinstance(item, Fetched) for task in former.among(item)]
 
 
+@pytest.mark.thinned(3)
 @pytest.mark.parametrize("way", ["direct", slow("pooled")])
 @pytest.mark.parametrize(("work", "cause"), WORK)
 def test_each_copy_is_noticed_with_the_tasks_that_it_had_and_no_routine_work_is(

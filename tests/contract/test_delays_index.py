@@ -264,6 +264,7 @@ while True:
 """
 
 
+@pytest.mark.nightly
 def test_a_writer_that_is_killed_leaves_the_position_and_exactly_its_rows(file: Path) -> None:
     confirmed = 0
     for round_number in range(4):

@@ -69,15 +69,16 @@ def real_data(project: DjangoProject) -> object:
     return files, rows
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("runner", "kind"),
     [
         ("django", "sqlite"),
-        pytest.param("parallel", "postgresql", marks=[NIGHTLY, pytest.mark.search]),
-        pytest.param("pytest", "sqlite", marks=NIGHTLY),
-        pytest.param("django", "pool", marks=NIGHTLY),
-        pytest.param("parallel", "sqlite", marks=NIGHTLY),
-        pytest.param("xdist", "postgresql", marks=NIGHTLY),
+        pytest.param("parallel", "postgresql", marks=pytest.mark.search),
+        ("pytest", "sqlite"),
+        ("django", "pool"),
+        ("parallel", "sqlite"),
+        ("xdist", "postgresql"),
     ],
 )
 def test_a_projects_tests_pass_and_leave_the_real_database_and_cluster_alone(
@@ -190,6 +191,7 @@ POOLED = {"ENGINE": "django.db.backends.postgresql", "NAME": "never opened", "OP
 FILE = {"ENGINE": "django.db.backends.sqlite3", "NAME": "db.sqlite3"}
 
 
+@pytest.mark.thinned(2)
 @pytest.mark.parametrize(
     ("settings", "said"),
     [
@@ -288,6 +290,7 @@ def test_a_program_whose_first_argument_is_test_is_no_test(tmp_path: Path) -> No
     assert project.query("SELECT body FROM oncekeeper_outbox") == [('{"text":"test"}',)]
 
 
+@pytest.mark.nightly
 def test_dev_does_not_take_the_tasks_of_what_may_be_production(tmp_path: Path) -> None:
     project = DjangoProject.of_site(tmp_path)
     assert "DEBUG is False" in project.manage("oncekeeper", "dev", expect=1)

@@ -58,6 +58,7 @@ void oncekeeper_release(char *answer) { (void)answer; }
 """
 
 
+@pytest.mark.nightly
 async def test_what_a_library_prints_is_shown_at_once(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

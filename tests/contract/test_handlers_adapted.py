@@ -154,6 +154,7 @@ def test_in_celery_an_error_is_final_and_a_doubt_stays_one(workers: Workers) -> 
     assert {deed: workers.run("celery", deed)[0] for deed in expected} == expected
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("name", ["own, async", "django, async"])
 def test_a_coroutine_is_cancelled_at_its_time_to_run(workers: Workers, name: str) -> None:
     assert workers.run(name, "sleeps", ttr_ms=1000) == (Ended.TIMED_OUT, None, ["cancelled"])

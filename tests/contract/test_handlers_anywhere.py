@@ -145,6 +145,7 @@ def test_a_subtask_that_exits_ends_nothing_else(run: Run) -> None:
     assert run("seeing.async", "awaits_a_subtask_that_exits") == ("done", 3)
 
 
+@pytest.mark.thinned(3)
 @pytest.mark.parametrize("app", ["seeing", "wrapped"])
 @pytest.mark.parametrize("kind", KINDS)
 def test_an_exception_ends_its_task_alone_and_a_lack_of_memory_is_not_believed(

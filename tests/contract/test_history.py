@@ -108,6 +108,7 @@ def history(make: Callable[[], History]) -> History:
     return make()
 
 
+@pytest.mark.thinned(3)
 def test_an_attempt_is_found_by_each_of_its_ids_with_that_ids_result(history: History) -> None:
     history.add(attempt(Ids(((10, 3),), (KEY,)), results=(b"1", b"2", b'{"a":[3.0]}', b'"k"')))
     assert [history.read.attempts(task_id) for task_id in (10, 12, KEY, 13, 9)] == [
@@ -204,6 +205,7 @@ KEYS = [keyed_id("q", str(number)) for number in range(4)]
 TASK_IDS = st.one_of(st.integers(1, 60), st.sampled_from(KEYS))
 
 
+@pytest.mark.thinned(3)
 @settings(max_examples=15, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(batches=st.lists(st.lists(TASK_IDS, min_size=1, max_size=12, unique=True), max_size=8))
 def test_every_lookup_equals_a_plain_list_of_attempts(

@@ -85,6 +85,7 @@ def shipped(port: int, schema: str) -> list[list[int]]:
     ]
 
 
+@pytest.mark.nightly
 def test_a_shipper_that_is_killed_after_any_step_copies_each_row_once(
     task: ShipperConfig, port: int, schema: str
 ) -> None:

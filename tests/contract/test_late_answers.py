@@ -29,6 +29,7 @@ async def by_aiohttp(url, connect_s, read_s):
         await (await session.post(url)).read()
 
 
+@pytest.mark.thinned(3)
 @pytest.mark.parametrize(
     "post", [by_urllib, by_requests, by_httpx, by_async_httpx, by_aiohttp, by_stripe, by_openai, by_botocore]
 )

@@ -485,6 +485,7 @@ def test_a_restart_behind_a_pooler_is_noticed_by_the_next_write(url: str) -> Non
     other.close()
 
 
+@pytest.mark.thinned(2)
 @pytest.mark.parametrize("missed_lives", [0, 3])
 def test_a_replica_without_the_last_commits_uses_no_offset_again_and_the_loss_is_told(
     missed_lives: int,

@@ -139,6 +139,7 @@ def with_django(place: str, ask: Ask, commits: bool) -> None:
 WAYS = [with_a_connection, with_a_session, with_an_async_session, with_psycopg, with_psycopg2, with_django]
 
 
+@pytest.mark.thinned(3)
 @pytest.mark.parametrize("way", WAYS, ids=lambda way: way.__name__)
 @pytest.mark.parametrize("database", ["sqlite", "postgresql"])
 def test_a_task_exists_exactly_if_the_transaction_commits(
@@ -455,6 +456,7 @@ def test_a_worker_that_is_suspended_while_it_moves_rows_keeps_them_only_for_a_wh
     assert (len(other.options), table.move(other)) == (1, 0)
 
 
+@pytest.mark.thinned(3)
 @pytest.mark.parametrize(
     ("change", "field"),
     [
@@ -892,6 +894,7 @@ def without_a_table(place: str) -> None:
     engine.dispose()
 
 
+@pytest.mark.thinned(3)
 @pytest.mark.parametrize("way", WAYS, ids=lambda way: way.__name__)
 @pytest.mark.parametrize("database", ["sqlite", "postgresql"])
 def test_a_missing_table_is_named_with_its_command_and_a_test_gets_one(

@@ -50,6 +50,7 @@ def shop(
 on_postgresql = pytest.mark.parametrize("shop", ["postgresql"], indirect=True)
 
 
+@pytest.mark.thinned(2)
 @with_and_without_outbox
 @pytest.mark.parametrize(
     "shop", ["sqlite", pytest.param("postgresql", marks=pytest.mark.nightly)], indirect=True
@@ -66,6 +67,7 @@ def test_each_task_runs_that_committed_work_has_submitted_and_no_other(
     assert shop.booked() == set(CASES)
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("has_outbox", [True])
 def test_an_outbox_does_the_same_on_a_log_without_marks(
     shop: Shop, oncekeeper_cluster: InMemoryCluster, monkeypatch: pytest.MonkeyPatch
@@ -242,6 +244,7 @@ def test_a_transaction_that_the_database_cannot_serialize_is_run_again(
     assert (failed, shop.paid()) == (["SerializationFailure"] * 2, {"contended: 2": 1})
 
 
+@pytest.mark.thinned(3)
 @with_and_without_outbox
 @on_postgresql
 @pytest.mark.parametrize("then", ["runs it again", "raises", "returns"])

@@ -93,6 +93,7 @@ def file(request: pytest.FixtureRequest, tmp_path: Path) -> Path | None:
     return tmp_path / "tasks.db" if request.param == "embedded" else None
 
 
+@pytest.mark.thinned(2)
 def test_tasks_of_a_paused_queue_leave_the_way_of_all_others_and_run_once_when_it_is_resumed(
     file: Path | None,
 ) -> None:

@@ -150,6 +150,7 @@ async def test_a_late_answer_decides_about_a_task_in_doubt(
         assert [part.ended for part in await it.ends(number, 1)] == [Ended.TRUE]
 
 
+@pytest.mark.thinned(3)
 @pytest.mark.parametrize(
     ("ended", "on_doubt", "is_last"),
     [

@@ -127,6 +127,7 @@ async def test_a_replica_notices_lost_rows_also_if_others_have_taken_their_numbe
         assert fresh.machine.counts == {b"new": 5}
 
 
+@pytest.mark.thinned(3)
 @pytest.mark.parametrize("who", ["a witness", "a person", "nobody"])
 async def test_a_promoted_server_is_trusted_only_if_somebody_vouches(server, url, monkeypatch, who):
     monkeypatch.setattr(replicas, "WRITE_S", 600)

@@ -129,6 +129,7 @@ async def test_a_task_may_repeat_or_wait_for_one_in_an_earlier_request(node, sub
     assert (code, answer["duplicates"], orders(node)) == (0, 1, EACH_ONCE + Counter([0]))
 
 
+@pytest.mark.thinned(3)
 @pytest.mark.parametrize("failing", [1, 2, 3])
 @pytest.mark.parametrize(("how", "code"), [("unsent", 3), ("unknown", 4), ("Ctrl-C", 130)])
 async def test_after_an_interruption_the_same_command_goes_on(node, submit, monkeypatch, failing, how, code):

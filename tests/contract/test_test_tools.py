@@ -7,9 +7,9 @@ import re
 import shutil
 import subprocess
 import sys
-from itertools import islice, product
+from itertools import chain, islice, product
 
-from tests.nightly.parts import ROOT, all_parts
+from tests.nightly.parts import NIGHTLY, ROOT, all_parts, of_tests
 from tests.nightly.runner import Runner, run_parts, state_of
 from tests.nightly.sample import TESTS_OF_A_SAMPLE
 from tests.nightly.search import rounds, search
@@ -126,6 +126,33 @@ def test_the_nightly_cases_have_each_value_and_the_others_are_left_to_the_search
 
     assert [case.values for case in cases] == list(product("abc", [1, 2]))
     assert [case.values for case in cases if not case.marks] == [("a", 1), ("b", 2), ("c", 1)]
+
+
+def test_each_case_of_a_thinned_test_is_played_by_either_make_test_or_make_nightly(tmp_path):
+    file = tmp_path / "test_a.py"
+    file.write_text(
+        "import pytest\n"
+        "@pytest.mark.thinned(3)\n"
+        "@pytest.mark.parametrize('n', [pytest.param(0, marks=pytest.mark.search), 1, 2, 3, 4])\n"
+        "def test_it(n): pass\n"
+    )
+
+    def cases(*options):
+        words = ["-c", ROOT / "pyproject.toml", "-p", "tests.conftest", "--co", "-q", *options, file]
+        told = subprocess.check_output([sys.executable, "-m", "pytest", *words], cwd=ROOT, text=True)
+        return re.findall(r"test_it\[(\d)\]", told)
+
+    assert cases() == ["1", "4"]
+    assert cases("-m", NIGHTLY) == ["2", "3"]
+
+
+def test_each_file_with_nightly_tests_is_in_one_part():
+    files = [f"tests/{folder}/test_{at}.py" for folder in ("cluster", "kafka", "unit") for at in range(7)]
+
+    played = [re.findall(r" (tests/\S+\.py)", command) for command in of_tests(files).values()]
+
+    assert sorted(chain(*played)) == files
+    assert sorted(map(len, played)) == [1] * 9 + [6, 6]
 
 
 def test_what_has_passed_does_not_count_for_changed_code(tmp_path):

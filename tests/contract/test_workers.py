@@ -211,6 +211,7 @@ async def test_a_worker_says_whether_a_result_fits_its_handler(it: Bench) -> Non
     assert answers == ["", "Expected int, got str", ""]
 
 
+@pytest.mark.nightly
 async def test_more_is_validated_than_fits_a_frame_and_nobody_else_hears_the_answers(tmp_path: Path) -> None:
     async with bench(tmp_path, cpu_workers=0) as it:
         good = body(n=1) + b" " * 200_000
@@ -237,6 +238,7 @@ async def test_without_cpu_workers_cpu_handlers_run_on_threads(tmp_path: Path) -
         assert [end.results for end in await it.run("bad.double", body(n=4))] == [(b"8",)]
 
 
+@pytest.mark.nightly
 def test_the_pools_run_on_uvloop(tmp_path: Path) -> None:
     async def act() -> None:
         async with bench(tmp_path) as it:
@@ -292,6 +294,7 @@ async def test_cpu_work_goes_to_all_workers(tmp_path: Path) -> None:
         assert len({report.pid for report in it.reports}) == 2
 
 
+@pytest.mark.nightly
 async def test_a_full_journal_makes_work_wait_until_something_is_released(tmp_path: Path) -> None:
     async with bench(tmp_path, journal_bytes=DATA_AT + 256) as it:
         first = it.submit("bad.nothing", [b"{}"] * 64)
@@ -415,6 +418,7 @@ async def test_a_task_can_end_by_signals_what_it_has_started(it: Bench) -> None:
     assert [end.results for end in await it.run("bad.end_children", b"{}")] == [(b"[15,15]",)]
 
 
+@pytest.mark.nightly
 async def test_a_time_to_run_is_one_tasks_and_not_the_batchs(it: Bench, tmp_path: Path) -> None:
     bodies = tuple(body(path=str(tmp_path / "e"), n=n, pause_s=0.1) for n in range(8))
     number = it.submit("bad.effect", bodies, ttr_ms=400)

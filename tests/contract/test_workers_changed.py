@@ -69,6 +69,7 @@ async def test_old_processes_finish_their_tasks_and_new_ones_run_the_new_code(tm
     assert evidence.complete, evidence.why  # the manifest names the journals that were added
 
 
+@pytest.mark.nightly
 async def test_an_old_process_with_a_task_that_hangs_is_killed_when_its_other_tasks_have_ended(
     tmp_path: Path,
 ) -> None:

@@ -87,6 +87,7 @@ def added() -> None: ...
 """
 
 
+@pytest.mark.nightly
 async def test_a_process_that_starts_late_may_load_newer_files_and_the_node_goes_on(tmp_path: Path) -> None:
     module = tmp_path / "deployed.py"
     opened = tmp_path / "opened"

@@ -219,6 +219,7 @@ async def test_an_answer_counts_only_if_the_endpoints_own_code_gave_it(tmp_path,
         assert [part.ended for part in checked] == [Ended.UNSURE, Ended.TRUE]
 
 
+@pytest.mark.nightly
 async def test_an_endpoint_gets_the_trace_context_of_the_submit(tmp_path, monkeypatch):
     async def answer(request):
         return web.Response(status=204)
@@ -272,6 +273,7 @@ async def test_a_task_is_in_doubt_only_if_it_may_have_arrived(
         assert (part.ended, "cannot be reached" in part.error) == (Ended.RAISED, True)
 
 
+@pytest.mark.nightly
 async def test_what_cannot_be_sent_fails_before_its_time_is_over(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -25,6 +25,7 @@ TIMED_OUT = Ended.TIMED_OUT
 NOT_STARTED = Ended.NOT_STARTED
 
 
+@pytest.mark.thinned(3)
 @pytest.mark.parametrize(
     ("how", "why"),
     [
@@ -69,6 +70,7 @@ async def test_what_was_running_when_the_worker_was_killed_is_in_doubt_and_the_r
         assert (it.reports[-1].started_ms, it.reports[-1].busy_us) == (0, 0), "nobody knows when it started"
 
 
+@pytest.mark.nightly
 async def test_an_interpreter_that_is_held_for_ever_is_killed_at_its_time_to_run(tmp_path: Path) -> None:
     async with bench(tmp_path / "work") as it:
         effects = tmp_path / "effects"
@@ -107,6 +109,7 @@ async def test_withheld_tasks_do_not_start_and_a_running_one_goes_on(tmp_path: P
         assert len(lines(effects)) == 1
 
 
+@pytest.mark.nightly
 async def test_tasks_behind_one_that_hangs_go_to_another_process_long_before_its_time_is_over(
     tmp_path: Path,
 ) -> None:
@@ -122,6 +125,7 @@ async def test_tasks_behind_one_that_hangs_go_to_another_process_long_before_its
         assert lines(tmp_path / "e") == ["0"]
 
 
+@pytest.mark.nightly
 async def test_the_neighbours_of_a_thread_that_hangs_finish_first_and_what_waits_comes_back(
     tmp_path: Path,
 ) -> None:
@@ -135,6 +139,7 @@ async def test_the_neighbours_of_a_thread_that_hangs_finish_first_and_what_waits
         assert len(lines(tmp_path / "e")) == 1
 
 
+@pytest.mark.nightly
 async def test_what_ends_late_but_before_it_was_killed_is_told_as_it_ended(tmp_path: Path) -> None:
     async with bench(tmp_path / "work") as it:
         neighbour = it.submit("bad.nap", [body(path=str(tmp_path / "e"), pause_s=1.2)])
@@ -144,6 +149,7 @@ async def test_what_ends_late_but_before_it_was_killed_is_told_as_it_ended(tmp_p
         assert [event.in_doubt for event in await ended_workers(it)] == [0]
 
 
+@pytest.mark.nightly
 async def test_a_coroutine_that_hangs_costs_its_process_and_not_its_neighbours(tmp_path: Path) -> None:
     async with bench(tmp_path / "work") as it:
         hung = it.submit("bad.hang_async", [body(path=str(tmp_path / "late"), wait_s=0.6)])
@@ -172,6 +178,7 @@ async def test_a_thread_is_interrupted_at_its_time_and_only_its_own_task(tmp_pat
         assert [end.ended for end in await it.ends(neighbours, 3)] == [DONE] * 3
 
 
+@pytest.mark.nightly
 async def test_no_check_is_believed_in_a_process_in_which_a_thread_was_interrupted(tmp_path: Path) -> None:
     async with bench(tmp_path / "work") as it:
         path = str(tmp_path / "interrupted")
@@ -246,18 +253,21 @@ async def test_an_isolated_task_has_a_process_and_a_bound_of_memory_of_its_own(t
         assert [event.in_doubt for event in await ended_workers(it)] == [1]
 
 
+@pytest.mark.nightly
 async def test_how_much_memory_a_task_needed_is_measured_though_it_has_freed_it(tmp_path: Path) -> None:
     async with bench(tmp_path / "work") as it:
         assert await it.states("bad.need", body(mebibytes=50)) == [DONE]
         assert 45 <= it.reports[-1].memory_bytes >> 20 < 100  # some was free before
 
 
+@pytest.mark.nightly
 async def test_a_bound_of_memory_holds_also_on_a_node_without_cpu_workers(tmp_path: Path) -> None:
     async with bench(tmp_path / "work", cpu_workers=0) as it:
         assert await it.states("bad.need", body(mebibytes=50)) == [DONE]
         assert await it.states("bad.need", body(mebibytes=500)) == [CRASHED]
 
 
+@pytest.mark.nightly
 async def test_a_task_can_extend_its_time_and_tell_its_progress(tmp_path: Path) -> None:
     async with bench(tmp_path / "work") as it:
         effects = tmp_path / "effects"
@@ -306,6 +316,7 @@ async def test_a_worker_that_grows_finishes_what_runs_before_it_is_replaced(tmp_
         assert (ended.in_doubt, "come near memory_bytes_max" in ended.why) == (0, True)
 
 
+@pytest.mark.nightly
 async def test_a_worker_that_eats_memory_is_killed_by_its_size(tmp_path: Path) -> None:
     async with bench(tmp_path, memory_bytes_max=200 << 20) as it:
         (end,) = await it.run("bad.hog", body(mebibytes=800))
@@ -330,6 +341,7 @@ async def test_evidence_of_doubts_is_forgotten_once_the_ledger_has_closed_them(t
     assert 7 in {told.fence for told in evidence.facts}
 
 
+@pytest.mark.nightly
 async def test_without_a_bound_memory_is_unlimited(tmp_path: Path) -> None:
     async with bench(tmp_path, memory_bytes_max=0) as it:
         (end,) = await it.run("bad.stay", body(pause_s=0.2))
@@ -361,6 +373,7 @@ async def test_a_handler_whose_subtask_another_one_cancelled_is_in_doubt_and_has
         assert [end.ended for end in await it.ends(disturbed, 1)] == [Ended.TIMED_OUT]
 
 
+@pytest.mark.nightly
 async def test_handlers_that_run_on_uvloop_cannot_harm_it_either(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -377,6 +390,7 @@ def blame(it: Bench, number: int) -> list[tuple[Ended, Culprit]]:
     return [(part.ended, part.culprit) for each in it.reports if each.number == number for part in each.parts]
 
 
+@pytest.mark.nightly
 async def test_a_crash_in_a_process_apart_is_the_tasks_own_and_harms_no_other(tmp_path: Path) -> None:
     """Without CPU workers, a CPU handler runs on threads like any other."""
     go = tmp_path / "go"

@@ -53,6 +53,7 @@ def in_a_process() -> None:
     say("task")
 
 
+@pytest.mark.thinned(2)
 @pytest.mark.parametrize("handler", ["on_the_loop", "in_a_process"])
 async def test_a_worker_calls_hooks_before_its_first_task_and_after_its_last(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, handler: str

@@ -32,6 +32,7 @@ async def results(it: Bench, handler: str, *bodies: bytes) -> list[object]:
     ]
 
 
+@pytest.mark.nightly
 async def test_with_flasks_context_pushed_at_import_each_task_has_its_own_session(tmp_path: Path) -> None:
     text = """
         import asyncio, threading
@@ -184,6 +185,7 @@ OTHER_KINDS = """
 """
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("text", "handlers"), [(LOOP, "threads"), (LOOP + OTHER_KINDS, "threads cpu ask")], ids=["sync", "all"]
 )

@@ -37,6 +37,7 @@ def nap(path: str, pause_s: float) -> None:
 """
 
 
+@pytest.mark.nightly
 async def test_starts_that_fail_leave_the_journals_of_only_one_of_them(tmp_path):
     for incarnation in (1, 2, 3, 4):
         with pytest.raises(WorkerStartError):
@@ -48,6 +49,7 @@ async def test_starts_that_fail_leave_the_journals_of_only_one_of_them(tmp_path)
     assert incarnations(tmp_path) == {1: {7}, 4: set()}
 
 
+@pytest.mark.nightly
 async def test_a_moved_link_is_followed_when_the_code_is_changed_and_not_when_a_worker_dies(tmp_path):
     for release in (1, 2):
         (tmp_path / str(release)).mkdir()

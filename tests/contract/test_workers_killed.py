@@ -190,6 +190,7 @@ def test_a_paused_nodes_running_task_is_killed_when_the_lease_runs_out_and_none_
     assert node.ends(2) == {0: "DONE"}
 
 
+@pytest.mark.thinned(3)
 @pytest.mark.parametrize("why", ["lease", "node", "time to run"])
 def test_a_task_that_leaves_the_process_group_is_killed_like_others(
     tmp_path: Path, start: Start, why: str

@@ -112,6 +112,7 @@ async def test_a_handler_can_print_when_its_node_reads_no_more_as_in_the_moment_
         assert await it.states("limits.say", b"{}") == [Ended.DONE]
 
 
+@pytest.mark.nightly
 async def test_memory_that_is_only_reserved_does_not_count(tmp_path: Path) -> None:
     async with bench(tmp_path, app=APP, memory_bytes_max=200 << 20) as it:
         (end,) = await it.run("limits.many_threads", body(count=150))
@@ -195,6 +196,7 @@ async def test_the_programs_of_a_task_have_ended_before_it_is_in_doubt_also_if_i
         assert lines(pids)[2:] == []
 
 
+@pytest.mark.nightly
 async def test_the_node_says_once_that_a_handler_moves_to_other_processes(tmp_path: Path) -> None:
     async with bench(tmp_path, app=APP) as it:
         for computes in (False, True, True, False):

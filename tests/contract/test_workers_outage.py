@@ -163,6 +163,7 @@ async def test_neither_grace_nor_time_limit_kills_a_handler_that_has_returned(tm
     assert stored() == ({1: b"1", 2: b"2", 3: b"3"}, [b'{"n":%d}' % n for n in (1, 2, 3) if submits])
 
 
+@pytest.mark.nightly
 async def test_finished_tasks_outlast_the_kill_of_their_process_for_one_that_still_runs(
     tmp_path, monkeypatch
 ):
@@ -186,6 +187,7 @@ async def test_finished_tasks_outlast_the_kill_of_their_process_for_one_that_sti
     assert stored() == ({1: b"1", 2: b"2", 3: b"3"}, [b'{"n":2}', b'{"n":3}'])
 
 
+@pytest.mark.thinned(2)
 @pytest.mark.parametrize("is_claimed", [True, False])
 async def test_a_handler_outlasts_its_grace_in_a_submit_and_goes_on_only_under_its_claim(
     tmp_path, monkeypatch, is_claimed

@@ -69,6 +69,7 @@ async def test_tasks_behind_a_slow_one_are_recalled_and_its_process_goes_on(tmp_
     assert len(set(pids)) == 1
 
 
+@pytest.mark.nightly
 async def test_a_crash_costs_the_other_isolated_tasks_of_a_work_nothing(tmp_path: Path) -> None:
     write_module(tmp_path, "t", APP)
     async with bench(tmp_path / "work", app="t:app", app_dir=tmp_path) as it:

@@ -114,6 +114,7 @@ def bodies(*numbers: int) -> list[bytes]:
     return [body(n=n) for n in numbers]
 
 
+@pytest.mark.thinned(3)
 @pytest.mark.parametrize("kind", KINDS)
 async def test_tasks_share_writes_and_a_result_that_cannot_be_stored_harms_no_other(kind: str) -> None:
     numbers = [*range(1, 301)]
@@ -131,6 +132,7 @@ async def test_tasks_share_writes_and_a_result_that_cannot_be_stored_harms_no_ot
     assert {n: value for n, value in kept().items() if n > 1000} == {1001: 1, 1003: 3, 1005: 5, 1007: 7}
 
 
+@pytest.mark.thinned(3)
 @pytest.mark.parametrize("when", ["kill-before", "kill-after"])
 @pytest.mark.parametrize("kind", KINDS)
 async def test_after_a_kill_at_the_write_only_tasks_with_a_stored_result_are_done(
@@ -167,6 +169,7 @@ async def test_tasks_wait_for_a_log_that_is_away_beyond_their_time_to_run(kind: 
     assert (kept(), effects()) == ({n: n for n in given}, given)
 
 
+@pytest.mark.nightly
 async def test_a_handler_that_asks_for_earlier_results_waits_for_a_log_that_is_away() -> None:
     here("unreachable").touch()
     async with bench(here("work"), app=APP) as it:
@@ -190,6 +193,7 @@ async def test_a_result_does_not_wait_for_a_slow_task_behind_it(kind: str) -> No
     assert kept()[3] == WAITS
 
 
+@pytest.mark.nightly
 async def test_a_task_that_crashes_a_cpu_worker_is_not_blamed_on_those_whose_results_were_held() -> None:
     """With on_doubt="rerun", the blame uses up a retry. With none left, a task that succeeded would be dead."""
     async with bench(here("work"), app=APP) as it:

@@ -36,6 +36,7 @@ app.task(fail, name="in_a_process", kind="cpu")
 app.task(fail_async, name="on_the_loop")
 
 
+@pytest.mark.thinned(2)
 @pytest.mark.parametrize("handler", ["on_threads", "in_a_process"])
 async def test_a_handler_decides_by_its_exception_whether_and_when_it_is_tried_again(
     tmp_path: Path, handler: str

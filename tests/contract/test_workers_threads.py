@@ -91,6 +91,7 @@ def write_app(folder: Path, threads: int | None) -> dict:
     return write_module(folder, "t", APP.replace("THREADS", str(threads)))
 
 
+@pytest.mark.nightly
 async def test_all_processes_of_a_node_share_the_threads_of_the_application(tmp_path: Path) -> None:
     async with bench(tmp_path / "work", io_workers=2, **write_app(tmp_path, 3)) as it:
         await it.ends(it.submit("t.work", [body(seconds=0)], computes=True), 1)
@@ -172,6 +173,7 @@ def order(url: str, number: int) -> None:
 """
 
 
+@pytest.mark.nightly
 @not_as_guest
 async def test_a_pool_shrinks_and_gives_connections_back_when_the_database_refuses_more(
     tmp_path: Path,

@@ -115,6 +115,7 @@ def keyed(world: World, name: str) -> None:
 WAYS = [plain, delayed, delayed_in_memory, dependent, paused]
 
 
+@pytest.mark.thinned(3)
 @pytest.mark.parametrize(("way", "handlers"), [*((way, 1) for way in (*WAYS, keyed)), (plain, len(DAILY))])
 def test_tasks_that_wait_for_a_rate_stop_no_other_handler_of_their_queue(
     way: Callable[[World, str], None], handlers: int

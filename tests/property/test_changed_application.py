@@ -41,6 +41,7 @@ class ChangingWorld(World):
         return ChangingNode(self, name, incarnation)
 
 
+@pytest.mark.thinned(3)
 @pytest.mark.parametrize("seed", range(tries(40)))
 def test_tasks_outlive_changes_of_the_application(seed: int) -> None:
     world = ChangingWorld(seed, dict(OLD), slots={"cpu": 2, "io": 2})

@@ -196,6 +196,7 @@ def play_all(seeds: range) -> None:
         play(seed)
 
 
+@pytest.mark.thinned(2)
 @pytest.mark.parametrize("first", range(0, tries(120), 20))
 def test_what_is_delayed_fires_once_and_never_early(first: int) -> None:
     play_all(range(first, first + 20))

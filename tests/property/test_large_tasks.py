@@ -62,6 +62,7 @@ def run_small_ones(world: World, node: FakeNode, large_ones: Ended | None) -> No
     node.works.extend(hanging)
 
 
+@pytest.mark.thinned(3)
 @pytest.mark.parametrize("large_ones", [None, Ended.RAISED], ids=["they hang", "they fail"])
 @pytest.mark.parametrize("place", ["log", "store"])
 def test_small_tasks_pass_a_backlog_of_large_ones_that_stays_on_the_disk(

@@ -63,6 +63,7 @@ def play_all() -> None:
         play(seed)
 
 
+@pytest.mark.thinned(2)
 @pytest.mark.parametrize("seed", SEEDS[: tries(len(SEEDS))])
 def test_tasks_run_once_while_the_class_of_their_handler_changes(seed: int) -> None:
     play(seed)

@@ -128,6 +128,7 @@ def scenes(count: int) -> list[Scene]:
     ]
 
 
+@pytest.mark.thinned(3)
 @pytest.mark.parametrize("scene", scenes(max(2 * len(WAYS), tries(56))), ids=repr)
 def test_no_ready_task_is_passed_without_end(scene: Scene) -> None:
     play(scene)

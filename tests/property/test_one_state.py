@@ -189,6 +189,7 @@ def test_all_views_agree_in_every_state_and_for_every_reason(scene: Scene) -> No
     assert {reason for page in pages for reason in page.reason} == set(Reason)
 
 
+@pytest.mark.thinned(3)
 @pytest.mark.parametrize("seed", range(tries(40)))
 def test_all_views_agree_whatever_has_happened(scene: Scene, seed: int) -> None:
     draw = random.Random(seed)

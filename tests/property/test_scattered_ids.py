@@ -19,6 +19,7 @@ def some_ids(random: Random, first: int, width: int) -> Ids:
     return Ids(tuple((first + random.randrange(width), random.choice(counts)) for _ in range(runs)))
 
 
+@pytest.mark.thinned(3)
 @pytest.mark.parametrize("width", [30, 300, 3_000])
 def test_the_map_has_the_values_of_a_dict_in_the_fewest_runs(width: int) -> None:
     random = Random(width)

@@ -84,6 +84,7 @@ def drawn(seed: int) -> BusyWorld:
     return world
 
 
+@pytest.mark.thinned(2)
 @pytest.mark.parametrize("seed", [*range(tries(6)), *nightly(range(6, 10), range(6, 400))])
 def test_no_ready_task_waits_for_half_a_second_beside_a_free_slot(seed):
     assert drawn(seed).idle[:1] == []

@@ -50,6 +50,7 @@ def searched_world(rule=ORDERED, **settings):
     return world
 
 
+@pytest.mark.thinned(2)
 @pytest.mark.parametrize("settings", [{}, {"values": TIGHT}])
 def test_tasks_without_the_rule_start_in_the_order_of_their_submits(monkeypatch, settings):
     never_fails(monkeypatch)

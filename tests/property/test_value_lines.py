@@ -147,6 +147,7 @@ def stormy(seed, rules):
     return world
 
 
+@pytest.mark.thinned(3)
 @pytest.mark.parametrize("seed", range(tries(12)))
 def test_the_tasks_of_an_account_start_in_order_whatever_dies(seed):
     world = stormy(seed, {"app.book": ORDERED, "app.flaky": ORDERED})
@@ -269,6 +270,7 @@ def test_a_flood_beyond_its_memory_is_copied_at_once():
     assert len(ids) - stored_tasks(world) <= in_memory < 100_000 // 64
 
 
+@pytest.mark.nightly
 def test_a_quick_line_takes_its_tasks_from_its_overflow_and_not_through_the_store(monkeypatch):
     never_fails(monkeypatch)
     with patch.object(ValueOverflows, "poll"):
@@ -320,6 +322,7 @@ def test_many_values_wait_in_the_store_and_not_in_the_ledger(monkeypatch):
     assert len(world.effects) == 1_500
 
 
+@pytest.mark.nightly
 def test_a_sweep_loads_few_lines_again_after_their_last_task(monkeypatch):
     never_fails(monkeypatch)
     settings = ValueSettings(ready_max=4, admitted_max=4, sweep_rows=8)

@@ -64,6 +64,7 @@ def test_accounts_keep_their_order_while_their_partitions_are_paused_and_change_
         assert world.starts_of(value) == sorted(world.starts_of(value))
 
 
+@pytest.mark.thinned(3)
 @pytest.mark.parametrize("has_new_owners", [False, pytest.param(True, marks=pytest.mark.nightly)])
 @pytest.mark.parametrize("has_permits_before", [pytest.param(False, marks=pytest.mark.nightly), True])
 @pytest.mark.parametrize(
@@ -143,6 +144,7 @@ def test_each_partition_that_a_paused_queue_crowds_is_swept_for_the_other_queue(
     world.check_end()
 
 
+@pytest.mark.nightly
 def test_the_lines_of_many_paused_queues_take_a_bounded_memory(monkeypatch):
     never_fails(monkeypatch)
     settings = ValueSettings(tasks_max=10, sweep_rows=1)

@@ -55,6 +55,7 @@ def run_storms(seeds):
         Storm(seed).run()
 
 
+@pytest.mark.thinned(3)
 @pytest.mark.parametrize("seed", [*range(tries(12)), 1288])  # 1288: a stored debounce gets shorter
 def test_order_and_exclusion_hold_and_no_task_waits_for_a_sweep(seed):
     Storm(seed).run()

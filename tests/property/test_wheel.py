@@ -130,6 +130,7 @@ def test_what_is_due_comes_in_due_order_and_in_the_order_of_insertion_within_a_m
         assert wheel.advance(now_ms) == naive.advance(now_ms)
 
 
+@pytest.mark.nightly
 def test_a_hundred_thousand_timers_fire_as_a_heap_says() -> None:
     draw = random.Random(7)
     wheel = TimingWheel[int](START_MS)

@@ -50,6 +50,7 @@ def test_the_lying_check_of_the_document_fails_with_the_report_of_the_document(
         assert line.strip() in said, "\n".join(result.outlines)
 
 
+@pytest.mark.nightly
 def test_the_examples_of_the_cluster_in_memory_pass(examples: pytest.Pytester) -> None:
     run(examples, "test_cluster.py").assert_outcomes(passed=3)
 
@@ -133,6 +134,7 @@ def test_a_run_that_uses_no_fixture_imports_nothing(pytester: pytest.Pytester) -
     run(pytester).assert_outcomes(passed=1)
 
 
+@pytest.mark.nightly
 def test_the_fixtures_tell_what_they_are(pytester: pytest.Pytester) -> None:
     listed = run(pytester, "--fixtures", "-q").stdout.str()
     assert "oncekeeper_cluster" in listed

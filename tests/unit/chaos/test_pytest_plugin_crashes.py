@@ -124,6 +124,7 @@ def test_a_true_check_passes_at_every_place(home: Path) -> None:
     assert [(each.place.line, each.answer) for each in written] == [(line_of("os.write(desc"), True)]
 
 
+@pytest.mark.nightly
 def test_a_check_that_misses_the_effect_is_caught_at_its_line(home: Path) -> None:
     with pytest.raises(AssertionError) as caught:
         crashed(note_after, home)

@@ -66,6 +66,7 @@ def load(path: Path) -> ModuleType:
     return module
 
 
+@pytest.mark.thinned(2)
 @pytest.mark.parametrize(
     ("way", "where"),
     [

@@ -18,6 +18,7 @@ def keys_of(name: str, count: int) -> list[bytes]:
     return [hashlib.blake2b(f"{name}-{i}".encode(), digest_size=16).digest() for i in range(count)]
 
 
+@pytest.mark.thinned(3)
 @pytest.mark.parametrize("target", [0.1, 0.01, 0.001])
 def test_a_filter_at_its_capacity_errs_at_the_rate_it_was_sized_for(target: float) -> None:
     bloom = BloomFilter(20_000, target)

@@ -116,6 +116,7 @@ def test_a_match_across_the_border_of_two_keys_is_none() -> None:
     assert executed.spans(Ids((), (across,))) == [(1, True)]
 
 
+@pytest.mark.nightly
 def test_crafted_keys_with_one_prefix_spread_over_the_buckets() -> None:
     executed = new_set()
     crafted = tuple(b"\x00" * 12 + struct.pack(">I", number) for number in range(40_000))

@@ -234,6 +234,7 @@ def test_the_bank_finds_a_worker_that_retries_without_asking_the_check(
     assert bank.charges("reset") == charges
 
 
+@pytest.mark.thinned(3)
 @pytest.mark.parametrize(
     ("caught", "options", "lie"),
     [

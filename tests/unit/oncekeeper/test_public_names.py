@@ -11,6 +11,8 @@ import sys
 from importlib import import_module
 from pathlib import Path
 
+import pytest
+
 import oncekeeper
 from oncekeeper.examples import shop
 from tests.support.surface import MODULES, OF_DJANGO, modules_in, read
@@ -74,6 +76,7 @@ def test_a_star_import_and_dir_have_every_name() -> None:
     assert set(oncekeeper.__all__) <= set(dir(oncekeeper))
 
 
+@pytest.mark.nightly
 def test_modules_that_type_checkers_see_as_attributes_are_there_from_the_start() -> None:
     modules = sorted({name for name in names_for_type_checkers().values() if name != "oncekeeper"})
     for module in modules:

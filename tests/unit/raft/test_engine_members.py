@@ -398,6 +398,7 @@ def test_the_vote_of_a_removed_node_does_not_count(bug: bool):
         a_removed_voter_and_one_that_is_behind(Net(voters=4))
 
 
+@pytest.mark.thinned(3)
 @pytest.mark.parametrize("seed", range(tries(30)))
 def test_members_change_in_a_storm_and_no_two_replicas_differ(seed: int):
     storm(seed)

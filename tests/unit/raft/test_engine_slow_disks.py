@@ -117,6 +117,7 @@ def test_a_sync_that_outlasts_its_term_neither_acknowledges_nor_commits_the_entr
     assert (acknowledged[-1], engine.commit_index) == (last + 2, last)
 
 
+@pytest.mark.thinned(2)
 @pytest.mark.parametrize("seeds", [range(15), [830], *divided(15, 80, 1000)], ids=str)
 def test_all_agree_after_a_storm_on_slow_disks(seeds: range):
     for seed in seeds:

@@ -66,6 +66,7 @@ PLANTED = {
 }
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("step", PLANTED)
 def test_a_step_that_goes_through_all_failed_tasks_is_found(snapshots: list[bytes], step: str) -> None:
     with PLANTED[step]():

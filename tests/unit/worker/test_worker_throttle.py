@@ -91,6 +91,7 @@ def connecting(seconds: float, connections: int) -> Callable[[Pool], Task]:
     return make
 
 
+@pytest.mark.thinned(3)
 @pytest.mark.parametrize("seconds", [0.02, 0.2, 0.6, 3, 3600])
 def test_tasks_that_only_sleep_get_all_threads_soon_and_keep_them(seconds: float) -> None:
     pool = Pool(sleeping(seconds))

@@ -43,6 +43,7 @@ def link(*both: ClusterDirectory) -> None:
         _try_out(server.link_server, client.link_client, node, both[0].cluster_id)
 
 
+@pytest.mark.nightly
 def test_the_nodes_accept_each_other_at_each_moment_while_the_authority_is_replaced(tmp_path):
     first, second = machines(tmp_path)
     old = (first.certs_dir / "ca.pem").read_text()

@@ -146,6 +146,7 @@ def test_so_is_one_that_dies_again_at_the_same_place_and_again_after_a_retry(ver
     assert (shop.told(), shop.ledger.counts().dead) == (2, 1)
 
 
+@pytest.mark.thinned(2)
 @pytest.mark.parametrize("seed", range(tries(8)))
 def test_each_dead_letter_is_told_once_whatever_dies(seed):
     shop = Shop("rerun", seed=seed, tasks=100)

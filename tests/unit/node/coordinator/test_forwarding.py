@@ -38,6 +38,7 @@ def for_seeds(seeds: range) -> None:
         test_each_task_takes_effect_once_and_only_where_its_queue_is_served(seed)
 
 
+@pytest.mark.thinned(3)
 @pytest.mark.parametrize("seed", range(tries(40)))
 def test_each_task_takes_effect_once_and_only_where_its_queue_is_served(seed: int) -> None:
     world = Checked(seed, HANDLERS, served={"n1": frozenset({"mail"}), "n2": frozenset({"gpu"})})

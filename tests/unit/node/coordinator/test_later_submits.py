@@ -172,6 +172,7 @@ def test_a_later_submit_does_not_start_in_place_of_a_task_that_a_person_has_retr
     assert world.started[0][1] >= first.due_ms
 
 
+@pytest.mark.thinned(3)
 @pytest.mark.parametrize("seed", range(10))
 def test_all_attempts_of_a_key_are_alike_whatever_nodes_die(seed):
     world = AllSubmits(failures=9, per=["", ORDERED][seed % 2], seed=seed)

@@ -145,6 +145,7 @@ def test_a_firing_keeps_its_id_until_it_is_in_the_log():
     assert world.run(9) == [86_401, *range(1, 13)]
 
 
+@pytest.mark.thinned(3)
 @pytest.mark.parametrize("catch_up", ["none", "latest", "all"])
 @pytest.mark.parametrize("seed", range(tries(20)))
 def test_whatever_the_clock_has_shown_no_time_fires_twice_and_the_schedule_goes_on(

@@ -225,6 +225,7 @@ def test_the_ledger_does_not_grow_with_the_deploys():
     assert (len(state.ranks), len(state.node_codes), len(state.code_of)) == (RANKS_MAX + 1, 1, 1)
 
 
+@pytest.mark.thinned(3)
 @pytest.mark.parametrize("kind", ["nodes", "containers", "workers"])
 @pytest.mark.parametrize("seed", range(tries(12)))
 def test_after_any_starts_and_stops_the_newest_running_code_decides(kind, seed):

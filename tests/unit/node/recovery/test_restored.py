@@ -430,6 +430,7 @@ def test_a_node_does_not_repeat_a_recovery_that_another_ended_before_it_got_the_
     assert restored.driver.ledger.counts().suspect == 0
 
 
+@pytest.mark.thinned(2)
 @pytest.mark.parametrize("keyed", [False, True])
 def test_so_many_tasks_that_no_single_claim_can_name_them_are_in_doubt(tmp_path: Path, keyed: bool) -> None:
     restored = Restored(tmp_path, 2)

@@ -40,6 +40,7 @@ def includes(folder: Path, include: str) -> None:
     (folder / "shop" / "app.py").write_text(f"{app}\n\n@app.task\ndef own() -> None: ...\n")
 
 
+@pytest.mark.thinned(3)
 @pytest.mark.parametrize(
     ("include", "handlers", "forgotten"),
     [

@@ -263,6 +263,7 @@ async def _in_group(*branches):
             group.create_task(branch)
 
 
+@pytest.mark.thinned(3)
 @pytest.mark.parametrize("together", [asyncio.gather, _in_group])
 @pytest.mark.parametrize("sleeps", [asyncio.sleep, workflows.sleep_async])
 @pytest.mark.parametrize("is_in_step", [False, True])

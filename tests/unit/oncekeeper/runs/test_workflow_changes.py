@@ -155,6 +155,7 @@ def _failed_at_a_removed_step(cluster, shop, place):
     return run, has_fee
 
 
+@pytest.mark.thinned(3)
 @LENIENT
 @pytest.mark.parametrize("by_letter", [False, True])
 @pytest.mark.parametrize("place", ["own", "child", "of a child"])

@@ -184,6 +184,7 @@ def test_steps_side_by_side_and_the_first_of_them(app, note):
     assert fan.submit().result() == ["QUICK", "None", "SLOW", "A", "B"]
 
 
+@pytest.mark.nightly
 def test_a_long_history_is_not_read_again_for_each_step(oncekeeper_cluster, app, note, monkeypatch):
     @app.workflow
     def fan() -> int:

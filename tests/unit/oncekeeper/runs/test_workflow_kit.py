@@ -49,6 +49,7 @@ def test_the_kit_allows_logging_and_seeded_chance(shop):
     assert shop.workflow(code).submit().result() == shop.done[0]
 
 
+@pytest.mark.thinned(2)
 @pytest.mark.parametrize("text", ["a", "mute"])
 def test_the_kit_tries_every_crash_point(oncekeeper_crash_points, text):
     shop = Shop()

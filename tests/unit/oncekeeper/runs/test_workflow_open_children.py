@@ -107,6 +107,7 @@ def repeats(cluster):
     return sum(TWICE in each for each in letters(cluster))
 
 
+@pytest.mark.thinned(3)
 @pytest.mark.parametrize("depth", [0, 1])
 @pytest.mark.parametrize("order", [7, 8])
 def test_a_clean_up_does_not_repeat_the_undo_of_a_cancelled_child(cluster, depth, order):

@@ -24,6 +24,7 @@ async def _wait_for():
         return await asyncio.wait_for(receive_async("bid"), 600)
 
 
+@pytest.mark.thinned(3)
 @pytest.mark.parametrize("wait", [_own_timeout, _timeout, _wait_for])
 @pytest.mark.parametrize("other_alarm", ["1m", "1h"])
 @pytest.mark.parametrize(("sent_after", "expected"), [("9m", 7), ("11m", None)])

@@ -302,6 +302,7 @@ def test_a_task_group_does_not_cut_a_handwritten_clean_up_short(cluster, shop):
     assert sorted(shop.done) == ["a", "a", "a", "b"]
 
 
+@pytest.mark.nightly
 def test_a_retry_keeps_the_id_after_the_ledger_has_forgotten_the_step(cluster, shop):
     ids = []
 

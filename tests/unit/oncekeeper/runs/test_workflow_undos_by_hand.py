@@ -67,6 +67,7 @@ def play(shop, book, undo):
     return shop.workflow(code).submit()
 
 
+@pytest.mark.thinned(3)
 @pytest.mark.parametrize(
     ("booked", "undone"),
     [("plainly", way) for way in ("key", "child", "grandchild", "failing child")]
@@ -117,6 +118,7 @@ def test_a_step_that_a_child_takes_again_for_good_can_be_undone_by_hand(cluster,
     assert (shop.done, letters(cluster)) == (["a", "undo A", "a", "undo A"], [])
 
 
+@pytest.mark.thinned(3)
 @pytest.mark.parametrize("where", ["child", "grandchild", "next round"])
 @pytest.mark.parametrize("books", [True, False])
 def test_a_parent_learns_of_a_step_that_its_child_takes_again_after_a_commit(
@@ -212,6 +214,7 @@ def stops(cluster):
     return [*cluster.dead_letters().values()]
 
 
+@pytest.mark.thinned(3)
 @pytest.mark.parametrize("way", ["parent", "child", "grandchild", "restart"])
 @pytest.mark.usefixtures("short_memory")
 def test_a_call_that_may_repeat_a_forgotten_undo_stops_the_run(cluster, shop, ways, way):
@@ -232,6 +235,7 @@ def test_a_call_that_may_repeat_a_forgotten_undo_stops_the_run(cluster, shop, wa
     assert ["it calls the undo shop.unbook by hand" in each for each in told] == [True]
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("commits", [True, False])
 def test_such_a_run_goes_on_with_a_commit_or_without_the_call(cluster, shop, ways, monkeypatch, commits):
     monkeypatch.setattr(debts, "DONE_MAX", 1)
@@ -257,6 +261,7 @@ def test_such_a_run_goes_on_with_a_commit_or_without_the_call(cluster, shop, way
     assert sorted(shop.done[6:]) == ["d", "undo A"] * commits
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("is_deep", [False, True])
 @pytest.mark.usefixtures("short_memory")
 def test_a_run_does_not_call_an_undo_that_its_child_may_have_called_and_forgotten(

@@ -77,6 +77,7 @@ def _begin(cluster, code, source):
     return at_once(history_of(WorldAsNode(cluster._world), run.id))
 
 
+@pytest.mark.thinned(3)
 @pytest.mark.parametrize("source", ["of_result", "of_message", "of_argument"])
 @pytest.mark.parametrize("change", DIFFERENT)
 def test_a_value_that_would_differ_stops_the_run(oncekeeper_cluster, deploy, source, change):

@@ -522,6 +522,7 @@ def test_tasks_in_doubt_that_the_log_lacks_are_shown_until_they_are_resolved_or_
     assert (one.after(500), len(one.node.works)) == ([], 1)
 
 
+@pytest.mark.nightly
 def test_a_lost_retry_is_found_among_many_that_wait_in_a_paused_queue(one: Watched) -> None:
     one.world.propose((PutQueue("default", True),))
     attempted(one, one.world.submit_keys("pay", list(keys(250, b"a").keys)), Result.RETRY)
