@@ -235,6 +235,7 @@ def test_failures_of_one_cause_are_retried_together_and_the_page_may_be_closed_m
     assert complaints == []
 
 
+@pytest.mark.nightly
 def test_a_person_signs_in_with_a_key_until_an_admin_takes_it_away(directory: Path, browser: Browse) -> None:
     complaints: list[str] = []
     key = oncekeeper(directory, "access", "add", "eve", "--role", "view")["key"]

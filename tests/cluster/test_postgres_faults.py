@@ -60,9 +60,8 @@ def test_a_database_that_is_killed_and_started_again_under_load_costs_no_task(
     eventually("nothing is wrong any more", lambda: not any(cluster.notes().values()))
 
 
-@pytest.mark.parametrize(
-    "killed_alone", [1, pytest.param(3, marks=[pytest.mark.nightly, pytest.mark.search])]
-)
+@pytest.mark.nightly
+@pytest.mark.parametrize("killed_alone", [1, pytest.param(3, marks=pytest.mark.search)])
 def test_nodes_and_the_database_killed_under_load_go_on_where_they_were(
     cluster: PostgresCluster, server: PostgresServer, killed_alone: int
 ) -> None:

@@ -19,6 +19,7 @@ def versions(cluster: RealCluster) -> dict[str, int]:
     return {node: cluster.api(node).get("/v1/node")["ledger_version"] for node in cluster.running()}
 
 
+@pytest.mark.nightly
 def test_a_rolling_upgrade_loses_nothing_and_ends_with_the_new_rules(tmp_path: Path) -> None:
     with RealCluster(tmp_path, settings=FORMER) as cluster:
         cluster.up()

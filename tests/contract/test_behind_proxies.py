@@ -94,6 +94,7 @@ def test_a_task_above_the_limit_is_refused_with_the_cause(node, program):
     assert stored(node) == []
 
 
+@pytest.mark.nightly
 def test_the_requests_of_a_file_fit_the_default_limit_of_nginx(node, proxy, tmp_path):
     file = tmp_path / "orders.jsonl"
     file.write_bytes(b"\n".join(b'{"body": %b}' % each for each in BODIES))

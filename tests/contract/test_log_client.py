@@ -402,6 +402,7 @@ def test_a_key_that_is_used_for_something_else_is_refused_and_stores_nothing(
     assert charge.options(key="order-2").submit(2).was_new, "the refused call stored none of its tasks"
 
 
+@pytest.mark.nightly
 def test_many_keys_of_one_batch_are_looked_up_in_one_reading(tmp_path: Path, start: Start) -> None:
     directory = data_directory(tmp_path / "d", [start(working).address])
     client = Client(directory)

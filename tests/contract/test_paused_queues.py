@@ -233,6 +233,7 @@ def test_an_upgrade_in_the_middle_of_a_long_pause_does_not_forget_the_doubt() ->
     assert world.ledger.describe(ran.keys[0]).state == "suspect"
 
 
+@pytest.mark.nightly
 def test_a_partition_that_holds_one_queue_alone_stands_still_while_the_queue_is_paused() -> None:
     """As on Kafka. Nothing is copied into the store, and what was read before the pause takes no room."""
     world = cluster(ready_max=50)

@@ -72,17 +72,20 @@ MADE_BY_ANOTHER = """
     """
 
 
+@pytest.mark.nightly
 def test_an_empty_file_that_an_unrecorded_process_has_made_keeps_what_is_synced(tmp_path: Path) -> None:
     recording = record(tmp_path, MADE_BY_ANOTHER.format(""))
     assert contents(recording.rebuild(tmp_path / "cut", loss=Loss.ALL)) == {"found": b"synced"}
 
 
+@pytest.mark.nightly
 def test_a_recording_that_lacks_a_part_of_a_file_is_refused(tmp_path: Path) -> None:
     recording = record(tmp_path, MADE_BY_ANOTHER.format("unseen"))
     with pytest.raises(UnrecordedWrite, match="found was written"):
         recording.rebuild(tmp_path / "cut")
 
 
+@pytest.mark.nightly
 def test_a_rename_that_was_not_synced_gives_the_old_or_the_new_file_and_a_synced_one_the_new(
     tmp_path: Path,
 ) -> None:

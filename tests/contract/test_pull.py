@@ -223,6 +223,7 @@ async def test_bad_requests_name_the_field_and_the_rule(node: FakeNode, call: Ca
         assert (await call.post("/v1/pull", {"handlers": [SEND], "request": named("any")})).status == 503
 
 
+@pytest.mark.nightly
 async def test_the_example_in_javascript_writes_each_letter_once(
     node: FakeNode, call: Caller, tmp_path: Path
 ) -> None:

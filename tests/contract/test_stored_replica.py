@@ -169,6 +169,7 @@ async def test_a_row_of_a_newer_release_stops_the_replica(url):
         assert "run the release of Oncekeeper that wrote it" in str(replica.fatal)
 
 
+@pytest.mark.nightly
 async def test_a_dump_is_noticed_also_on_a_new_server_that_numbers_its_tables_alike(url, monkeypatch):
     monkeypatch.setattr(replicas, "CONFIRM_WAIT_S", 0)
     programs = Path(tool("get-postgres"))

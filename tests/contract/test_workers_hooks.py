@@ -74,6 +74,7 @@ async def test_a_worker_calls_hooks_before_its_first_task_and_after_its_last(
     )
 
 
+@pytest.mark.nightly
 async def test_a_worker_whose_start_fails_says_why(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("ONCE_TEST_FAILS", "1")
     with pytest.raises(WorkerStartError, match="ConnectionError: no database"):

@@ -55,6 +55,7 @@ async def test_a_handler_decides_by_its_exception_whether_and_when_it_is_tried_a
         ]
 
 
+@pytest.mark.nightly
 async def test_an_exception_in_a_group_counts_as_if_it_were_raised_alone(tmp_path: Path) -> None:
     async with bench(tmp_path, app=f"{__name__}:app") as it:
         ended = await it.states("fails.on_the_loop", body(way="final"), body(way="other"))

@@ -111,6 +111,7 @@ def test_a_result_arrives_whole_or_is_dropped_or_logged(
         assert caplog.records or arrived == described(value) or (is_converted and not is_good), told
 
 
+@pytest.mark.nightly
 async def test_a_handler_in_a_real_worker_gets_what_a_direct_call_gets(tmp_path: Path) -> None:
     async with bench(tmp_path, app="tests.support.drawn_calls:app") as pools:
         expected = {}

@@ -134,6 +134,7 @@ def test_no_ready_task_is_passed_without_end(scene: Scene) -> None:
     play(scene)
 
 
+@pytest.mark.nightly
 def test_under_a_limit_urgent_tasks_of_one_node_do_not_starve_those_of_another() -> None:
     world = crowded(Scene("submits with a priority", 0, 65_536, 1, ""), nodes=2)
     for node in world.nodes.values():  # only a node with a free slot joins the queue for a limit

@@ -157,6 +157,7 @@ def test_the_order_of_queues_that_celery_asks_for_holds_between_nodes():
     ] == first
 
 
+@pytest.mark.nightly
 def test_borrowed_slots_are_shared_by_the_weights_of_the_queues():
     queues = QueueLimit("default", weight=1), QueueLimit("mail", weight=3)
     world = cluster(*[1] * 4, 8, handlers={"work": slow_handler("work", queues=queues)})

@@ -210,6 +210,7 @@ def test_a_flood_stays_in_the_store_and_hides_no_other_value(monkeypatch):
     assert world.log.committed() == world.log.ends()
 
 
+@pytest.mark.nightly
 def test_the_overflow_of_a_flood_enters_its_line_by_rows_and_shares_writes(monkeypatch):
     never_fails(monkeypatch)
     world = ValueWorld(1, {"app.book": ORDERED}, nodes=1, values=ValueSettings(line_tasks=4))

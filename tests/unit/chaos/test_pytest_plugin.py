@@ -123,6 +123,7 @@ def test_the_checks_of_the_shop_that_we_ship_tell_the_truth(
     run(pytester).assert_outcomes(passed=2)
 
 
+@pytest.mark.nightly
 def test_a_run_that_uses_no_fixture_imports_nothing(pytester: pytest.Pytester) -> None:
     pytester.makepyfile("""
         import sys

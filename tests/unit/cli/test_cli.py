@@ -541,6 +541,7 @@ def test_the_list_of_commands_has_each_with_its_help_text_and_those_of_other_pac
     assert " ".join(capsys.readouterr().out.split()) == page
 
 
+@pytest.mark.nightly
 def test_a_shell_completes_the_options_of_a_command(tmp_path):
     asked = {
         "_ONCEKEEPER_COMPLETE": "complete_bash",

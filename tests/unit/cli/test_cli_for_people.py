@@ -134,6 +134,7 @@ def test_help_lists_the_commands_in_groups(capsys):
     assert titles == [f"{title}:" for title in ("Options", *GROUPS, "Try and test")]
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("line", "offered"), [("submit sh", "shop.pay"), ("queue pause d", "default"), ("why ", "7")]
 )

@@ -34,6 +34,7 @@ def bodies(content):
     return [json.loads(bytes(task["body"])) for _, task in tasks_in(io.BytesIO(content))]
 
 
+@pytest.mark.nightly
 @settings(max_examples=40)
 @given(
     st.lists(st.dictionaries(TEXTS, VALUES, max_size=2), max_size=3),
@@ -84,6 +85,7 @@ def test_the_error_names_the_cause(content, cause):
 TASK = b'{"body": {"note": "%b"}}' % (b"x" * 10_000)
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(("head", "part", "end", "outcome"), [
     (b"[", TASK + b",", TASK + b"]", "801 tasks"),
     (b'{"tasks": [', TASK + b",", TASK + b"]}", "801 tasks"),

@@ -81,6 +81,7 @@ def test_a_run_that_cannot_be_is_refused_and_nothing_is_changed(bad: tuple[int, 
 # --- keyed ids ------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.nightly
 def test_the_measured_error_rate_is_below_the_target_while_the_set_grows() -> None:
     executed = ExecutedSet(SEED, RETENTION_MS, error_rate=0.05)
     unknown = keys_of("out", 10_000)

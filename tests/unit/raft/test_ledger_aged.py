@@ -93,6 +93,7 @@ def test_a_snapshot_begins_without_a_step_for_each_retry_or_gap_and_shows_no_lat
     assert lines(100) == lines(2)
 
 
+@pytest.mark.nightly
 def test_a_start_needs_hardly_more_memory_than_the_ledger_and_makes_no_object_for_a_task(
     snapshots: list[bytes], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

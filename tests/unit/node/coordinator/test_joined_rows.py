@@ -167,6 +167,7 @@ def test_each_task_takes_effect_once_and_keeps_its_row_until_then(seed: int) -> 
     run_with_faults(seed)
 
 
+@pytest.mark.nightly
 def test_that_finds_a_part_that_deletes_the_rows_of_its_neighbours(monkeypatch: pytest.MonkeyPatch) -> None:
     places = JoinedSlice.places
     monkeypatch.setattr(

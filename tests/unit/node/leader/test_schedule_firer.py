@@ -277,6 +277,7 @@ def test_what_a_leader_decided_before_a_pause_and_never_said_fires_nothing_after
     assert world.fired("tick", SECOND) == times(66, 66)
 
 
+@pytest.mark.nightly
 def test_a_leader_that_stood_still_leaves_out_no_time_that_its_successor_has_not_missed() -> None:
     world = World()
     for version in range(world.ledger.version + 1, 8):

@@ -204,6 +204,7 @@ def test_the_error_of_a_step_is_kept_while_the_queue_of_its_run_is_paused(app, o
     assert run.result() == ["tea", 3]
 
 
+@pytest.mark.nightly
 def test_the_result_of_a_guarded_step_is_kept_while_its_queue_is_paused(app, calls, oncekeeper_cluster):
     world = oncekeeper_cluster._world
     flow, _ = counting(app, calls)

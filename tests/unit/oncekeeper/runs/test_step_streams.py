@@ -146,6 +146,7 @@ def test_items_leave_no_gap_behind_chunks_that_the_log_has_lost(app, oncekeeper_
     assert talk.submit().result() == [None]
 
 
+@pytest.mark.nightly
 def test_many_items_take_few_records_and_none_of_the_history(app, oncekeeper_cluster):
     @app.task(on_doubt="rerun")
     def say(count: int) -> None:

@@ -118,6 +118,7 @@ def test_a_history_at_its_limit_stops_the_run(oncekeeper_cluster, shop, monkeypa
     assert shop.done == ["a", "b", "c"]
 
 
+@pytest.mark.nightly
 @LENIENT
 def test_a_function_that_never_reaches_a_step_stops_its_own_run_only(oncekeeper_cluster, shop, monkeypatch):
     @shop.app.workflow

@@ -137,6 +137,7 @@ def test_messages_to_a_run_that_never_begins_become_a_dead_letter(oncekeeper_clu
     assert "has not begun for a day" in reason
 
 
+@pytest.mark.nightly
 def test_a_key_starts_one_run_even_after_the_ledger_has_forgotten_it(oncekeeper_cluster, app, note, done):
     @app.workflow
     def slow() -> str:

@@ -211,6 +211,7 @@ def longest_turn(one: Watched) -> int:
     return max(turns)
 
 
+@pytest.mark.nightly
 def test_no_turn_of_a_look_grows_with_the_lines_of_values(monkeypatch: pytest.MonkeyPatch) -> None:
     # Four times as many lines, since 512 tasks have a place.
     few = with_lines(1_500)
@@ -220,6 +221,7 @@ def test_no_turn_of_a_look_grows_with_the_lines_of_values(monkeypatch: pytest.Mo
     assert longest_turn(many) > 1.5 * longest_turn(few)
 
 
+@pytest.mark.nightly
 def test_idle_lines_leave_the_memory_a_few_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(value_cache, "LEAVING_MAX", 100)
     one = with_lines(1_500)
