@@ -20,6 +20,8 @@ from tests.support.celery_programs import START_S, Programs, Watched, watched
 from tests.support.programs import ROOT
 from tests.support.recorder import lines
 
+pytestmark = pytest.mark.nightly
+
 WAIT_S = 60
 A = "a@host"
 
@@ -66,7 +68,6 @@ def test_a_queue_tells_its_length_and_is_purged(site: Watched):
         assert (channel.queue_purge("no worker"), channel.client.llen("no worker")) == (4, 0)
 
 
-@pytest.mark.nightly
 def test_a_purge_with_a_weak_token_names_the_role_that_is_enough(site: Watched):
     assert "needs operate" in site.run("purge", "-f", expect=1, **site.role("submit"))
 
@@ -82,7 +83,6 @@ def test_a_monitor_hears_the_worker_and_its_short_lived_processes(site: Watched)
     assert sorted(kinds) == ["task-received", "task-started", "task-succeeded", "task-told"]
 
 
-@pytest.mark.nightly
 def test_commands_reach_the_workers_of_each_pool_while_nodes_die_and_freeze(tmp_path: Path):
     pools = ["prefork", "threads", "solo"]
     names = [f"{pool}@host" for pool in pools]
@@ -118,7 +118,6 @@ def test_commands_reach_the_workers_of_each_pool_while_nodes_die_and_freeze(tmp_
         assert [pool for pool in pools if "Traceback" in site.log(pool)] == []
 
 
-@pytest.mark.nightly
 def test_a_purge_on_one_machine_needs_no_running_worker(tmp_path: Path):
     env = {"ONCE_TEST_HOME": str(tmp_path), "PYTHONPATH": str(ROOT)}
     with Programs(tmp_path, env | {"CELERY_BROKER_URL": f"oncekeeper://{tmp_path}/data"}) as site:
@@ -133,7 +132,6 @@ def test_a_purge_on_one_machine_needs_no_running_worker(tmp_path: Path):
         assert (worker.wait(WAIT_S), lines(tmp_path / "notes")) == (0, ["kept"])
 
 
-@pytest.mark.nightly
 def test_hosted_workers_and_celerys_own_each_reply_once(tmp_path: Path):
     with watched(tmp_path, is_hosted=True) as site:
         site.cluster.workers.start("hosted")
@@ -149,7 +147,6 @@ def test_hosted_workers_and_celerys_own_each_reply_once(tmp_path: Path):
         assert [one["request"]["id"] for each in inspect.scheduled().values() for one in each] == [later.id]
 
 
-@pytest.mark.nightly
 def test_flower_shows_workers_and_tasks_and_terminates_one(tmp_path: Path):
     (port,) = free_ports(1)
     url = f"http://127.0.0.1:{port}"

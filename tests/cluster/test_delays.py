@@ -160,6 +160,7 @@ def test_a_paused_queue_holds_no_position_and_gets_its_tasks_back_from_whichever
     assert cluster.wait_idle()["tasks"]["executed"] == before + 80
 
 
+@pytest.mark.nightly
 def test_nothing_is_lost_or_runs_twice_when_nodes_die_as_many_tasks_fall_due(cluster: RealCluster) -> None:
     due = wall_ms() + 4_000
     for number in range(20):
@@ -172,6 +173,7 @@ def test_nothing_is_lost_or_runs_twice_when_nodes_die_as_many_tasks_fall_due(clu
     cluster.kill(*cluster.nodes)
     cluster.up()
     cluster.wait_idle()
+    cluster.check()
 
 
 def test_the_whole_history_of_all_of_this_is_right(cluster: RealCluster) -> None:

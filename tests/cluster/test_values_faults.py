@@ -11,9 +11,10 @@ from tests.support.real_postgres import cluster_on
 from tests.support.value_stage import APP, Stage, staged
 from tests.support.values_suite import *  # noqa: F403
 
-NIGHTLY = [pytest.param(kind, marks=pytest.mark.nightly) for kind in ("postgresql", "remote")]
+pytestmark = pytest.mark.nightly
+
 STAGES = {
-    suite.test_accounts_keep_their_order_when_a_node_is_killed: [],
+    suite.test_accounts_keep_their_order_when_a_node_is_killed: ["embedded"],
     suite.test_tasks_that_come_after_the_first_of_their_account_keep_their_turn: ["remote"],
     suite.test_all_rules_hold_for_all_ways_of_submitting_while_nodes_come_and_go: ["postgresql"],
     suite.test_a_dead_letter_holds_a_long_line_in_the_store_and_no_other_until_it_is_retried: ["postgresql"],
@@ -30,7 +31,7 @@ def is_for_search(test: object, stage: str, new: str = "", **_: object) -> bool:
     return stage != STAGE_OF_NEW_RULE[new] if new else stage not in STAGES.get(test, [stage])
 
 
-@pytest.fixture(scope="module", params=["embedded", *NIGHTLY])
+@pytest.fixture(scope="module", params=["embedded", "postgresql", "remote"])
 def stage(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Stage]:
     folder = tmp_path_factory.mktemp("values")
     settings = {"worker_lease_ms": 10_000}

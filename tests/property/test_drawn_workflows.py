@@ -195,11 +195,11 @@ def faults_of(seed, day_s, folder, monkeypatch, program=None):
         return [fault for each in trials for fault in each.faults()] + [*left.values(), *trouble.faults]
 
 
-KEPT = {1, 10, 15}
-"""Seed 1 has long days, and stores pages and tasks apart. The others have once failed."""
+KEPT = {0, 1, 10, 15}
+"""Seed 1 has long days, and stores pages and tasks apart. Seeds 10 and 15 have once failed."""
 
 
-@pytest.mark.parametrize("seed", [0, *nightly(KEPT, range(1, 120))])
+@pytest.mark.parametrize("seed", nightly(KEPT, range(120)))
 def test_results_and_effects_are_those_of_plain_python(seed, tmp_path, monkeypatch):
     assert faults_of(seed, DAY_S if seed % 4 == 1 else 600, tmp_path, monkeypatch) == []
 
