@@ -23,6 +23,7 @@ from oncekeeper.client import Client
 from oncekeeper.connection.dev_follower import DevFollower
 from oncekeeper.context import workers
 from oncekeeper.conversion.parameters import called, is_method
+from oncekeeper.declarations.checked_options import is_async
 from oncekeeper.declarations.hooks import FailureHook, Hook, Middleware, check_middleware, failure_middleware
 from oncekeeper.declarations.includes import check_include, import_included
 from oncekeeper.declarations.limits import PROCESSES_MAX, QueueLimit, queue_limit, threads_of, whole
@@ -39,7 +40,7 @@ from oncekeeper.errors import (
     UnknownTask,
 )
 from oncekeeper.handle import Handle
-from oncekeeper.handlers import Handler, is_async
+from oncekeeper.handlers import Handler
 from oncekeeper.host import fork_safety
 from oncekeeper.host.libraries import require
 from oncekeeper.host.own_threads import in_thread

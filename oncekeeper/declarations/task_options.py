@@ -1,6 +1,6 @@
 """The options of ``App.task`` and ``App.workflow``, as types.
 
-``Handler`` in oncekeeper/handlers.py checks the values.
+oncekeeper/declarations/checked_options.py checks the values.
 """
 
 from __future__ import annotations

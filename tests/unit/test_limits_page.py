@@ -28,7 +28,7 @@ LIMITS: dict[str, int | str] = {
     "characters in the name": max(length for length in range(1000) if NAME.fullmatch("x" * length)),
     "bytes of a key": "message.envelope:KEY_TEXT_BYTES_MAX",
     "ids in `after`": "message.envelope:AFTER_MAX",
-    "retries": "handlers:RETRIES_MAX",
+    "retries": "declarations.checked_options:RETRIES_MAX",
     "time limit": "message.envelope:TTR_MS_MAX",
     "a delay": "message.times:DUE_MS_MAX",
     "the wait": "retries:AFTER_MS_MAX",
