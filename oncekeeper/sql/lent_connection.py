@@ -25,11 +25,10 @@ import sys
 import weakref
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
-from functools import cache, partial, wraps
+from functools import partial
 from typing import Any, NamedTuple
 
 import sqlalchemy as sa
-from sqlalchemy import event
 from sqlalchemy.exc import SQLAlchemyError
 from sqlalchemy.util import await_only
 
@@ -418,78 +417,12 @@ def _in_transaction(lent: Any) -> bool:
     return bool(lent.is_valid and lent.driver_connection.in_transaction)
 
 
-# --- SQLAlchemy's events ----------------------------------------------------------------------------------------
-
-
-def watch(engine: sa.Engine) -> None:
-    """Watches all connections of this engine, and those of other engines while handlers use them."""
-    _watch_all_engines()
-    reference = weakref.ref(engine)
-
-    @event.listens_for(engine, "checkout")
-    def on_checkout(driver: Any, record: Any, lent: Any) -> None:
-        if (ours := reference()) is not None:
-            _on_loan(lent, ours)
-
-    transactions.watch(engine)
-
-
-@cache
-def _watch_all_engines() -> None:
-    event.listen(sa.Engine, "begin", _on_begin)
-    event.listen(sa.Engine, "begin_twophase", _on_begin_twophase)
-    event.listen(sa.Engine, "before_cursor_execute", _before_execute, retval=True)
-    event.listen(sa.Pool, "checkin", _on_return)
-    lend = sa.Engine.raw_connection
-
-    # No event says for which engine a pool lends a raw connection.
-    @wraps(lend)
-    def raw_connection(engine: sa.Engine) -> Any:
-        lent = lend(engine)
-        if writer_here().run is not None:
-            _on_loan(lent, engine)
-        return lent
-
-    sa.Engine.raw_connection = raw_connection  # type: ignore[assignment,method-assign]
-
-
-def _watched(lent: Any, engine: sa.Engine) -> LentConnection:
+def watcher_of(lent: Any, engine: sa.Engine) -> LentConnection:
+    """Returns the LentConnection of this proxy, which is made at the first call."""
     return vars(lent).get(_ATTRIBUTE) or LentConnection(lent, engine)
 
 
-def _on_loan(lent: Any, engine: sa.Engine) -> None:
-    if (run := _watched(lent, engine).parties().marked) is not None:
-        run.prepare(engine)
-
-
-def _of(connection: sa.Connection) -> LentConnection | None:
-    """Returns None if no handler is concerned."""
-    if writer_here() is NOBODY:
-        return None
-    return _watched(connection.connection, connection.engine)
-
-
-def _on_begin(connection: sa.Connection) -> None:
-    if (watched := _of(connection)) is not None:
-        watched.on_begin(connection)
-
-
-def _on_begin_twophase(connection: sa.Connection, xid: Any) -> None:
-    if (watched := _of(connection)) is not None and (run := watched.parties().marked) is not None:
-        raise run.refusal(
-            "checks.sql cannot mark a two-phase transaction, which another process may commit or roll back later: "
-            "use an ordinary one"
-        )
-
-
-def _before_execute(
-    connection: sa.Connection, cursor: Any, statement: str, parameters: Any, *_: Any
-) -> tuple[str, Any]:
-    watched = _of(connection)
-    return statement if watched is None else watched.before_statement(statement), parameters
-
-
-def _on_return(driver: Any, record: Any) -> None:
+def on_return(driver: Any, record: Any) -> None:
     """The garbage collector returns a connection without our ``rollback``, and the driver's may do nothing. After
     a refused commit, SQLAlchemy may return it without any rollback."""
     if record is None:

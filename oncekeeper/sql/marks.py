@@ -1,5 +1,6 @@
 """The strategy of ``checks.sql``, which inserts a mark in the handler's own transaction.
 
+- oncekeeper/sql/engine_events.py finds the connections that a handler uses.
 - oncekeeper/sql/lent_connection.py sees each commit, and the statements that would pass it.
 - oncekeeper/sql/writers.py says whose write it is.
 - oncekeeper/sql/recording.py commits it together with the mark.
@@ -21,7 +22,7 @@ from oncekeeper.check_strategy import Found
 from oncekeeper.context import CurrentTask
 from oncekeeper.errors import InvalidHandler
 from oncekeeper.handlers import Handler
-from oncekeeper.sql import lent_connection
+from oncekeeper.sql import engine_events
 from oncekeeper.sql.database import DIALECTS, Execute
 from oncekeeper.sql.engines import inner, is_autocommit, opened
 from oncekeeper.sql.foreseen_result import foreseen_result
@@ -70,7 +71,7 @@ class SqlMarks:
         self.put_owned: PutOwned | None = None
         """Inserts submits into the application's outbox, in the handler's transaction, and returns those that it
         took. None: there is no outbox."""
-        lent_connection.watch(self._engine)
+        engine_events.watch(self._engine)
 
     def verify(self, handler: Handler) -> None:
         """Raises InvalidHandler if only one of handler and engine is async: the handler would leave no marks."""
