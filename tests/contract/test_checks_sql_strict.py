@@ -147,6 +147,39 @@ def test_a_loose_mark_that_the_database_refused_leaves_no_doubt(
     assert (state, attempts, shop.rows()) == (("suspect", [1], 1) if has_written else ("dead", [1, 2], 0))
 
 
+def test_a_transaction_whose_commit_sqlite_refused_is_not_committed_by_the_next_user_of_the_connection(
+    shop: Shop,
+) -> None:
+    """SQLite keeps it open. The task counts as one without an effect, so its write must never arrive."""
+    write(
+        shop.engine,
+        "CREATE TABLE orders (id int PRIMARY KEY)",
+        "CREATE TABLE items (order_id int REFERENCES orders DEFERRABLE INITIALLY DEFERRED)",
+    )
+    is_left_open = []
+
+    def refused_at_the_commit() -> None:
+        with shop.engine.connect() as connection:
+            driver = connection.connection.dbapi_connection
+            connection.exec_driver_sql("PRAGMA foreign_keys = ON")
+            connection.exec_driver_sql(INSERT)
+            connection.exec_driver_sql("INSERT INTO items VALUES (1)")
+            with pytest.raises(sa.exc.IntegrityError):
+                connection.commit()
+        is_left_open.append(driver.in_transaction)
+        driver.execute("INSERT INTO orders VALUES (1)")
+        driver.commit()
+
+    def work() -> None:
+        thread = threading.Thread(target=refused_at_the_commit)
+        thread.start()
+        thread.join()
+        raise KeyError
+
+    state, _ = outcome(shop.engine, work, strict=False, retries=0)
+    assert (state, is_left_open, shop.rows()) == ("dead", [False], 0)
+
+
 def test_an_error_while_the_loose_mark_of_a_write_elsewhere_is_on_its_way_leaves_a_doubt(
     shop: Shop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
