@@ -13,13 +13,11 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import time
-from collections.abc import Callable, Coroutine, Iterator
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from collections.abc import Callable, Coroutine
+from contextlib import AbstractContextManager, nullcontext, suppress
 from functools import partial
 from threading import get_ident
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -30,7 +28,6 @@ from oncekeeper.context import (
     Holding,
     Phase,
     RunningAttempt,
-    TaskHost,
     attempt_of,
 )
 from oncekeeper.errors import (
@@ -38,49 +35,31 @@ from oncekeeper.errors import (
     CommitUnknown,
     InDoubt,
     Interruption,
-    InvalidHandler,
-    InvalidTask,
     SecondTransaction,
     TimeIsUp,
 )
 from oncekeeper.handlers import Handler
-from oncekeeper.host.systems import at_fork
 from oncekeeper.log.port import TaskResult
 from oncekeeper.message.rows import encode_batch
-from oncekeeper.raised.asking import CheckNotTrusted
 from oncekeeper.raised.reading import one_line
 from oncekeeper.retries import Retry
 from oncekeeper.runs.item_sender import StepItems
 from oncekeeper.submits.held import named
 from oncekeeper.submits.owned import OwnedTasks
-from oncekeeper.submits.owned_writes import OUTAGE_S
+from oncekeeper.worker.attempts import attach, hosts, storing_submits, take_owned
+from oncekeeper.worker.check_runner import Check, CheckRunner, is_committed
 from oncekeeper.worker.failures import add_remark, ended_by, is_by_interruption
 from oncekeeper.worker.forks import forked
 from oncekeeper.worker.frames import Leftover
-from oncekeeper.worker.held_results import AwaitedResults, HeldResult, not_stored
+from oncekeeper.worker.held_results import HeldResult, not_stored
 from oncekeeper.worker.messages import Ended
 from oncekeeper.worker.result_writer import ResultWriter
-from oncekeeper.worker.results import EXTEND_S
+from oncekeeper.worker.storing_threads import awaited_results, in_storing_thread
 
-T = TypeVar("T")
 Run = Callable[[CurrentTask, Any], Any]
-Check = Callable[..., bool | None]
 
 NO_RESULT: Any = object()
-_POLL_S = 1.0  # how often a task that waits for a thread of ``_keepers`` gets more time
-_RESULT_LOST = "its result may be lost, though it took effect"
 _log = logging.getLogger("oncekeeper.worker")
-_keepers = [ThreadPoolExecutor(32, "oncekeeper-keep")]
-"""These threads store what async handlers return and submit. The threads of asyncio.to_thread cannot do that: other
-handlers may block them all, until a task that has already returned runs out of time."""
-_awaited = AwaitedResults(lambda: _keepers[0])
-
-
-def _begin_in_child() -> None:
-    _keepers[0] = ThreadPoolExecutor(32, "oncekeeper-keep")  # a forked child has no threads of its parent
-
-
-at_fork(after_in_child=_begin_in_child)
 
 
 class Noted(msgspec.Struct, frozen=True):
@@ -116,12 +95,8 @@ def _no_leftover() -> None:
     return None
 
 
-hosts: list[TaskHost] = []
-"""Tasks that begin now get the last host of this list. It is empty in a process that is not a worker."""
-
-
 class AttemptRunner:
-    """Runs the attempts and the checks of one handler. ``run``, ``check`` and ``writer``: as in Calls."""
+    """Runs the attempts of one handler. ``run``, ``check`` and ``writer``: as in Calls."""
 
     def __init__(self, handler: Handler, run: Run, check: Check, writer: ResultWriter | None = None) -> None:
         self._writer = writer
@@ -133,6 +108,7 @@ class AttemptRunner:
         held = Holding.HELD if handler.on_doubt == "rerun" else Holding.NOTED
         self._holding = held if handler.owns_tasks else Holding.NONE
         """Whether and how the tasks that the handler submits are kept back until it has returned."""
+        self._checks = CheckRunner(handler, check, self._holding)
 
     def by_name(self, arguments: Any) -> dict[str, Any]:
         """``arguments`` are still a text if the handler is written in another language."""
@@ -157,7 +133,7 @@ class AttemptRunner:
             keeps = keeps_all or (task.run_key and keeps_for_runs)
             if task.attempt > 1:
                 attempt.phase = ended
-                self._look_for_mark(task, partial(check, task, arguments))
+                self._checks.look_for_mark(task, partial(check, task, arguments))
                 attempt.phase = running
             try:
                 value = _run_step(run, task, arguments) if task.run_key else run(task, arguments)
@@ -193,10 +169,12 @@ class AttemptRunner:
         task.__dict__[CALL] = self, arguments
         if not hosts:
             return await self._run(task, arguments)
-        attempt = _attach(task, self._holding)
+        attempt = attach(task, self._holding)
         keeps = self._handler.keeps_result_of(task)
         if task.attempt > 1:
-            await _in_keeper(task, self._look_for_mark, task, self._check_on_loop(task, arguments))
+            await in_storing_thread(
+                task, self._checks.look_for_mark, task, self._check_on_loop(task, arguments)
+            )
         attempt.phase = Phase.RUNNING
         try:
             value = await (
@@ -211,7 +189,7 @@ class AttemptRunner:
                 raise
             ask = self._check_on_loop(task, arguments)
             with _after_error(task, error):
-                noted = await _in_keeper(task, self._raised, task, attempt, error, ask)
+                noted = await in_storing_thread(task, self._raised, task, attempt, error, ask)
             if noted is None:
                 raise
             return noted
@@ -222,8 +200,8 @@ class AttemptRunner:
             return value
         if self._writer is None or (held := self._to_hold(task, attempt, value, mark)) is None:
             with _Storing(task, partial(self._leftover, task, attempt.owned, value)):
-                return await _in_keeper(task, self._returned, task, attempt, value, mark)
-        await _awaited.store(self._writer, held)
+                return await in_storing_thread(task, self._returned, task, attempt, value, mark)
+        await awaited_results.store(self._writer, held)
         if held.error is not None:
             raise not_stored(held.error)
         return Noted(value, held.note) if held.note else value
@@ -276,69 +254,18 @@ class AttemptRunner:
         after_error: bool = False,
         has_waited: bool = False,
     ) -> bool | None:
-        """Stores what the handler had submitted if the check answers True. The check may submit tasks itself; then
-        these are stored instead. If the log knows that the handler has returned, only the check's ``Found``
-        matters.
-
-        ``after_error``: the handler has just raised in this process, so a later call may still answer True.
-        ``has_waited``: the handler's ``absent_after`` has passed. Until then, a later call may answer True."""
+        """As ``CheckRunner.check``."""
         task.__dict__[CALL] = self, arguments
-        if not hosts:
-            return self._check(task, arguments, wait)
-        attempt = _attach(task, Holding.NONE)
-        results = hosts[-1].results
-        if self._holding is Holding.NONE:
-            return self._check(task, arguments, wait)
-        has_returned = not after_error and results.has_returned(task)
-        if has_returned and not self._handler.keeps_result_of(task):
-            return True
-        attempt.holding = Holding.HELD
-        attempt.phase = Phase.RUNNING
-        ask = partial(self._check, task, arguments, wait)
-        try:
-            answer = _answer_or_none(ask, _RESULT_LOST) if has_returned else ask()
-        finally:
-            attempt.phase = Phase.ENDED
-            owned = _take_owned(attempt)
-        if has_returned:
-            return True
-        if answer and owned is not None and not owned.is_empty:
-            with suppress(AlreadyExecuted), _storing():
-                owned.store()
-        elif answer:
-            results.store_noted(task, task.fence)
-        elif answer is False and not after_error and (has_waited or not self._handler.absent_ms):
-            results.erase_noted(task)
-        return answer
-
-    def _look_for_mark(self, task: CurrentTask, ask: Callable[[], bool | None]) -> None:
-        """Raises AlreadyExecuted if an earlier attempt has returned, and what it submitted is stored."""
-        if self._holding is not Holding.NONE and hosts[-1].results.has_returned(task):
-            self._find_result(task, ask)  # a worker of release 0.1.0 stores the result after the mark
-            raise AlreadyExecuted(f"task {task.id_text} has returned before, and what it submitted is stored")
-
-    def _find_result(self, task: CurrentTask, ask: Callable[[], bool | None]) -> None:
-        """Asks the check for the result of an earlier attempt, because only the check can know it. Tasks that the
-        check submits are dropped, because that attempt has already submitted them."""
-        if not self._handler.keeps_result_of(task):
-            return
-        attempt = _attach(task, Holding.NONE if self._holding is Holding.NONE else Holding.HELD)
-        attempt.phase = Phase.RUNNING
-        try:
-            # If the check raises, the task is executed anyway, and the tasks after it learn of the lost result.
-            _answer_or_none(ask, _RESULT_LOST)
-        finally:
-            attempt.phase = Phase.ENDED
-            attempt.owned = None
+        return self._checks.check(task, arguments, wait, after_error, has_waited)
 
     def _returned(
         self, task: CurrentTask, attempt: RunningAttempt, value: Any, mark: TaskResult | None
     ) -> Any:
-        owned = _take_owned(attempt)
+        owned = take_owned(attempt)
         if forked:  # a child that the handler has forked may return, too
             return value
         if owned is not None and owned.is_in_doubt:
-            with _storing():
+            with storing_submits():
                 owned.update_notes()
             raise CommitUnknown(f"task {task.id_text}: the connection was lost in the COMMIT")
         try:
@@ -361,12 +288,12 @@ class AttemptRunner:
         self, task: CurrentTask, attempt: RunningAttempt, error: BaseException, ask: Callable[[], bool | None]
     ) -> Noted | None:
         """Returns None if the caller must raise the error again. Otherwise the task counts as executed."""
-        owned = _take_owned(attempt)
+        owned = take_owned(attempt)
         if forked:
             return None
         if issubclass(type(error), AlreadyExecuted):
             attempt.has_raised = False
-            self._find_result(task, ask)
+            self._checks.find_result(task, ask)
             if owned is not None:
                 _store(task, owned)
             return None
@@ -375,12 +302,12 @@ class AttemptRunner:
         if owned is None:
             return None
         attempt.has_raised = not owned.took_effect
-        with _storing():
+        with storing_submits():
             dropped = owned.fail() + owned.undone
         if (
             owned.database is not None
             and self._ends_here(task, owned, error)
-            and self._is_committed(task, owned, ask)
+            and is_committed(task, owned, ask)
         ):
             note = f"its effect is committed, but it raised after that: {one_line(error)}"
             _log.error("%s", note, exc_info=error)
@@ -411,16 +338,6 @@ class AttemptRunner:
         is_wanted = issubclass(type(error), Retry)
         return (owned.took_effect and not is_wanted) or task.attempt > self._handler.retries
 
-    @staticmethod
-    def _is_committed(task: CurrentTask, owned: OwnedTasks, ask: Callable[[], bool | None]) -> bool:
-        """Asks ``checks.sql`` whether this attempt or an earlier one has committed the effect."""
-        if not owned.took_effect and task.attempt == 1:
-            return False
-        answer = _answer_or_none(ask, "it is not known whether the effect is committed")
-        if owned.took_effect and not answer:
-            raise InDoubt("it raised after its commit, and the check cannot tell whether the effect is whole")
-        return bool(answer)
-
 
 def _run_step(run: Run, task: CurrentTask, arguments: Any) -> Any:
     """Runs a step of a workflow, and waits until what it has emitted is stored, unless it is interrupted."""
@@ -444,7 +361,7 @@ async def _run_async_step(run: Run, task: CurrentTask, arguments: Any) -> Any:
         raise
     finally:
         if items.close():
-            await _in_keeper(task, items.wait, task)
+            await in_storing_thread(task, items.wait, task)
 
 
 def _mark_for(step: CurrentTask) -> TaskResult | None:
@@ -471,13 +388,8 @@ def _after_error(task: CurrentTask, error: BaseException) -> AbstractContextMana
     return _Storing(task, _no_leftover, only_stores=owned is not None and owned.took_effect)
 
 
-def _attach(task: CurrentTask, holding: Holding) -> RunningAttempt:
-    attempt = task.__dict__[ATTEMPT] = RunningAttempt(hosts[-1], holding)
-    return attempt
-
-
 def _store(task: CurrentTask, owned: OwnedTasks) -> None:
-    with _storing():
+    with storing_submits():
         if owned.earlier_fence:  # that attempt has committed the effect, and its worker may have died then
             hosts[-1].results.store_noted(task, owned.earlier_fence, with_mark=owned.is_empty)
         owned.store()
@@ -485,37 +397,6 @@ def _store(task: CurrentTask, owned: OwnedTasks) -> None:
 
 def _with_note(value: Any, note: str) -> Noted:
     return Noted(value.value, f"{value.note}; {note}") if type(value) is Noted else Noted(value, note)
-
-
-def _take_owned(attempt: RunningAttempt) -> OwnedTasks | None:
-    """Removes the submits from the attempt, and returns them. They refer back to their task, and this cycle would
-    keep them in memory until the garbage collector runs."""
-    owned: OwnedTasks | None = attempt.owned
-    attempt.owned = None
-    return owned if owned is not None and owned.is_of_this_process else None
-
-
-@contextmanager
-def _storing() -> Iterator[None]:
-    try:
-        yield
-    except AlreadyExecuted:
-        raise
-    except InvalidTask as error:
-        raise InvalidHandler(f"it took effect, but what it submitted was refused: {error}") from error
-    except Exception as error:
-        raise InDoubt(f"it ended, but what it submitted could not be stored: {one_line(error)}") from error
-
-
-def _answer_or_none(ask: Callable[[], bool | None], outcome: str) -> bool | None:
-    """Calls the check. If it raises, this logs the error with its ``outcome``. Only CheckNotTrusted passes."""
-    try:
-        return ask()
-    except CheckNotTrusted:
-        raise
-    except Exception as error:  # noqa: BLE001 - also from the function given to checks.sql(result=...)
-        _log.warning("its check raised, so %s: %s", outcome, one_line(error), exc_info=error)
-        return None
 
 
 def _tell_dropped(error: BaseException, tasks: str, handler: Handler) -> None:
@@ -533,13 +414,3 @@ def _tell_dropped(error: BaseException, tasks: str, handler: Handler) -> None:
         ):  # it may still succeed
             _log.warning("it raised, which %s", remark)
         add_remark(error, f"That {remark}")
-
-
-async def _in_keeper(task: CurrentTask, function: Callable[..., T], *arguments: Any) -> T:
-    """Calls ``function`` in a thread. While the log cannot be reached, other tasks may occupy all these threads.
-    This task then gets more time while it waits, for up to OUTAGE_S."""
-    done = asyncio.get_running_loop().run_in_executor(_keepers[0], function, *arguments)
-    until = time.monotonic() + OUTAGE_S
-    while not (await asyncio.wait((done,), timeout=_POLL_S))[0] and time.monotonic() < until:
-        task.extend(EXTEND_S)
-    return await done

@@ -38,7 +38,7 @@ from oncekeeper.loading import load_app
 from oncekeeper.raised.reading import one_line
 from oncekeeper.sql.witness import prepare_marks
 from oncekeeper.submits import inherited
-from oncekeeper.worker.attempt_runner import hosts
+from oncekeeper.worker.attempts import hosts
 from oncekeeper.worker.error_checks import with_error_checks
 from oncekeeper.worker.failures import leave, short_trace
 from oncekeeper.worker.flask_contexts import in_own_app_context, with_own_app_context

@@ -22,7 +22,7 @@ import msgspec
 from oncekeeper.app import App
 from oncekeeper.context import CurrentTask, TaskProgress
 from oncekeeper.sql.outbox_look import OutboxLook
-from oncekeeper.worker.attempt_runner import hosts
+from oncekeeper.worker.attempts import hosts
 from oncekeeper.worker.coroutines import HandlerTask
 from oncekeeper.worker.cpu import CpuRunner
 from oncekeeper.worker.ended_tasks import EndedTasks

@@ -13,7 +13,7 @@ from contextvars import Context, copy_context
 from oncekeeper.context import TaskHost
 from oncekeeper.declarations.hooks import Hook
 from oncekeeper.submits import inherited
-from oncekeeper.worker.attempt_runner import hosts
+from oncekeeper.worker.attempts import hosts
 from oncekeeper.worker.loops import loops_on_demand, run_to_end
 from oncekeeper.worker.results import KeptResults
 

@@ -30,7 +30,7 @@ from oncekeeper.context import CurrentTask
 from oncekeeper.errors import TimeIsUp
 from oncekeeper.host.systems import BOOT_CLOCK
 from oncekeeper.raised.reading import one_line
-from oncekeeper.worker.attempt_runner import hosts
+from oncekeeper.worker.attempts import hosts
 from oncekeeper.worker.ends import Batch, End
 from oncekeeper.worker.failures import STATE_BYTES, failure_of, is_by_interruption, leave
 from oncekeeper.worker.forks import end_child, forked

@@ -22,7 +22,7 @@ from oncekeeper.handlers import Handler
 from oncekeeper.log.port import ReturnMark, TaskLog
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.submits.id_source import IdSource
-from oncekeeper.worker.attempt_runner import hosts
+from oncekeeper.worker.attempts import hosts
 from oncekeeper.worker.handlers import calls_of
 from oncekeeper.worker.messages import Work
 from oncekeeper.worker.results import KeptResults

@@ -18,7 +18,7 @@ from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.submits.held import batches_of
 from oncekeeper.submits.owned import OwnedTasks
 from oncekeeper.submits.owned_records import EarlyRecord, digest_of
-from oncekeeper.worker.attempt_runner import hosts
+from oncekeeper.worker.attempts import hosts
 from oncekeeper.worker.results import KeptResults
 
 # A task that was submitted: its handler, and its id if it has a key. Without a key each submit makes another task.

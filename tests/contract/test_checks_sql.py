@@ -23,7 +23,7 @@ from oncekeeper.chaos.testing import InMemoryCluster
 from oncekeeper.context import CurrentTask, TaskHost, attempt_of
 from oncekeeper.dedup.ids import TaskId
 from oncekeeper.handlers import Handler
-from oncekeeper.worker.attempt_runner import hosts
+from oncekeeper.worker.attempts import hosts
 from oncekeeper.worker.handlers import calls_of
 from tests.support.lost_marks_suite import *  # noqa: F403
 from tests.support.lost_marks_suite import Shop, a_moment_later

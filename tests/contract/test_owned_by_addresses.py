@@ -15,8 +15,8 @@ from oncekeeper.log.children import child_of, children_of
 from oncekeeper.log.memory import MemoryLog
 from oncekeeper.raft.ledger.commands import AllocateIds
 from oncekeeper.submits.owned_records import digest_of
-from oncekeeper.worker import attempt_runner
 from oncekeeper.worker.attempt_runner import AttemptRunner
+from oncekeeper.worker.attempts import hosts
 from oncekeeper.worker.results import KeptResults
 from tests.support.http_node import TOKEN
 from tests.support.log_suite import keyed
@@ -32,9 +32,10 @@ def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[LogNode]:
     with log_node(tmp_path, MemoryLog(3)) as node:
         node.apply(AllocateIds(10))
         own = node.client()
-        monkeypatch.setattr(attempt_runner, "hosts", [TaskHost(KeptResults(lambda: own, {}))])
+        hosts.append(TaskHost(KeptResults(lambda: own, {})))
         monkeypatch.setenv("ONCEKEEPER_TOKEN", role_token(TOKEN, "submit"))
         yield node
+        hosts.pop()
 
 
 @pytest.fixture

@@ -18,7 +18,7 @@ from oncekeeper.runs.function_end import FunctionEnd
 from oncekeeper.runs.history import RunHistory
 from oncekeeper.runs.overtaking import StepOvertaking
 from oncekeeper.runs.steps import RunSteps
-from oncekeeper.worker.attempt_runner import hosts
+from oncekeeper.worker.attempts import hosts
 from tests.support import drawn_sagas as sagas
 from tests.support.fixed_course import fixed_course
 from tests.support.inline_steps import call_inline

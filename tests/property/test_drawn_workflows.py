@@ -23,7 +23,7 @@ from oncekeeper.runs.replay import RunReplay
 from oncekeeper.runs.run_engine import RunEngine
 from oncekeeper.runs.run_job import RunJob
 from oncekeeper.runs.run_turn import LetterRan
-from oncekeeper.worker.attempt_runner import hosts
+from oncekeeper.worker.attempts import hosts
 from tests.support import drawn_workflows as drawn
 from tests.support.fixed_course import fixed_course
 from tests.support.inline_steps import call_inline

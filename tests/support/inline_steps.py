@@ -2,7 +2,7 @@
 
 from contextvars import copy_context
 
-from oncekeeper.worker.attempt_runner import hosts
+from oncekeeper.worker.attempts import hosts
 from oncekeeper.worker.handlers import calls_of_app
 from oncekeeper.worker.inline_steps import InlineSteps
 

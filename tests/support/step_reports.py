@@ -2,7 +2,7 @@
 
 import threading
 
-from oncekeeper.worker.attempt_runner import hosts
+from oncekeeper.worker.attempts import hosts
 
 FATES = ("lost", "the node dies before", "the node dies after")
 

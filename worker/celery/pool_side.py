@@ -30,7 +30,7 @@ from oncekeeper.celery.worker import CeleryWorker
 from oncekeeper.connection.discovery import Cluster, OwnCluster, find_cluster
 from oncekeeper.context import CurrentTask, TaskHost, TaskProgress
 from oncekeeper.submits import inherited
-from oncekeeper.worker.attempt_runner import hosts
+from oncekeeper.worker.attempts import hosts
 from oncekeeper.worker.companion_frames import NodeGate, TaskEnded, TaskHanded
 from oncekeeper.worker.forks import end_child
 from oncekeeper.worker.handlers import calls_of_app

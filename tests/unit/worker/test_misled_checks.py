@@ -12,7 +12,7 @@ import sqlalchemy as sa
 
 from oncekeeper import AlreadyExecuted, App, Found, GiveUp, Retry, checks, current_task
 from oncekeeper.chaos.testing.memory_client import InMemoryClient
-from oncekeeper.worker.attempt_runner import hosts
+from oncekeeper.worker.attempts import hosts
 
 
 @pytest.fixture(params=[lambda: 13, lambda: 1 / 0], ids=["a wrong answer", "an error"])

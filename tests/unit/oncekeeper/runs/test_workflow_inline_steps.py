@@ -15,7 +15,7 @@ from oncekeeper.runs import inline_calls
 from oncekeeper.runs.entries import NULL, Called
 from oncekeeper.runs.history import page_id
 from oncekeeper.worker import inline_steps
-from oncekeeper.worker.attempt_runner import hosts
+from oncekeeper.worker.attempts import hosts
 from tests.support.inline_steps import call_inline
 
 INLINE = {"on_doubt": "rerun", "inline": True}

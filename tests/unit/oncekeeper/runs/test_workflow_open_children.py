@@ -10,7 +10,7 @@ import pytest
 from oncekeeper import App, GiveUp, StepFailed, workflows
 from oncekeeper.runs import entries as e
 from oncekeeper.runs.history import may_swap
-from oncekeeper.worker.attempt_runner import hosts
+from oncekeeper.worker.attempts import hosts
 from tests.support.workflow_shop import letters
 
 app = App("stock", strict=True)

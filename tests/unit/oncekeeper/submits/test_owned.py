@@ -41,7 +41,8 @@ from oncekeeper.node.operations.rule import rule
 from oncekeeper.raft.ledger.commands import Verdict
 from oncekeeper.submits.held import Submit
 from oncekeeper.submits.owner_here import owned_by
-from oncekeeper.worker import attempt_runner
+from oncekeeper.worker import storing_threads
+from oncekeeper.worker.attempts import hosts
 from oncekeeper.worker.results import KeptResults
 from tests.support.log_suite import run
 
@@ -877,7 +878,7 @@ def test_a_task_whose_handler_has_returned_has_time_until_the_log_can_be_reached
 ) -> None:
     """Otherwise a short outage would put all tasks in doubt whose handlers return meanwhile."""
     steward = mock.Mock()
-    attempt_runner.hosts[-1].steward = steward
+    hosts[-1].steward = steward
     monkeypatch.setattr(InMemoryClient, "_append_once", mock.Mock(side_effect=[Unsent("an outage"), True]))
     monkeypatch.setattr(MemoryLog, "keep_results", mock.Mock(side_effect=[None, Unsent("an outage"), None]))
     assert settle.submit().result() == 7
@@ -930,10 +931,10 @@ def test_async_tasks_have_time_while_others_keep_all_threads_that_store(
     steward = mock.Mock()
     may_end = threading.Event()
     steward.extend.side_effect = lambda *_: may_end.set()
-    attempt_runner.hosts[-1].steward = steward
-    monkeypatch.setattr(attempt_runner, "_POLL_S", 0.01)
+    hosts[-1].steward = steward
+    monkeypatch.setattr(storing_threads, "_POLL_S", 0.01)
     with ThreadPoolExecutor(1) as pool:
-        monkeypatch.setattr(attempt_runner, "_keepers", [pool])
+        monkeypatch.setattr(storing_threads, "_pool", [pool])
         pool.submit(may_end.wait, 30)
         assert settle_async.submit().result() is None
     assert steward.extend.called
