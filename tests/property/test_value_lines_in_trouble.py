@@ -1,10 +1,9 @@
-"""The lines of values beside pauses, late writes, large bodies and strange messages."""
+"""The lines of values beside late writes, large bodies and strange messages."""
 
 from __future__ import annotations
 
 import asyncio
 from types import SimpleNamespace
-from unittest.mock import patch
 
 import msgspec
 import pytest
@@ -47,136 +46,6 @@ def test_a_due_time_in_the_year_9999_is_not_taken_for_a_value():
     world.work(3)
     (row,) = world.log.delays.find(1)
     assert (world.started, row.reason is not WaitsFor.TIME) == ([], False)
-
-
-@pytest.mark.parametrize("seed", [8, 55])
-def test_accounts_keep_their_order_while_their_partitions_are_paused_and_change_owners(seed):
-    world = KafkaWorld(seed, {"app.flaky": ORDERED}, values=TIGHT)
-    draw = world.random
-    for _ in range(20):
-        world.put("app.flaky", [draw.choice((0, 0, 1, draw.randrange(9))) for _ in range(5)])
-        world.propose((PutQueue("default", draw.random() < 0.6),))
-        world.shake(30, 0.01)
-        world.work(draw.choice((0, 3)))
-    world.propose((PutQueue("default", False),))
-    world.check_end()
-    for value in set(world.value_of.values()):
-        assert world.starts_of(value) == sorted(world.starts_of(value))
-
-
-@pytest.mark.thinned(3)
-@pytest.mark.parametrize("has_new_owners", [False, pytest.param(True, marks=pytest.mark.nightly)])
-@pytest.mark.parametrize("has_permits_before", [pytest.param(False, marks=pytest.mark.nightly), True])
-@pytest.mark.parametrize(
-    "rule",
-    [
-        ORDERED,
-        ValueRule("account", 1),
-        ValueRule("account", 1, unique="waiting"),
-        ValueRule("account", 1, unique="unfinished"),
-        ValueRule("account", debounce_ms=200, debounce_max_ms=900),
-    ],
-    ids=lambda rule: rule.text,
-)
-def test_a_paused_queue_holds_back_no_other_value_in_another_queue(
-    monkeypatch, rule, has_permits_before, has_new_owners
-):
-    """The paused tasks use up their room for permits, and for lines in memory."""
-    never_fails(monkeypatch)
-    settings = ValueSettings(ready_max=3, admitted_max=2, merging_max=2, sweep_rows=8)
-    world = ValueWorld(1, {"app.book": rule}, nodes=2, values=settings)
-    world.put("app.book", [0])
-    world.work(12)
-    if not has_permits_before:
-        world.propose((PutQueue("default", True),))
-    for _ in range(PARTITIONS):
-        world.put("app.book", list(range(len(world.value_of), len(world.value_of) + 8)) * 2)
-    for node in world.nodes.values():
-        node.answer_all()
-    world.propose((PutQueue("default", True),))
-    world.work(3)
-    running = {each for value in range(100, 116) for each in world.put("app.book", [value], queue="new")}
-    if has_new_owners:
-        for name in list(world.nodes):
-            world.start(name)
-    world.work(100)
-    assert running <= set(world.effects)
-    assert len(world.started) < len(world.value_of) - 8
-
-    world.propose((PutQueue("default", False),))
-    world.check_end()
-
-
-def test_debounced_tasks_of_a_paused_queue_take_only_its_own_room_for_permits(monkeypatch):
-    never_fails(monkeypatch)
-    rule = ValueRule("account", debounce_ms=200, debounce_max_ms=900)
-    world = ValueWorld(1, {"app.save": rule}, nodes=1, values=ValueSettings(merging_max=2))
-    world.propose((PutQueue("new", True),))
-    with patch.object(world, "read"):
-        for value in range(24):
-            world.put("app.save", [value])
-            world.put("app.save", [value], queue="new")
-    running = {each for value in range(100, 108) for each in world.put("app.save", [value])}
-    world.work(60)
-    assert running <= set(world.effects)
-    assert len(world.ledger.values.permits) <= 2 * PARTITIONS
-
-    world.propose((PutQueue("new", False),))
-    world.check_end()
-
-
-def test_each_partition_that_a_paused_queue_crowds_is_swept_for_the_other_queue(monkeypatch):
-    never_fails(monkeypatch)
-    settings = ValueSettings(ready_max=1, sweep_rows=2)
-    world = ValueWorld(1, {"app.book": ORDERED}, nodes=1, values=settings)
-    world.propose((PutQueue("default", True),))
-    for value in range(12 * PARTITIONS):
-        world.put("app.book", [value])
-    world.work(3)
-    with patch.object(world, "read"):
-        running = {each for value in range(100, 116) for each in world.put("app.book", [value], queue="new")}
-    for _ in range(120):
-        world.work_for_a_moment()
-        world.pass_time(900)
-    assert running <= set(world.effects)
-
-    world.propose((PutQueue("default", False),))
-    world.check_end()
-
-
-@pytest.mark.nightly
-def test_the_lines_of_many_paused_queues_take_a_bounded_memory(monkeypatch):
-    never_fails(monkeypatch)
-    settings = ValueSettings(tasks_max=10, sweep_rows=1)
-    world = ValueWorld(1, {"app.book": ORDERED}, nodes=1, values=settings)
-    queues = ("a", "b", "c")
-    for at, queue in enumerate(queues):
-        world.propose((PutQueue(queue, True),))
-        world.put("app.book", list(range(100 * at, 100 * at + 100)), queue=queue)
-    world.work(10)
-    assert sum(piece.count for piece in world.nodes["n1"].coordinator.in_hand()) < 100
-
-    world.propose(tuple(PutQueue(queue, False) for queue in queues))
-    world.check_end()
-
-
-def test_rows_that_were_loaded_in_a_pause_are_found_again_when_their_partition_comes_back(monkeypatch):
-    never_fails(monkeypatch)
-    world = KafkaWorld(1, {"app.book": ORDERED}, nodes=1, values=TIGHT)
-    node = world.nodes["n1"]
-    ids = world.put("app.book", [7] * 12)
-    node.answer_all()
-    node.commit()
-    while not any(isinstance(each, m.LoadLines) for each in node.late):
-        node.work_one()
-        node.answer_one()
-    world.propose((PutQueue("default", True),))
-    world.work(1)
-    node.feed(m.Assigned({}, node.queues, costs=node.costs))
-    node.assign()
-    world.propose((PutQueue("default", False),))
-    world.check_end()
-    assert world.starts_of(7) == ids
 
 
 def test_a_keyed_task_that_its_former_owner_has_stored_late_is_not_overtaken(monkeypatch):

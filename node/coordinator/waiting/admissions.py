@@ -35,10 +35,13 @@ from oncekeeper.node.coordinator.waiting.value_cache import ValueCache
 from oncekeeper.node.coordinator.waiting.value_line import OPEN, InLine, ValueLine, slices_of
 from oncekeeper.node.coordinator.waiting.value_lines import LineGroup, ValueLines
 from oncekeeper.raft.ledger.commands import Admit, Answered, Outcome, Result, Span
-from oncekeeper.raft.ledger.value_table import SUBMITS_SINCE, VALUES_SINCE
+from oncekeeper.raft.ledger.value_table import PERMITS_MAX, SUBMITS_SINCE, VALUES_SINCE
 
 TASKS_MAX = 4_096  # in one proposal
 COMMANDS_MAX = 500  # Admit commands in one proposal
+PAUSED_PERMITS_MAX = PERMITS_MAX // 2
+"""While the ledger has so many permits, paused queues get no more. Each queue and handler has its own bound, so
+many paused ones could otherwise take all permits, and stop every handler with ``per``."""
 REST_MS = 100
 """After a request was refused as a whole, the next one waits for so long."""
 
@@ -192,6 +195,8 @@ class Admissions:
         where = (partition, handler, queue)
         total = 0
         is_paused = queue in self._ledger.paused_queues()
+        if is_paused and adds and len(self._ledger.values.permits) >= PAUSED_PERMITS_MAX:
+            return 0
         unclaimed = self._ledger.values.unclaimed_in(*where)
         used = unclaimed + self._asked[where]
         known_queue = queue if self._ledger.version >= SUBMITS_SINCE else ""

@@ -202,6 +202,7 @@ class ValueCache:
             since_ms = lines.now_ms - (1 if self._lacks_bytes(_first(waiting[0])) else READY_IDLE) * idle_ms
             while waiting and waiting[0].active_ms < since_ms:
                 yield waiting.popleft(), True
+        yield from ((line, True) for line in self._take_wrongly_paused())
         for line in filter(attrgetter("count"), lines.all()):
             if line.state is ASKING:
                 continue
@@ -215,6 +216,29 @@ class ValueCache:
                     lines.wake(line)
                 else:
                     yield line, head is None
+
+    def _take_wrongly_paused(self) -> Iterator[ValueLine]:
+        """Takes lines out of the groups of paused queues, if their next task may now be in a running queue.
+
+        Usually a line learns that its first task was cancelled when it asks for a permit. But an ordered line does
+        not ask during a pause. So it is evicted, and the load that brings it back finds its next task."""
+        lines = self._lines
+        paused = self._ledger.paused_queues()
+        # Almost every order has only one queue. Then no line could go on, and none is checked.
+        mixed = (queues for queues in lines.queues_of_orders.values() if not queues <= paused)
+        checked = {queue for queues in mixed for queue in queues & paused}
+        for (_, _, queue, _), waiting in lines.ready.items():
+            for line in list(waiting) if queue in checked else ():
+                if not self._begins_in(line, queue):
+                    waiting.remove(line)
+                    yield line
+
+    def _begins_in(self, line: ValueLine, queue: str) -> bool:
+        """Whether the line's next task is surely in this queue, and was not cancelled."""
+        head = self._lines.head(line)
+        if head is None or head.piece.batch.queue != queue:
+            return False  # for example, an earlier task's delay is over
+        return self._ledger.describe(head.piece.id_at(next(iter(line.tasks)))).state != "cancelled"
 
 
 def _first(line: ValueLine) -> InLine | None:

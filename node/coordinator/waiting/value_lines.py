@@ -164,6 +164,8 @@ class ValueLines:
     whether each asks for a permit, needs a load, or leaves the memory."""
     overflows: dict[ValueLine, None] = field(factory=dict, init=False)
     """The lines that have an overflow. They take turns to move it to the store, and the first one is next."""
+    queues_of_orders: dict[str, set[str]] = field(factory=dict, init=False)
+    """The queues in which this node has met ordered tasks, by the name of their order."""
     ending: Mapping[bytes, int] = field(factory=dict, init=False)
     """While the next proposal to the ledger is put together: for each value's key, how many permits it will
     free by reporting that their tasks have succeeded. So a task can ask for its permit in the proposal that ends
@@ -214,6 +216,8 @@ class ValueLines:
             return []
         piece.enter(SliceState.IN_LINE)
         self.strays.meet(piece.batch, rule)
+        if rule.ordered:
+            self.queues_of_orders.setdefault(rule.ordered, set()).add(piece.batch.queue)
         owned = self.owned[piece.partition]
         permits = [*map(self._ledger.values.permits.get, piece.ids)]
         # An ordered task may come from the store, where it has waited for a time, a queue or other tasks. Its line

@@ -123,6 +123,8 @@ class StallWatch:
     _firsts_before: frozenset[tuple[int, int] | WaitRow] = field(default=frozenset(), init=False)
     """Where the first tasks in the log were at the last scan."""
     _blocked: BlockedTasks = field(factory=BlockedTasks, init=False)
+    _paused_values: set[bytes] = field(factory=set, init=False)
+    """The keys of the values whose first task was in a paused queue at the last scan."""
     _held: HeldValues = field(init=False)
     _missing: MissingTasks = field(init=False)
     rest_scans = 0
@@ -214,7 +216,11 @@ class StallWatch:
         by_partition: dict[int, list[TaskSlice]] = {}
         for first in firsts:
             by_partition.setdefault(first.partition, []).append(first)
+        paused = self._node.ledger.paused_queues()
+        self._paused_values = set()
         for at, line in enumerate(lines, 1):
+            if paused and (head := line.head()) is not None and head.piece.batch.queue in paused:
+                self._paused_values.add(line.key)
             near = by_partition.get(line.partition, [])
             for piece in slices_of(line.present()):
                 counts[name := (piece.batch.queue, piece.batch.handler)] += 1
@@ -303,13 +309,15 @@ class StallWatch:
         return lane.room(handler, False, now_ms, reserved) <= 0
 
     def _could_get_permit(self, piece: TaskSlice) -> bool:
-        """Whether the task's value has a free permit, and no task of its handler and queue waits with one."""
+        """Whether the task's value has a free permit and no paused first task, and no task of its handler and queue
+        waits with a permit."""
         values = self._node.ledger.values
         handler = piece.batch.handler
         rule = self._coordinator.lanes.rule_of(piece)
         if rule is None or values.unclaimed_in(piece.partition, handler, piece.batch.queue):
             return False
-        return bool(values.free(value_keys(rule, handler, piece.bodies[:1])[0], rule))
+        (key,) = value_keys(rule, handler, piece.bodies[:1])
+        return key not in self._paused_values and bool(values.free(key, rule))
 
     def _is_stopped(self, queue: str) -> bool:
         return self._node.ledger.paused(queue) or queue in self._coordinator.unserved_queues

@@ -35,6 +35,7 @@ from oncekeeper.node.views.task.histories import (
     peer_histories,
 )
 from oncekeeper.node.views.task.limits_of_task import limit_in_the_way, limits_of
+from oncekeeper.node.views.task.paused_task import paused_task_before
 from oncekeeper.node.views.task.served_queues import unserved_queues
 from oncekeeper.node.views.task.state import (
     FINAL,
@@ -60,8 +61,9 @@ async def gather(node: NodeApi, task_id: TaskId, *, scan: bool = True, ended: bo
     """Collects what all nodes know of a task. Raises ApiError 404 if no node knows the id.
 
     ``scan``: whether a log without an index is searched for the task's message. ``ended``: whether it is also
-    searched if the task has ended."""
-    facts = await _own_facts(node, task_id, scan)
+    searched if the task has ended. Only such a thorough question also searches the line of a waiting task's value,
+    which would cost too much for programs that poll."""
+    facts = await _own_facts(node, task_id, scan, searches_line=ended)
     if ended and facts.batch is None and facts.refused is None and facts.state in FINAL:
         facts = await _with_ended_message(node, facts)
     if (lead := lead_of(facts)) is None:
@@ -114,7 +116,7 @@ def refused_submits(task_id: TaskId, log: TaskLog) -> list[TaskId]:
     ]
 
 
-async def _own_facts(node: NodeApi, task_id: TaskId, scan: bool) -> Facts:
+async def _own_facts(node: NodeApi, task_id: TaskId, scan: bool, *, searches_line: bool = False) -> Facts:
     async def ours() -> tuple[Whereabouts, bool, TaskHistory]:
         # In this order, the ledger knows the end of a task that the log's position has passed, and the history has
         # the decisions that the ledger has applied.
@@ -137,7 +139,16 @@ async def _own_facts(node: NodeApi, task_id: TaskId, scan: bool) -> Facts:
         progress = told.progress
         claimed_ms = max(1, wall_ms() - told.held_ms)
     # This reads the ledger last. So its state is never older than what the nodes have answered.
-    facts = await basic_facts(node, task_id, found, history, node.handlers, wall_ms(), is_stale=not is_fresh)
+    facts = await basic_facts(
+        node,
+        task_id,
+        found,
+        history,
+        node.handlers,
+        wall_ms(),
+        is_stale=not is_fresh,
+        searches_line=searches_line,
+    )
     if facts is None:
         raise ApiError(404, f"no task {id_text(task_id)} is known{_perhaps_in_outbox(node, task_id)}", "id")
     queue = facts.queue
@@ -179,8 +190,10 @@ async def basic_facts(
     now_ms: int,
     *,
     is_stale: bool = False,
+    searches_line: bool = True,
 ) -> Facts | None:
-    """Returns None if nothing is known of the task. ``is_stale``: the ledger may be behind."""
+    """Returns None if nothing is known of the task. ``is_stale``: the ledger may be behind. ``searches_line``:
+    whether the log is searched for an earlier task of its value in a paused queue."""
     ledger = node.ledger
     batch = found.message
     dependencies = Dependencies(node)
@@ -188,6 +201,7 @@ async def basic_facts(
     if batch is not None and batch.after and ledger_state(ledger, task_id) in PENDING:
         await dependencies.load([batch])
         before = await dependencies.awaited(batch, now_ms)
+    paused = await paused_task_before(node, found) if searches_line else None
     known = circumstances_of(found)._replace(
         dependency=dependencies.reason(batch), if_new=_state_if_new(found, history, is_stale)
     )
@@ -230,7 +244,7 @@ async def basic_facts(
         queue_paused=ledger.paused(batch.queue),
         limit=limit_in_the_way(ledger, batch.queue, batch.handler),
         limits=limits_of(ledger, batch.queue, batch.handler) if is_waiting else (),
-        value=value_of(ledger, batch, info, is_waiting and before is None, now_ms),
+        value=value_of(ledger, batch, info, is_waiting and before is None, now_ms, paused),
     )
 
 

@@ -9,7 +9,7 @@ import re
 from collections.abc import Iterable
 from functools import partial
 from itertools import islice, takewhile
-from typing import Annotated
+from typing import Annotated, NamedTuple
 
 import msgspec
 from msgspec import Meta
@@ -19,7 +19,7 @@ from oncekeeper.dedup.ids import TaskId, id_text
 from oncekeeper.dedup.value_rules import ALL_ARGUMENTS, ValueRule, parse_rule, rule_in_force
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.message.value_keys import value_keys, values_of
-from oncekeeper.node.views.task.state import debounced_until
+from oncekeeper.node.views.task.state import PENDING, debounced_until, ledger_state
 from oncekeeper.raft.ledger.ledger import Ledger, TaskState
 from oncekeeper.raft.ledger.value_table import VALUES_SINCE, Permit
 from oncekeeper.text.cutting import cut
@@ -43,6 +43,11 @@ class ShownValue(msgspec.Struct, frozen=True):
     search: Annotated[
         str, Meta(description="the `text` with which /v1/tasks finds the tasks of this value")
     ] = ""
+
+
+class PausedTask(NamedTuple):
+    id: TaskId
+    queue: str
 
 
 def value_text(rule: ValueRule, body: bytes) -> str:
@@ -106,10 +111,15 @@ def _shown(tagged: object) -> str:
 
 
 def value_of(
-    ledger: Ledger, batch: TaskBatch, info: HandlerInfo | None, is_ready: bool, wall_ms: int
+    ledger: Ledger,
+    batch: TaskBatch,
+    info: HandlerInfo | None,
+    is_ready: bool,
+    wall_ms: int,
+    paused: PausedTask | None,
 ) -> ShownValue | None:
     """Returns None if the task has no rule. ``batch``: its message. ``is_ready``: it waits for no time and no
-    earlier task."""
+    earlier task. ``paused``: a task without a permit that stands before it in its line."""
     (task_id,) = batch.ids
     permit = ledger.values.permits.get(task_id)
     declared = "" if info is None else info.per
@@ -130,8 +140,21 @@ def value_of(
         finish = "It waits until the cluster's upgrade is finished: oncekeeper cluster upgrade --finish"
         return shown(waits=finish)
     key = permit.key if permit is not None else value_keys(rule, batch.handler, batch.bodies)[0]
+    if paused := paused or _paused_holder(ledger, rule, key, batch.queue):
+        first = id_text(paused.id)
+        cause = f"It waits behind task {first} for {text}, whose queue {paused.queue} is paused."
+        return shown((first,), f"{cause} It goes on after `oncekeeper queue resume {paused.queue}`.", holds)
     behind, waits = _in_the_way(ledger, rule, key, permit, text, wall_ms)
     return shown(tuple(id_text(each.id) for each in behind), waits, holds)
+
+
+def _paused_holder(ledger: Ledger, rule: ValueRule, key: bytes, own_queue: str) -> PausedTask | None:
+    """Returns the task that has an ordered value's turn, if it waits in another queue, which is paused."""
+    for permit in ledger.values.holders(key) if rule.ordered else ():
+        queue = ledger.values.unclaimed_queues.get(permit.id, own_queue)
+        if queue != own_queue and ledger.paused(queue) and ledger_state(ledger, permit.id) in PENDING:
+            return PausedTask(permit.id, queue)
+    return None
 
 
 def _in_the_way(
