@@ -1,7 +1,8 @@
 """Plants a bug for the time of a run.
 
-Use ``returns`` or ``swap`` if a whole function or constant can be replaced: that depends only on its name. ``edit``
-changes a piece of a function. tests/unit/test_planted_bugs.py fails as soon as a bug no longer fits the code.
+Use ``returns`` or ``swap`` if a whole function or constant can be replaced, and ``wrap`` or ``misreads`` if it is
+enough to change what a function gets or returns. These depend only on names. ``edit`` changes a piece of a
+function's text. tests/unit/test_planted_bugs.py fails as soon as a bug no longer fits the code.
 """
 
 from __future__ import annotations
@@ -13,6 +14,8 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from typing import Any
+
+from msgspec.structs import replace
 
 from oncekeeper.chaos.simulation.mutants.bare_code import with_bug
 from oncekeeper.raft.ledger import ledger
@@ -63,6 +66,30 @@ def edit(owner: Any, name: str, old: str, new: str) -> PutIn:
 def swap(owner: Any, name: str, value: Any) -> PutIn:
     """Plants another function or constant."""
     return lambda: replaced(owner, name, value)
+
+
+def wrap(owner: Any, name: str, bug: Callable[..., Any]) -> PutIn:
+    """Plants a function that gets the real one, and then the arguments."""
+
+    def put_in() -> AbstractContextManager[None]:
+        real = getattr(owner, name)
+        return replaced(owner, name, lambda *given, **named: bug(real, *given, **named))
+
+    return put_in
+
+
+def misreads(owner: Any, name: str, parameter: str, **fields: Any) -> PutIn:
+    """Plants a function that sees these values in the fields of one argument, which is a msgspec.Struct."""
+
+    def put_in() -> AbstractContextManager[None]:
+        at = list(inspect.signature(getattr(owner, name)).parameters).index(parameter)
+
+        def bug(real: Callable[..., Any], *given: Any) -> Any:
+            return real(*given[:at], replace(given[at], **fields), *given[at + 1 :])
+
+        return wrap(owner, name, bug)()
+
+    return put_in
 
 
 def returns(owner: Any, name: str, value: Any) -> PutIn:

@@ -20,7 +20,16 @@ from oncekeeper.chaos.simulation.faults.aimed_at_workers import (
 )
 from oncekeeper.chaos.simulation.faults.slowness import DISK_STALLS
 from oncekeeper.chaos.simulation.machines import workers
-from oncekeeper.chaos.simulation.mutants.plant import Plant, edit, returns, rule, several, swap
+from oncekeeper.chaos.simulation.mutants.plant import (
+    Plant,
+    edit,
+    misreads,
+    returns,
+    rule,
+    several,
+    swap,
+    wrap,
+)
 from oncekeeper.chaos.simulation.mutants.planted_in_pauses import PLANTS_IN_PAUSES
 from oncekeeper.chaos.simulation.mutants.planted_in_sharing import PLANTS_IN_SHARING
 from oncekeeper.chaos.simulation.mutants.planted_in_values import PLANTS_IN_VALUES
@@ -30,6 +39,7 @@ from oncekeeper.dedup.ids import NO_IDS
 from oncekeeper.dedup.key_generation import KeyGeneration
 from oncekeeper.dedup.pasts import Past
 from oncekeeper.dedup.suspects import SuspectRun
+from oncekeeper.errors import KeyConflict
 from oncekeeper.log import group_commit
 from oncekeeper.log.tables import delays as delay_table
 from oncekeeper.log.tables.log import TableLog
@@ -78,6 +88,7 @@ from oncekeeper.raft.storage import store
 from oncekeeper.raft.storage.journal import RaftJournal
 from oncekeeper.raft.storage.segments import Segments
 from oncekeeper.storing import committer
+from oncekeeper.storing.writer_protocol import NOT_STORED
 from oncekeeper.submits import owned
 from oncekeeper.worker import attempt_runner
 from oncekeeper.worker.results import KeptResults
@@ -270,7 +281,7 @@ PLANTS = (
     Plant(
         "unclaimed-so-ended",
         "a schedule that skips overlaps fires while its last task waits for its first claim",
-        edit(overlaps, "has_ended", "return overlap.has_ended or", "return True or"),
+        misreads(overlaps, "has_ended", "overlap", has_ended=True),
         {"overlaps": True},
     ),
     Plant(
@@ -302,7 +313,11 @@ PLANTS = (
     Plant(
         "children-ignored",
         "a task that waits for a flow does not wait for what the parent submitted",
-        edit(FlowWalk, "_take_in", "children.listed", "[]"),
+        wrap(
+            FlowWalk,
+            "_take_in",
+            lambda real, walk, children, inner: real(walk, children._replace(listed=[]), inner),
+        ),
         {"dependents": True},
     ),
     Plant(
@@ -560,7 +575,7 @@ PLANTS = (
         several(
             # This module has imported the function by its name.
             swap(intake, "due_by_message", lambda piece: piece.batch.due_ms if piece.row is None else 0),
-            edit(delay_table, "enqueued", "due_ms=due_ms or batch.due_ms", "due_ms=batch.due_ms"),
+            wrap(delay_table, "enqueued", lambda real, batch, due_ms=0: real(batch)),
         ),
         CUT_RESCHEDULE,
     ),
@@ -582,7 +597,9 @@ PLANTS = (
     Plant(
         "settled-tasks-take-room",
         "a partition is read only so far past its oldest open task",
-        edit(partitions._Partition, "in_memory", " - self.offsets.settled_above", ""),
+        wrap(
+            partitions._Partition, "in_memory", lambda real, owned: real(owned) + owned.offsets.settled_above
+        ),
         LIMITS,
     ),
     Plant(
@@ -614,13 +631,17 @@ PLANTS = (
     Plant(
         "writer-knows-too-much",
         'the shared writer calls an unknown outcome "not stored"',
-        edit(rounds, "_answer_to", "NOT_STORED if is_sure else MAYBE_STORED", "NOT_STORED"),
+        swap(rounds, "MAYBE_STORED", NOT_STORED),
         WRITER,
     ),
     Plant(
         "second-try-has-the-last-word",
         'a program says "not stored" if its own try fails, though the shared writer may have stored the task',
-        edit(committer, "_after_unknown", "KeyConflict | UnknownAppend", "Exception"),
+        wrap(
+            committer,
+            "_after_unknown",
+            lambda real, outcome: outcome if isinstance(outcome, Exception) else real(outcome),
+        ),
         WRITER,
     ),
     Plant(
@@ -632,7 +653,7 @@ PLANTS = (
     Plant(
         "conflict-fails-all",
         "one key conflict fails all submits of its commit",
-        edit(group_commit, "_hits_all", "Unsent |", "KeyConflict | Unsent |"),
+        wrap(group_commit, "_hits_all", lambda real, error: isinstance(error, KeyConflict) or real(error)),
         WRITER,
     ),
     Plant(
@@ -671,7 +692,7 @@ PLANTS = (
     Plant(
         "forgets-before-the-settlement",
         "a remote worker forgets a task that has ended, although its claim is still open",
-        edit(HeldWorks, "forget_settled", "claimed and not claimed.isdisjoint(held.ids)", "False"),
+        wrap(HeldWorks, "forget_settled", lambda real, held, index, still_open: real(held, index, ())),
         {"fault": LOST_REPORT},
     ),
     Plant(
@@ -683,7 +704,7 @@ PLANTS = (
     Plant(
         "workers-die-with-their-node",
         "a remote worker kills its tasks when it loses its connection",
-        edit(Agent, "_tell", "self._trouble = trouble", "self._trouble = trouble; self.pools.kill_all()"),
+        wrap(Agent, "_tell", lambda real, agent, trouble: real(agent, trouble) or agent.pools.kill_all()),
         {"fault": NODE_DIES},
     ),
     Plant(

@@ -3,8 +3,21 @@ coordinator."""
 
 from __future__ import annotations
 
-from oncekeeper.chaos.simulation.mutants.plant import Plant, PutIn, edit, returns, rule, several, swap
+from msgspec.structs import replace
+
+from oncekeeper.chaos.simulation.mutants.plant import (
+    Plant,
+    PutIn,
+    edit,
+    misreads,
+    returns,
+    rule,
+    several,
+    swap,
+    wrap,
+)
 from oncekeeper.chaos.simulation.world import LINE_IS_CUT
+from oncekeeper.dedup.claims import Dead
 from oncekeeper.node.coordinator.base.flow_walk import FlowWalk
 from oncekeeper.node.coordinator.claimer import Claimer
 from oncekeeper.node.coordinator.intake import Intake
@@ -37,19 +50,23 @@ _IN_LEDGER = (
     _plant(
         "retry-loses-its-turn",
         "an ordered task gives up its permit when it fails",
-        edit(value_table, "_keeps_permit", "if rule.ordered or rule.merges:", "if rule.merges:"),
+        wrap(
+            value_table,
+            "_keeps_permit",
+            lambda real, own, new: real(own if isinstance(new, Dead) else replace(own, ordered=""), new),
+        ),
         ORDERED,
     ),
     _plant(
         "dead-holds-nothing-back",
         'a dead letter gives up its permit, also with if_dead="wait"',
-        edit(value_table, "_keeps_permit", 'rule.if_dead == "wait"', "False"),
+        misreads(value_table, "_keeps_permit", "rule", if_dead="run"),
         ORDERED,
     ),
     _plant(
         "dead-always-holds-back",
         'a dead letter keeps its permit, also with if_dead="run"',
-        edit(value_table, "_keeps_permit", 'rule.if_dead == "wait"', "True"),
+        misreads(value_table, "_keeps_permit", "rule", if_dead="wait"),
         ORDERED,
     ),
     _plant(
@@ -94,7 +111,7 @@ _IN_LEDGER = (
     _plant(
         "successor-swallowed",
         "a unique task is merged into the task whose handler has submitted it",
-        edit(values, "_must_run_itself", "other.was_claimed and", "False and"),
+        misreads(values, "_must_run_itself", "command", parents=()),
         UNFINISHED,
     ),
     _plant(
@@ -153,12 +170,12 @@ _IN_COORDINATOR = (
     _plant(
         "absent-task-overtaken",
         "a task starts before an earlier one that was read, and has not come to its line yet",
-        edit(ValueLines, "list_absent", "in pieces:", "in ():"),
+        swap(ValueLines, "list_absent", lambda lines, pieces: lines.strays.was_read(pieces)),
     ),
     Plant(
         "stored-tail-goes-first",
         "a new owner runs the stored tail of a line before it has read the head from the log",
-        edit(ValueLoads, "loaded", "event.log_end)", "0)"),
+        misreads(ValueLoads, "loaded", "event", log_end=0),
         {"fault": LINE_IS_CUT},
     ),
     Plant(

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from oncekeeper.chaos.simulation.machines.database import OUTAGE
-from oncekeeper.chaos.simulation.mutants.plant import Plant, edit, returns
+from oncekeeper.chaos.simulation.mutants.plant import Plant, edit, misreads, returns, swap
 from oncekeeper.node.pools.slot import Handed
 from oncekeeper.raft.ledger import standstills
+from oncekeeper.raft.stored import snapshots
 from oncekeeper.raft.stored.rows import ListState
-from oncekeeper.raft.stored.snapshots import SnapshotWriter
 
 PLANTS_WITHOUT_DISKS = (
     Plant(
@@ -19,7 +19,7 @@ PLANTS_WITHOUT_DISKS = (
     Plant(
         "a-dead-container-leads",
         "no container takes the lead from one that is silent",
-        edit(ListState, "_choose_leader", "or is_silent", ""),
+        misreads(ListState, "_choose_leader", "body", patience_ms=2**62),
         {"diskless": True, "fault": "kill the leader"},
     ),
     Plant(
@@ -37,7 +37,7 @@ PLANTS_WITHOUT_DISKS = (
     Plant(
         "a-snapshot-of-a-later-row",
         "a snapshot names a row that was applied while it was written",
-        edit(SnapshotWriter, "write_if_due", "copy(standing)", "standing"),
+        swap(snapshots, "copy", lambda standing: standing),
         {"diskless": True, "fault": "power loss of all"},
     ),
 )
