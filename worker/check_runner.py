@@ -38,7 +38,12 @@ _log = logging.getLogger("oncekeeper.worker")
 
 
 class CheckRunner:
-    """``check`` is called as ``Handler.check`` is. An ``ask`` is such a call with its arguments bound."""
+    """``check(task, arguments, wait)`` works as ``Handler.check`` does: it returns whether the task took effect, or
+    None if it cannot tell. ``wait`` runs the coroutine of an async check to its end. An ``ask`` is such a call with
+    its arguments bound.
+
+    The user's check may also answer ``Found(result)``. Then the call itself stores that result, if the task's
+    result is to be kept, and returns True."""
 
     def __init__(self, handler: Handler, check: Check, holding: Holding) -> None:
         self._handler = handler
@@ -55,8 +60,8 @@ class CheckRunner:
         has_waited: bool,
     ) -> bool | None:
         """Stores what the handler had submitted if the check answers True. The check may submit tasks itself; then
-        these are stored instead. If the log knows that the handler has returned, only the check's ``Found``
-        matters.
+        these are stored instead. If the log knows that the handler has returned, the answer is always True, and
+        the check is called only if a result is to be kept.
 
         ``after_error``: the handler has just raised in this process, so a later call may still answer True.
         ``has_waited``: the handler's ``absent_after`` has passed. Until then, a later call may answer True."""
@@ -96,7 +101,8 @@ class CheckRunner:
 
     def find_result(self, task: CurrentTask, ask: Callable[[], bool | None]) -> None:
         """Asks the check for the result of an earlier attempt, because only the check can know it. Tasks that the
-        check submits are dropped, because that attempt has already submitted them."""
+        check submits are dropped, because that attempt has already submitted them. But with ``Holding.NONE``
+        nothing is kept back, so they are stored at once."""
         if not self._handler.keeps_result_of(task):
             return
         attempt = attach(task, Holding.NONE if self._holding is Holding.NONE else Holding.HELD)
@@ -110,7 +116,10 @@ class CheckRunner:
 
 
 def is_committed(task: CurrentTask, owned: OwnedTasks, ask: Callable[[], bool | None]) -> bool:
-    """Asks ``checks.sql`` whether this attempt or an earlier one has committed the effect."""
+    """Asks ``checks.sql`` whether this attempt or an earlier one has committed the effect.
+
+    ``owned.took_effect``: this attempt has seen its own commit succeed. Raises InDoubt if the check then does not
+    confirm the effect."""
     if not owned.took_effect and task.attempt == 1:
         return False
     answer = _answer_or_none(ask, "it is not known whether the effect is committed")

@@ -84,13 +84,19 @@ class CheckedOptions:
         if not isinstance(strict, bool):
             raise ValueError(f"strict={strict!r} must be True or False")
         self.strict = strict
+        """Whether an exception that no option names puts the task in doubt, in place of a retry. That holds for
+        ``on_doubt="hold"``; oncekeeper/raised/error_rule.py has the other cases. A strict handler also refuses an
+        argument that would arrive changed."""
         self.name = name
         self.function = function
         self.kind = kind or "io"
         """Where it runs: one of KINDS, or "isolated" for a process of its own."""
         self.stays = kind == "io"
-        """Whether it stays with the other I/O handlers, even if it turns out to use much processor time."""
+        """Whether ``kind="io"`` was stated. Then it stays with the other I/O handlers, even if it turns out to use
+        much processor time. This has no effect with ``isolate``."""
         self.length = length
+        """With "long", nodes claim a task only when a worker has room to start it. With "short", they measure the
+        tasks, and may claim ahead if these are quick."""
         if inspect.isgeneratorfunction(called(function)) or inspect.isasyncgenfunction(called(function)):
             raise ValueError("a function with yield cannot be a task: calling it runs nothing of it")
         self.is_async = is_async(function)
@@ -106,12 +112,15 @@ class CheckedOptions:
             "retry_delay_max", retry_delay_max, self.retry_delay_ms, 30 * _DAY_MS
         )
         self.expires_ms = 0 if expires is None else _duration_ms("expires", expires, 1, 366 * _DAY_MS)
+        """A task that has not started within this time is cancelled. The time counts from the submit, or for a
+        delayed task from when it was due."""
         self.queue = queue
         self.schedule, self.tz, self.catch_up = _schedule(schedule, tz, catch_up)
         self.overlap = check_overlap(overlap, catch_up)
         if schedule is None and overlap != "allow":
             raise ValueError("overlap goes with a schedule, and there is none")
         self.priority = whole("priority", priority, 0, PRIORITY_MAX)
+        """Tasks with a higher number go first in their queue."""
         self.concurrency = 0 if concurrency is None else whole("concurrency", concurrency, 1, COUNT_MAX)
         self.starts, self.window_ms = (0, 0) if rate is None else parse_rate(rate)
         """The rate: at most so many starts in a window of this length."""
@@ -136,11 +145,14 @@ class CheckedOptions:
                 rule_for_bodies(self.declared_rule, name, function)
         self.keep_result = keep_result
         self.keep_types = keep_types
+        """Whether arguments and results keep types that JSON lacks, such as sets, also where no hint names them."""
         self.strategy: CheckStrategy | None = None
         """The ready-made check that was given as ``on_doubt``, such as ``checks.sql``."""
         if isinstance(on_doubt, str):
             _one_of("on_doubt", on_doubt, POLICIES)
             self.on_doubt = on_doubt
+            """What happens to a task that may or may not have taken effect: "hold" it for a person, "rerun" it,
+            "skip" it (it counts as executed), or ask its "check"."""
         elif isinstance(on_doubt, CheckStrategy):
             self.on_doubt = "check"
             self.strategy = on_doubt
@@ -155,7 +167,8 @@ class CheckedOptions:
             absent_after = ABSENT_AFTER_S
         absent_ms = _duration_ms("absent_after", absent_after, 0, ABSENT_AFTER_MS_MAX)
         self.absent_ms = absent_ms if self.on_doubt == "check" else 0
-        """``absent_after``: a check's "no effect" counts only so long after the attempt has ended."""
+        """``absent_after``: this time must pass after the attempt's end before a check's "no effect" counts. Until
+        then, a request of the attempt may still take effect."""
         self.errors = ErrorRule(
             name,
             on_doubt=self.on_doubt,

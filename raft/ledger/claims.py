@@ -14,7 +14,8 @@ variable ``value`` is an id's state in the ledger; None if the id is new or exec
 
 An answer is a list of *spans*, which ``put`` appends: (count of ids, outcome, fence, detail). The *detail* is the
 attempt for GRANTED and STALE (the command names another attempt), the holder for HELD (claimed by another), and the
-milliseconds to wait for EARLY and LIMITED.
+milliseconds to wait for EARLY and LIMITED. It is 0 for a STALE that is about another submit of the id
+(``_claim_parts``), and for a LIMITED that names no time: other tasks or the rule of ``per`` are in the way.
 
 A session may also claim ids for a remote worker. Then the worker's own registration, its *lease*, holds the claim,
 and any node may settle it in the lease's name (raft/ledger/leases.py).
@@ -81,7 +82,10 @@ _REPORTS = {
 
 
 def claim(state: LedgerState, command: Claim) -> Answered:
-    note_work(state)  # a clock that has stood still must not catch up on the time before this command
+    # With nodes without disks, the ledger's clock stands still while none of them reaches the database. Its next
+    # step adds the missed time, but only that since the last claim or settle. Otherwise the step would cut short a
+    # rate's window or a retry's delay that such a command has just begun.
+    note_work(state)
     ids = command.ids
     total = state.check_ids("ids", ids)
     check_number("attempt", command.attempt, 0, 2**31)
@@ -114,8 +118,9 @@ def claim(state: LedgerState, command: Claim) -> Answered:
             return Answered(tuple(spans))
         check_number("start_within_ms", command.start_within_ms, 0, START_WITHIN_MS_MAX)
     if command.revision == ANY_REVISION and state.version >= FIRSTS_SINCE:
-        # Only a recovery from a backup names ANY_REVISION. Its claims have no fingerprints (see ``_claim_parts``),
-        # so the ledger notes that a task claimed until now may have run without one.
+        # Only a recovery from a backup names ANY_REVISION. Its claims have no fingerprints (see ``_claim_parts``).
+        # ``firsts`` keeps the fingerprints, and notes that a task claimed until now may have run without one.
+        # Otherwise a node that reads such a task again could take it for a later submit of a used id.
         state.firsts.note_unknown(state.index, state.wall_ms)
     if command.scopes and state.version >= 2:
         _claim_limited(state, command, spans)
@@ -169,8 +174,10 @@ def _grant(
     old: Waiting | None,
     spans: list[Span],
 ) -> None:
-    """Grants those of the ids that have a permit or need none, as far as the limits allow. ``part``: the ids and
-    their number. ``old``: their state; None if they are new."""
+    """Grants the ids as far as the limits allow. If they need permits, ``has_permit`` means that a task has one and
+    may use it now: the rate, concurrency and order under ``per`` allow its start.
+
+    ``part``: the ids and their number. ``old``: their state; None if they are new."""
     if not (command.needs_permit and state.version >= VALUES_SINCE):
         _grant_within(state, command, budget, part, old, spans)
         return

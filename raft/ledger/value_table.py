@@ -15,6 +15,9 @@ ledger after its last changes were lost. *The log* is the task log, not Raft's.
 
 A task has *ended* when it is executed, cancelled, or a *dead letter*: it has failed for good, and only a person can
 retry it. The rule's ``if_dead`` says whether the later tasks of its value wait for that person.
+
+Under every rule, a task keeps its permit if its claim is given back unstarted ("released"), or if it is rescheduled
+before its first claim ("held").
 """
 
 from __future__ import annotations
@@ -42,7 +45,7 @@ IN_TURNS_SINCE = 7
 """The tasks of a value *take turns* if its rule is ordered, a debounce or ``unique="unfinished"``. Such a value may
 still have several permits, for example after a recovery, after a running task was cancelled, or when a handler has
 submitted the next task of its own value. From this version of the ledger on, only the task with the first permit
-can be claimed."""
+can be claimed. In earlier versions, that holds only for a debounce."""
 SUBMITS_SINCE = 8
 """From this version on, the ledger has the tables of ``AddedRow``. One of them says when each unique or debounced
 task with a permit was submitted, and from when its time until expiry counts."""
@@ -128,7 +131,11 @@ class _Value(msgspec.Struct, gc=False):
 
 
 class ValuesRow(msgspec.Struct, frozen=True, array_like=True):
-    """``ValueTable`` as it stands in a snapshot, with the same fields."""
+    """The fields of ``ValueTable`` that a snapshot has from version 6 on. See there for each.
+
+    A snapshot also has ``AddedRow``, and ``queues`` in a field of its own (``queues_of_permits`` in
+    raft/ledger/snapshot.py). ``add`` rebuilds ``_values``, ``unclaimed`` and ``leads`` from the permits. ``freed``
+    is empty between two Raft entries."""
 
     permits: tuple[Permit, ...] = ()
     starts: tuple[StartGroup, ...] = ()
@@ -163,7 +170,8 @@ class ValueTable:
         self.queues: dict[TaskId, str] = {}
         """With ``unique="waiting"``, new tasks are merged into the open one (``is_open``). But if its queue
         is paused and theirs is not, they must run themselves. So raft/ledger/values.py notes here the queue of each
-        open task. Without an entry, the queues count as equal. From version 7 on."""
+        open task. Without an entry, the queues count as equal. From version 7 on. It is in neither row:
+        raft/ledger/snapshot.py saves and restores it."""
         self.submits = dict(added.submits)
         """When each task with a permit was submitted and from when its expiry counts, if its rule merges. From
         version 8 on."""
@@ -176,9 +184,9 @@ class ValueTable:
         self.strays_until_ms = dict(added.strays_until_ms)
         """All tasks of an ordered or debounced value belong into one partition. But a client that does not know the
         rule may put its task (a *stray*) into any. Nodes must then search all partitions for earlier tasks, which
-        is slow. This says until when (ledger time), by ``ValueRule.ordered``, or else by the handler's name. A node
-        that knows of a stray keeps moving that time on. No entry: no search was reported yet, so nodes must search
-        (node/coordinator/waiting/strays.py)."""
+        is slow. This says until when (ledger time), by the name of the order (``ValueRule.ordered``), which several
+        handlers may share, or for a debounce by the handler's name. A node that knows of a stray keeps moving that
+        time on. No entry: no search was reported yet, so nodes must search (node/coordinator/waiting/strays.py)."""
         self.merges_given = row.merges_given
         """The highest ``Permit.merge`` so far."""
         self.spared = Counter(dict(row.spared))
@@ -260,7 +268,7 @@ class ValueTable:
         held = 0 if value is None else len(value.permits)
         waiting = 0 if value is None else held - value.running
         free = UNCLAIMED_MAX - waiting
-        # This runs for each task on each replica, so it avoids the calls of ``min`` and ``max``.
+        # This runs for each task on each replica, so it avoids ``min`` and ``max`` unless the rule has a rate.
         if rule.at_once and (left := rule.at_once - held + ending) < free:
             free = left
         if rule.starts:
@@ -332,8 +340,9 @@ class ValueTable:
     # --- changes ----------------------------------------------------------------------------------------------
 
     def add(self, permits: Iterable[Permit], queue: str = "") -> None:
-        """Adds the permits one by one. So a generator of permits sees the table with those that it has yielded
-        before. ``queue``: that of their tasks, if it is known."""
+        """Adds the permits one by one. So a generator of permits may call ``free``, which counts those that it has
+        yielded before. Only ``unclaimed`` and ``unclaimed_queues`` are updated at the end, for all permits at once.
+        ``queue``: that of their tasks, if it is known."""
         by_id = self.permits
         values = self._values
         unclaimed = []

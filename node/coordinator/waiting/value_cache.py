@@ -1,4 +1,4 @@
-"""Decides which lines stay in memory, and what each does next (pure).
+"""Decides which lines stay in memory, and what each does next. It changes the lines, but does no I/O.
 
 A *line* has the waiting tasks of one value of ``per``, such as one customer (value_line.py). It may *ask* the
 *ledger* (the cluster's replicated record of tasks) for a *permit* to run its first task, *load* more tasks from the
@@ -8,13 +8,14 @@ it.
 Every task is read, however many wait before it, so a flood of one value hides no other value. What does not fit
 into memory goes to the store: the later tasks of a long line, lines that are *blocked* for long (their value has no
 free permit, or has an earlier task in another partition), and further lines of a handler that has many already.
-None of this can change the order in which a value's tasks start.
+None of this can change the order in which a value's tasks start. No line is cut or evicted until the ledger's
+version shows that all nodes can load lines from the store (``may_store``).
 
 A *sweep* finds the lines that are only in the store. It goes through the range of hashes under which one handler's
 lines are stored. A line's *overflow* has whole batches that hold only its value, and are not listed task by task
-yet. Tasks with large arguments are *heavy*, and ``piece.weight`` is 0 for all others. A *group* is the lines that
-wait in a row to ask: (partition, handler, queue, whether their next task needs a permit of its own, and is not just
-merged into another).
+yet. A task's *piece* is the part of its batch that has the task and its neighbours. Tasks with large arguments are
+*heavy*, and ``piece.weight`` is 0 for all others. A *group* is the lines that wait in a row to ask: (partition,
+handler, queue, whether their next task needs a permit of its own, and is not just merged into another).
 """
 
 from __future__ import annotations
@@ -44,7 +45,8 @@ from oncekeeper.node.coordinator.waiting.value_line import (
 from oncekeeper.node.coordinator.waiting.value_lines import LineGroup, OwnedLines, ValueLines
 
 ALL_GROUPS_FACTOR = 4
-"""Beyond so many times ``tasks_max`` tasks in memory, each group has room for only one line."""
+"""Beyond so many times ``tasks_max`` tasks in memory, each group has room for only one line, in place of
+``ready_max``. Lines that a sweep has brought still get their extra room (``_is_crowded``)."""
 READY_IDLE = 120
 """A line that only waits for its group's turn to ask stays in memory this many times as long as a blocked one
 (``idle_ms``)."""
@@ -224,7 +226,9 @@ class ValueCache:
         not ask during a pause. So it is evicted, and the load that brings it back finds its next task."""
         lines = self._lines
         paused = self._ledger.paused_queues()
-        # Almost every order has only one queue. Then no line could go on, and none is checked.
+        # Ordered handlers may share an *order*: their tasks of one value then stand in one line, even if their
+        # queues differ. A line can go on only if its order also has a running queue. So only the paused queues of
+        # such orders are checked. Almost every order has only one queue.
         mixed = (queues for queues in lines.queues_of_orders.values() if not queues <= paused)
         checked = {queue for queues in mixed for queue in queues & paused}
         for (_, _, queue, _), waiting in lines.ready.items():
