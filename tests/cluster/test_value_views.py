@@ -218,3 +218,24 @@ def test_a_task_that_is_first_for_very_long_is_named_only_if_others_wait_behind_
     alone.result(60)
     (shop.folder / "wait-first").touch()
     shop.ends_with("wait-alone", "wait-first", "next")
+
+
+@pytest.mark.nightly
+def test_a_task_names_the_paused_one_before_it_and_goes_on_when_that_is_cancelled(shop: Shop) -> None:
+    """A deploy has moved the handler to another queue, and a program with the old code still submits."""
+    book = shop.tasks.book
+    old_code = APP.replace("ordered=True", 'ordered=True, queue="index"')
+    shop.ask("queue", "pause", "index")
+    try:
+        with imported_app(shop.folder, "oldshop", old_code) as old:
+            paused = old.book.options(key="paused").submit("two queues", "paused")
+            behind = book.submit("two queues", "behind")
+            old.book.submit("two queues", "last")
+            assert book.submit("one queue", "free").result(60) == "free"
+            assert behind.why()["summary"][1].startswith(
+                f'It waits behind task {paused.id} for account="two queues", whose queue index is paused.'
+            )
+            assert (paused.cancel(), behind.result(60)) == ("cancelled", "behind")
+    finally:
+        shop.ask("queue", "resume", "index")
+    shop.ends_with("free", "behind", "last")
