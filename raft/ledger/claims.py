@@ -174,15 +174,15 @@ def _grant(
     old: Waiting | None,
     spans: list[Span],
 ) -> None:
-    """Grants the ids as far as the limits allow. If they need permits, ``has_permit`` means that a task has one and
-    may use it now: the rate, concurrency and order under ``per`` allow its start.
+    """Grants the ids as far as the limits allow. If they need permits, a task must have one, and the rate,
+    concurrency and order under ``per`` must allow its start.
 
     ``part``: the ids and their number. ``old``: their state; None if they are new."""
     if not (command.needs_permit and state.version >= VALUES_SINCE):
         _grant_within(state, command, budget, part, old, spans)
         return
-    for ids, count, has_permit in cut(part[0], state.values.may_claim(part[0], state.version)):
-        if has_permit:
+    for ids, count, may_start in cut(part[0], state.values.may_claim(part[0], state.version)):
+        if may_start:
             _grant_within(state, command, budget, (ids, count), old, spans)
         else:
             put(spans, count, Outcome.LIMITED)

@@ -188,7 +188,7 @@ def test_a_planted_bug_is_seen(
 
 
 PLANTED_IN_VALUES = [
-    ("a claim needs no place", ledger_claims, "if has_permit:", "if True:"),
+    ("a claim needs no place", ledger_claims, "if may_start:", "if True:"),
     ("a start that never was counts", ledger_claims, "if state.values.permits:", "if False:"),
     ("a retried task is merged", ledger_values, " and _is_untouched(state, task_id)", ""),
     ("debounce keeps the first task", ledger_values, "new.offset > old.offset", "False"),
