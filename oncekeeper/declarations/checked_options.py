@@ -159,7 +159,8 @@ class CheckedOptions:
         else:
             raise ValueError(
                 f"on_doubt={on_doubt!r} must be one of {', '.join(POLICIES)}, or a check strategy "
-                "with the methods recording and took_effect"
+                'such as checks.sql(engine). For a function of your own, write on_doubt="check", and decorate it '
+                "with the task's .check"
             )
         if absent_after is None:
             absent_after = getattr(self.strategy, "absent_after", None)

@@ -102,7 +102,10 @@ async def find_result(node: NodeApi, task_id: TaskId) -> FoundResult:
     missing = f" (no answer from {', '.join(sorted(silent))})" if silent else ""
     note = f"it is executed, and no result is recorded: it was settled by evidence, or its history is lost{missing}"
     if _settled_by_evidence(known.events):
-        note += ". If the handler has keep_result=True, its check can return Found(result) to supply it"
+        note += (
+            ". With keep_result=True, a check can supply it: return Found(result), or give result= to "
+            "checks.sql or checks.django"
+        )
     return FoundResult(False, note=note, unreachable=tuple(sorted(silent)))
 
 
