@@ -24,12 +24,12 @@ from collections.abc import Callable, Collection, Mapping
 from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
-from urllib.parse import quote
 
 import msgspec
 
 from oncekeeper.check_strategy import CheckStrategy, Found
 from oncekeeper.context import CurrentTask
+from oncekeeper.declarations.check_templates import filled_path, filled_url, verify_template
 from oncekeeper.dedup.ids import TaskId
 from oncekeeper.errors import InvalidHandler
 from oncekeeper.host.libraries import require
@@ -42,6 +42,7 @@ if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncEngine
 
     from oncekeeper.django.marks import DjangoMarks
+    from oncekeeper.handlers import Handler
     from oncekeeper.sql.marks import SqlMarks
 
 __all__ = ["CheckStrategy", "Found", "django", "file", "http", "sql"]
@@ -121,10 +122,13 @@ class FileCheck:
     def recording(self, task: CurrentTask) -> AbstractContextManager[object]:
         return nullcontext()
 
+    def verify(self, handler: Handler) -> None:
+        verify_template(self._path, handler)
+
     def path(self, task: CurrentTask, arguments: Mapping[str, Any]) -> Path:
         if callable(self._path):
             return Path(self._path(**arguments))
-        return Path(self._path.format(**arguments, task_id=task.id_text))
+        return Path(filled_path(self._path, arguments, task.id_text))
 
     def took_effect(self, task: CurrentTask, arguments: Mapping[str, Any]) -> bool | None:
         path = self.path(task, arguments)
@@ -173,11 +177,13 @@ class HttpCheck:
     def recording(self, task: CurrentTask) -> AbstractContextManager[object]:
         return nullcontext()
 
+    def verify(self, handler: Handler) -> None:
+        verify_template(self._url, handler)
+
     def url(self, task: CurrentTask, arguments: Mapping[str, Any]) -> str:
         if callable(self._url):
             return self._url(**arguments)
-        quoted = {name: quote(str(value), safe="") for name, value in arguments.items()}
-        return self._url.format(**quoted, task_id=task.id_text)
+        return filled_url(self._url, arguments, task.id_text)
 
     def took_effect(self, task: CurrentTask, arguments: Mapping[str, Any]) -> bool | None:
         asked = time.monotonic()

@@ -28,8 +28,8 @@ PLUMBING = {
     "Endpoint": "kind recording took_effect verify",
     "JavaClass": "check kind load recording run took_effect verify",
     "NativeLibrary": "check kind load recording run took_effect verify",
-    "FileCheck": "path recording took_effect",
-    "HttpCheck": "recording took_effect url",
+    "FileCheck": "path recording took_effect verify",
+    "HttpCheck": "recording took_effect url verify",
 }
 """Members that other parts of Oncekeeper call. The page only names them."""
 NOT_CONSTRUCTED = {"Task", "Handle", "Handles"}
