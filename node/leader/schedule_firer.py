@@ -61,6 +61,7 @@ from oncekeeper.raft.ledger.commands import (
 from oncekeeper.raft.ledger.leaps import LEAPS_SINCE
 from oncekeeper.raft.ledger.ledger import Ledger
 from oncekeeper.raft.ledger.records import Firing, Schedule
+from oncekeeper.raft.ledger.schedules import AFTER_SINCE
 from oncekeeper.schedules import Timing, parse
 from oncekeeper.worker.messages import HandlerInfo
 
@@ -224,14 +225,20 @@ class ScheduleFirer:
     def _has_work(self) -> bool:
         return bool(self._ledger.schedules or self._ledger.firings)
 
+    async def _catch_up(self) -> bool:
+        """Waits until our replica of the ledger has caught up. False: it has not, and this node no longer leads."""
+        while not await self._barrier():
+            if not self._is_leader():
+                return False
+            await asyncio.sleep(AGAIN_MS / 1000)
+        return True
+
     async def _lead(self) -> None:
         try:
             # A ledger that is behind would show firings that were launched long ago. They would be launched once
             # more, and their ids might be forgotten by then.
-            while not await self._barrier():
-                if not self._is_leader():
-                    return
-                await asyncio.sleep(AGAIN_MS / 1000)
+            if not await self._catch_up():
+                return
             while self._is_leader() and self._has_work:
                 self._woken.clear()
                 wait_ms = await self.turn()
@@ -263,6 +270,7 @@ class ScheduleFirer:
             self,
             wall_ms=lambda: until_ms,
             is_leader=lambda: True,
+            barrier=lambda: asyncio.sleep(0, True),  # no leader fires during a recovery
             append=append,
             notes={},
             follows_clock=False,
@@ -271,7 +279,7 @@ class ScheduleFirer:
         await past._fire_due()
 
     async def _fire_due(self) -> int:
-        while commands := await self._due():
+        while commands := await self._surely_due():
             self._reached("before_fire")
             answers = await self._propose(tuple(commands))
             self._reached("after_fire")
@@ -372,6 +380,14 @@ class ScheduleFirer:
             self._notes[_BEHIND] = (
                 f"this node's clock is far behind schedule {min(names)}{others}, so nothing of that fires. {cure}"
             )
+
+    async def _surely_due(self) -> list[Fire]:
+        """A leader that was suspended may not know what its successor has fired, and take a time for missed that is
+        not. The ledger refuses such a command, but only from AFTER_SINCE on. Until then, look a second time."""
+        commands = await self._due()
+        if self._ledger.version >= AFTER_SINCE or not any(each.missed for each in commands):
+            return commands
+        return await self._due() if await self._catch_up() else []
 
     async def _due(self) -> list[Fire]:
         """Returns the commands for the schedules that are due now, and updates ``_next``."""

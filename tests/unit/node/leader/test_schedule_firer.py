@@ -341,3 +341,27 @@ def test_a_node_works_while_it_leads_and_there_are_schedules() -> None:
 
     asyncio.run(life())
     assert world.fired("tick", SECOND) == times(1, 2)
+
+
+@pytest.mark.parametrize("version", [6, 7])
+def test_a_leader_that_has_slept_leaves_out_no_time_that_its_successor_would_fire(version: int) -> None:
+    world = World(version)
+    before_the_sleep = World(version)
+    for each in (world, before_the_sleep):
+        each.put("tick", "every 1s", "none")
+    successor = Leader(world)
+    for _ in range(60):
+        world.now_ms += SECOND
+        turn(successor)
+    sleeper = Leader(world)
+
+    async def catch_up() -> bool:
+        sleeper.driver._ledger = world.ledger
+        return True
+
+    sleeper.driver._ledger = before_the_sleep.ledger
+    sleeper.driver._barrier = catch_up
+    world.now_ms += SECOND
+    turn(sleeper)
+    turn(successor)
+    assert (world.fired("tick", SECOND), world.ledger.schedules["tick"].missed) == (times(1, 61), 0)
