@@ -1,5 +1,6 @@
 """The application of the fixed scenes, with the settings of a drawn case and some more deeds."""
 
+import gc
 import json
 import os
 import time
@@ -8,6 +9,7 @@ from hashlib import sha256
 from pathlib import Path
 
 from celery import signals
+from celery.worker.control import control_command
 
 from tests.celery_differential.application import DEEDS, app, hold
 
@@ -27,6 +29,13 @@ DEEDS |= {
     "send back": send_back,
     "send and hold": lambda task, flag: send_back(task) and hold(task, flag),
 }
+
+
+@control_command()
+def collect_garbage(_):
+    while gc.collect():  # one collection leaves a part of the result backends to the next
+        pass
+    return {"ok": "collected"}
 
 
 def _end_of(task_id, retries):

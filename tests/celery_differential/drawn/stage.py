@@ -112,6 +112,11 @@ class Stage:
         return reply[self.hostname(worker)]
 
     def look_at_connections(self) -> None:
+        """Celery gives each greenlet a result backend of its own, whose connections stay open until the garbage
+        collector happens to run. With any broker that leaves dozens, which would hide those that a worker keeps."""
+        if self.case["pool"] in ("gevent", "eventlet"):
+            for worker in self.workers:
+                self.ask(worker, "broadcast", "collect_garbage")
         self.see("connections", [_connections_of(each.pid) for each in self.workers.values()])
         if url := self._given["database"]:
             self._await_few_in_database(url)
