@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import ssl
 from collections.abc import AsyncIterator, Callable
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -17,17 +18,16 @@ from oncekeeper.node.cluster.files import CertFiles
 from oncekeeper.raft.messages import FRAME_BYTES_MAX, AppendEntries, Hello, Message, StaleTerm, encode
 from oncekeeper.raft.transport.connection import ROLE
 from oncekeeper.raft.transport.tls import client_context, server_context
-from oncekeeper.raft.transport.transport import LinkTimings, Transport
+from oncekeeper.raft.transport.transport import Transport
 from tests.support import links
-from tests.support.links import CLUSTER, running, two
+from tests.support.links import CLUSTER, NO_TIMERS, running, two
 from tests.support.tls_certs import authority, contexts, issue_at, long_ago, to_come
 
-QUICK = LinkTimings(connect_ms=300, handshake_ms=1000, ping_ms=200, idle_ms=1000, retry_ms_max=50)
 pytestmark = pytest.mark.usefixtures("run")
 
 
 def make(name: str, ports: dict[str, int], tls: dict[str, ssl.SSLContext], **more: Any) -> Transport:
-    return links.make(name, ports, timings=QUICK, **tls, **more)[0]
+    return links.make(name, ports, **tls, **more)[0]
 
 
 def ups(*transports: Transport) -> int:
@@ -193,7 +193,7 @@ async def test_a_client_without_certificate_or_of_an_old_tls_is_refused(files: C
 @pytest.mark.parametrize("cut_at", [0, 1, 5, 100, 600])
 async def test_a_handshake_that_stops_midway_ends_in_time_and_is_counted(cut_at: int, files: CertFiles):
     ports = two()
-    one = make("n1", ports, contexts(files, "n1"))
+    one = make("n1", ports, contexts(files, "n1"), timings=replace(NO_TIMERS, handshake_ms=1000, ping_ms=200))
     incoming = ssl.MemoryBIO()
     outgoing = ssl.MemoryBIO()
     shaking = contexts(files, "n2")["client_ssl"].wrap_bio(incoming, outgoing)

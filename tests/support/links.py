@@ -13,7 +13,12 @@ from oncekeeper.raft.transport.transport import LinkTimings, Transport
 
 CLUSTER = "c" * 32
 SECRET = b"s" * 32
-QUICK = LinkTimings(connect_ms=200, handshake_ms=300, ping_ms=100, idle_ms=500, retry_ms_max=50)
+NEVER_MS = 3_600_000
+NO_TIMERS = LinkTimings(
+    connect_ms=NEVER_MS, handshake_ms=NEVER_MS, ping_ms=NEVER_MS, idle_ms=3 * NEVER_MS, retry_ms_max=50
+)
+"""A test sets only the timer that it is about. Any other would close links whenever the process stalls, and would
+hide that a bad peer was not refused."""
 
 
 class Ear:
@@ -46,7 +51,7 @@ def make(name: str, ports: dict[str, int], **changes: Any) -> tuple[Transport, E
         "secret": SECRET,
         "listen": ("127.0.0.1", ports[name]),
         "receiver": ear,
-        "timings": QUICK,
+        "timings": NO_TIMERS,
     }
     transport = Transport(**(settings | changes))
     transport.follow(

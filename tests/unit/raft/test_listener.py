@@ -113,11 +113,13 @@ async def test_a_stranger_who_proves_nothing_is_closed_in_time(say: bytes):
 
 
 async def test_who_has_proved_himself_may_be_silent_for_as_long_as_he_likes():
-    port = Port(unheard_ms=50, heard_ms=50)
+    port = Port(**PATIENT)
     number = await port.listener.start("127.0.0.1", 0)
     async with strangers(number, 1, b"friend") as (friend,):
         assert await friend.read(7) == b"welcome"
+        port.listener._limits = StrangerLimits(unheard_ms=50, heard_ms=50)
         async with strangers(number, 1) as (stranger,):
             assert await stranger.read() == b""
         assert not friend.at_eof()
+        assert port.refused == {TOO_SLOW: 1}
     port.listener.close()

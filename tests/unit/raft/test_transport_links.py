@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import socket
 import struct
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -24,8 +25,7 @@ from oncekeeper.raft.messages import (
     encode,
 )
 from oncekeeper.raft.transport.connection import ROLE
-from oncekeeper.raft.transport.transport import LinkTimings
-from tests.support.links import CLUSTER, linked, make, running, two
+from tests.support.links import CLUSTER, NO_TIMERS, linked, make, running, two
 from tests.support.raft_bomb import BOMB, went_off
 
 pytestmark = pytest.mark.usefixtures("run")
@@ -170,7 +170,7 @@ async def test_a_strangers_bytes_close_the_connection_run_nothing_and_get_no_ans
 
 
 async def test_a_stranger_who_says_nothing_is_closed_after_the_handshake_time():
-    one, _ = make("n1", two())
+    one, _ = make("n1", two(), timings=replace(NO_TIMERS, handshake_ms=300, ping_ms=100))
     async with running(one):
         reader, writer = await asyncio.open_connection("127.0.0.1", one.listen[1])
         with contextlib.suppress(ConnectionResetError):  # as above
@@ -191,7 +191,7 @@ async def test_a_recorded_handshake_proves_nothing_a_second_time():
             writer.write(encode(hello))
             frames = FrameReader(2000)
             while (part := frames.next()) is None:
-                frames.feed(await reader.read(100))
+                frames.feed(await reader.readexactly(1))
             answer = decode_handshake(part)
             assert isinstance(answer, Challenge)
             mine = proof or forger.proof(b"dial", hello, answer.node_id, answer.nonce)
@@ -221,18 +221,19 @@ async def test_a_peers_malformed_frame_closes_its_link():
 
 
 async def test_a_silent_link_is_closed_and_a_quiet_one_is_kept():
-    async with linked() as (one, ear, other, _):
+    async with linked(timings=replace(NO_TIMERS, ping_ms=100)) as (one, ear, other, _):
         heard_at = one.peers["n2"].connection.heard_at  # type: ignore[union-attr]
         await eventually_async("the peer is heard", lambda: one.peers["n2"].connection.heard_at > heard_at)  # type: ignore[union-attr]
         assert ear.events == [("up", "n2")]
         # The other goes mute, as behind a black hole.
         assert other._pinger is not None
         other._pinger.cancel()
+        one.timings = replace(one.timings, idle_ms=500)
         await eventually_async("the link is down", lambda: ("down", "n2") in ear.events)
 
 
 async def test_the_send_window_holds_back_and_its_reopening_is_told():
-    async with linked(timings=LinkTimings(window_bytes=100_000)) as (one, ear, other, ear_other):
+    async with linked(timings=replace(NO_TIMERS, window_bytes=100_000)) as (one, ear, other, ear_other):
         reading = other.peers["n1"].connection._transport  # type: ignore[union-attr]
         assert reading is not None
         reading.pause_reading()
@@ -260,7 +261,7 @@ async def test_a_dial_whose_first_packet_is_dropped_is_given_up_and_tried_again(
             fillers.append(filler)
         await asyncio.sleep(0)
         ports = {"n1": port, "n2": free_ports(1)[0]}
-        other, _ = make("n2", ports)
+        other, _ = make("n2", ports, timings=replace(NO_TIMERS, connect_ms=200))
         dials = 0
         dial = other._dial
 
