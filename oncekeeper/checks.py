@@ -123,7 +123,8 @@ class FileCheck:
         return nullcontext()
 
     def verify(self, handler: Handler) -> None:
-        verify_template(self._path, handler)
+        if type(self) is FileCheck:  # a subclass may have no template, or fill it with other values
+            verify_template(self._path, handler)
 
     def path(self, task: CurrentTask, arguments: Mapping[str, Any]) -> Path:
         if callable(self._path):
@@ -178,7 +179,8 @@ class HttpCheck:
         return nullcontext()
 
     def verify(self, handler: Handler) -> None:
-        verify_template(self._url, handler)
+        if type(self) is HttpCheck:  # as in FileCheck
+            verify_template(self._url, handler)
 
     def url(self, task: CurrentTask, arguments: Mapping[str, Any]) -> str:
         if callable(self._url):

@@ -7,7 +7,7 @@ runs a second time.
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from string import Formatter
 from typing import TYPE_CHECKING, Any
@@ -24,6 +24,13 @@ _AMBIGUOUS = "{task_id} could mean the task's id or the handler's argument: give
 
 
 class _UrlFormatter(Formatter):
+    def get_field(self, field_name: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
+        """An argument without items counts as its text: ``{uuid[0]}`` is its first character."""
+        name, bracket, _ = field_name.partition("[")
+        if bracket and name in kwargs and not hasattr(type(kwargs[name]), "__getitem__"):
+            kwargs = {name: str(kwargs[name])}
+        return super().get_field(field_name, args, kwargs)
+
     def format_field(self, value: Any, format_spec: str) -> str:
         return quote(_formatted(value, format_spec), safe="")
 

@@ -29,6 +29,8 @@ both_checks = pytest.mark.parametrize("check", [checks.file, checks.http])
         ("{x:%Y/%m}", DAY, "2026%2F03"),
         ("{x:.10}", DAY, "2026-03-04"),
         ("{x:.4}", UUID(int=0), "0000"),
+        ("{x[0]}{x[8]}", UUID(int=0), "0-"),
+        ("{x[1]}", 42, "2"),
     ],
 )
 def test_a_field_of_a_url_is_quoted_after_it_was_formatted(field, value, text):
@@ -64,6 +66,20 @@ def test_only_strict_refuses_a_template_that_cannot_be_filled(check, template, e
     verify(check(template), ship, strict=False)
     with pytest.raises(InvalidHandler, match=re.escape(error)):
         verify(check(template), ship)
+
+
+@both_checks
+@pytest.mark.parametrize("strict", [False, True])
+def test_a_subclass_may_have_no_template_or_fields_of_its_own(check, strict):
+    class Own(check):
+        def __init__(self, template=None):
+            if template:
+                super().__init__(template)
+
+    for own in Own(), Own("{region}/{order}"):
+        task = App("shop", strict=strict).task(name="ship", on_doubt=own)(lambda order: None)
+        task.handler.verify()
+        assert task.handler.strategy is own
 
 
 @both_checks
