@@ -3,9 +3,11 @@
 import inspect
 from importlib import import_module
 
+import msgspec
 import pytest
 
 from oncekeeper.chaos.simulation.mutants.bare_code import NoSuchCode, with_bug
+from oncekeeper.chaos.simulation.mutants.plant import misreads, wrap
 from oncekeeper.chaos.simulation.mutants.planted import BY_NAME
 from tests.property import test_ledger_model
 
@@ -45,6 +47,19 @@ def test_the_bugs_of_other_tests_fit(module):
 def test_the_bugs_in_the_ledger_fit():
     for _, module, right, wrong in (*test_ledger_model.PLANTED, *test_ledger_model.PLANTED_IN_VALUES):
         with_bug(inspect.getsource(module), right, wrong, module.__name__)
+
+
+def test_a_bug_does_not_fit_other_parameters_or_fields():
+    class Order(msgspec.Struct):
+        is_due: bool
+
+    class Shop:
+        def pay(self, order: Order): ...
+
+    with pytest.raises(TypeError, match="too many"):
+        wrap(Shop, "pay", lambda real, shop: None)()
+    with pytest.raises(NoSuchCode, match="order of pay has no field is_paid"):
+        misreads(Shop, "pay", "order", is_paid=True)()
 
 
 WRAPPED = '''\

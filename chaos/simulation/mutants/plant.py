@@ -17,7 +17,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from oncekeeper.chaos.simulation.mutants.bare_code import with_bug
+from oncekeeper.chaos.simulation.mutants.bare_code import NoSuchCode, with_bug
 from oncekeeper.raft.ledger import ledger
 
 PutIn = Callable[[], AbstractContextManager[None]]
@@ -73,6 +73,7 @@ def wrap(owner: Any, name: str, bug: Callable[..., Any]) -> PutIn:
 
     def put_in() -> AbstractContextManager[None]:
         real = getattr(owner, name)
+        inspect.signature(bug).bind(real, *inspect.signature(real).parameters)  # raises if they do not fit
         return replaced(owner, name, lambda *given, **named: bug(real, *given, **named))
 
     return put_in
@@ -82,7 +83,10 @@ def misreads(owner: Any, name: str, parameter: str, **fields: Any) -> PutIn:
     """Plants a function that sees these values in the fields of one argument, which is a msgspec.Struct."""
 
     def put_in() -> AbstractContextManager[None]:
-        at = list(inspect.signature(getattr(owner, name)).parameters).index(parameter)
+        parameters = inspect.signature(getattr(owner, name), eval_str=True).parameters
+        at = list(parameters).index(parameter)
+        if unknown := fields.keys() - parameters[parameter].annotation.__struct_fields__:
+            raise NoSuchCode(f"{parameter} of {name} has no field {', '.join(sorted(unknown))}")
 
         def bug(real: Callable[..., Any], *given: Any) -> Any:
             return real(*given[:at], replace(given[at], **fields), *given[at + 1 :])
