@@ -318,7 +318,6 @@ async def test_readers_do_not_wait_for_a_server_that_hangs(
 ) -> None:
     record(task, range(1, 2))
     ship(task)
-    monkeypatch.setattr(postgres, "ANSWER_S", 0.5)
     monkeypatch.setattr(postgres, "AWAY_S", 0.5)
     database = HistoryDatabase(task.url, CLUSTER)
 
@@ -333,9 +332,11 @@ async def test_readers_do_not_wait_for_a_server_that_hangs(
     for pid in suspended:
         os.kill(pid, signal.SIGSTOP)
     try:
-        for _ in range(20):
-            with pytest.raises(HistoryAway, match="no answer"):
-                await ask()
+        with monkeypatch.context() as impatient:
+            impatient.setattr(postgres, "ANSWER_S", 0.5)
+            for _ in range(20):
+                with pytest.raises(HistoryAway, match="no answer"):
+                    await ask()
         assert threading.active_count() - threads_before < 9
     finally:
         for pid in suspended:

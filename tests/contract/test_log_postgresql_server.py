@@ -292,13 +292,17 @@ def test_a_server_that_does_not_answer_is_given_up_and_only_a_sent_commit_is_unk
 def test_a_program_that_is_suspended_in_a_transaction_blocks_the_others_only_for_a_while(
     url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(connection, "IDLE_S", 0.5)
     suspended = opened(url)
     other = opened(url)
+    suspended.open()
+    other.open()
+    usual_s = connection.IDLE_S
 
     def append_meanwhile() -> None:
+        monkeypatch.setattr(connection, "IDLE_S", 0.5)
         with suspended._write(alone=False) as database:
             suspended._standing(database, [0])
+            monkeypatch.setattr(connection, "IDLE_S", usual_s)
             other.append([run(1, 1)])
             suspended.put_into(database, [(0, run(2, 1))])
 

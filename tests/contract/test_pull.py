@@ -255,10 +255,11 @@ async def test_a_withheld_task_goes_to_no_program_and_a_pulled_one_goes_on(
         waiting = await asking(node, call, "the first")
         pulled = it.submit(SEND, [body(to="a")])
         assert [task["task"] for task in await waiting] == ["1"]
-        waiting = await asking(node, call, "the second", wait_ms=100)
+        waiting = await asking(node, call, "the second")
         withheld = it.submit(SEND, [body(to="b")], start=2)
         it.pools.withhold([1, 2])
-        assert await waiting == []
+        it.submit(SEND, [body(to="c")], start=3)
+        assert [task["task"] for task in await waiting] == ["3"]
         await call.post("/v1/pull/answers", {"answers": [{"task": "1", "fence": 5, "ended": "done"}]})
         ends = [*await it.ends(pulled, 1), *await it.ends(withheld, 1)]
         assert [(each.ended, each.error) for each in ends] == [

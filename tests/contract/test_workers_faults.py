@@ -97,7 +97,7 @@ async def test_what_a_handler_spawned_dies_with_its_worker(tmp_path: Path) -> No
 async def test_withheld_tasks_do_not_start_and_a_running_one_goes_on(tmp_path: Path) -> None:
     async with bench(tmp_path / "work") as it:
         effects = tmp_path / "effects"
-        bodies = [body(path=str(effects), n=n, pause_s=0.3) for n in range(2)]
+        bodies = [body(path=str(effects), n=n, until=str(tmp_path / "go")) for n in range(2)]
         number = it.submit("bad.effect", bodies)
         slots = it.pools._supervisor.all
         await eventually_async(
@@ -105,6 +105,7 @@ async def test_withheld_tasks_do_not_start_and_a_running_one_goes_on(tmp_path: P
             lambda: any(each.record.states[0] for slot in slots for each in slot.handed.values()),
         )
         it.pools.withhold([1, 2])
+        (tmp_path / "go").touch()
         assert [end.ended for end in await it.ends(number, 2)] == [Ended.DONE, NOT_STARTED]
         assert len(lines(effects)) == 1
 

@@ -22,7 +22,9 @@ def thank(url: str) -> None:
 def charge(urls: list[str], thanks: str = "") -> str:
     if thanks:
         thank.submit(thanks)
-    late_bank.charge(urls.pop())  # the check must not get the changed list
+    url = urls.pop()  # the check must not get the changed list
+    gets_no_answer = url.rpartition("/")[2].startswith(("late", "slow", "lost"))
+    late_bank.charge(url, late_bank.TIMEOUT_S if gets_no_answer else 60)
     return "charged"
 
 

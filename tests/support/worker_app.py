@@ -25,7 +25,7 @@ from oncekeeper.raised.error_rule import no_effect
 from oncekeeper.worker.frames import ReportFrame, encode
 from oncekeeper.worker.messages import Ended, Part, Report
 from tests.support.hostile_deeds import ASYNC_DEEDS
-from tests.support.recorder import lines, record
+from tests.support.recorder import lines, record, wait_for_file
 
 app = App("bad", absent_after=0)
 if "ONCE_TEST_UVLOOP" in os.environ:
@@ -100,8 +100,10 @@ def leave_io(how: str) -> None:
 
 
 @app.task(kind="cpu")
-def effect(path: str, n: int, die_at: int = -1, pause_s: float = 0.0) -> None:
+def effect(path: str, n: int, die_at: int = -1, pause_s: float = 0.0, until: str = "") -> None:
     record(path, str(n))
+    if until:
+        wait_for_file(until)
     if n == die_at:
         os.kill(os.getpid(), signal.SIGKILL)
     time.sleep(pause_s)

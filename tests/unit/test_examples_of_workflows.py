@@ -77,6 +77,7 @@ def page(tmp_path, monkeypatch):
     return page
 
 
+@pytest.mark.usefixtures("no_inline_step_is_slow")
 def test_the_quick_step(page, oncekeeper_cluster):
     page.catalog = SimpleNamespace(price=len)
     page.define(QUICK, "@app.workflow\ndef quote() -> int:\n    return price_of('tea')")

@@ -228,7 +228,6 @@ def test_the_bank_finds_a_worker_that_retries_without_asking_the_check(
     app = App("shop")
     charge = app.task(late_app.charge_async, on_doubt="check")
     charge.check(late_app.is_charged)
-    monkeypatch.setattr(late_app.late_bank.charge, "__defaults__", (60,))
     with late_bank() as bank:
         oncekeeper_cluster.submit(charge, [bank.url("reset")]).result()
     assert bank.charges("reset") == charges

@@ -325,12 +325,14 @@ def mixed(app, calls):
     return both
 
 
+@pytest.mark.usefixtures("no_inline_step_is_slow")
 def test_an_inline_step_after_a_reported_one_gets_no_task(app, calls, submitted):
     both = mixed(app, calls)
     call_inline(app)
     assert (both.submit().result(), calls, "shop.look" in submitted) == ([2, 4], [1, -2, 2, -4], False)
 
 
+@pytest.mark.usefixtures("no_inline_step_is_slow")
 def test_an_inline_step_does_not_begin_if_a_cancel_comes_before_its_turn(app, calls, oncekeeper_cluster):
     both = mixed(app, calls)
     call_inline(app)

@@ -18,6 +18,7 @@ from oncekeeper.worker import inline_steps
 from oncekeeper.worker.attempts import hosts
 from tests.support.inline_steps import call_inline
 
+pytestmark = pytest.mark.usefixtures("no_inline_step_is_slow")
 INLINE = {"on_doubt": "rerun", "inline": True}
 
 
@@ -253,9 +254,14 @@ def test_an_old_turn_gives_the_next_step_a_task(app, calls, monkeypatch):
 
 def test_a_slow_call_is_not_repeated_and_the_next_ones_get_tasks(app, calls, monkeypatch):
     monkeypatch.setattr(inline_steps, "SLOW_S", 0.05)
+    begun = threading.Event()
+    submit = inline_steps._Threads.submit
+    # The time must not be over before a thread has taken the call.
+    monkeypatch.setattr(inline_steps._Threads, "submit", lambda *given: (submit(*given), begun.wait()))
 
     @app.task(**INLINE)
     def slow(number: int) -> None:
+        begun.set()
         while threading.current_thread().name == "oncekeeper-inline" and caller.takes("shop.slow", "default"):
             time.sleep(0.01)
         calls.append(number)
