@@ -147,6 +147,7 @@ class HttpCheck:
 
     ``url`` is a template with the handler's arguments and ``task_id``, as in
     ``"https://partner.example/orders/{task_id}"``, or a function that takes the handler's arguments by name.
+    Fields may be like ``{order.id}``, ``{items[0]}`` or ``{day:%Y/%m}``. Values are percent-encoded.
 
     - The status 200 means that the task took effect. Services that answer searches say 200 in any case: then
       ``found`` gets the decoded JSON, and returns whether the effect is in it.

@@ -20,6 +20,7 @@ from oncekeeper.errors import InvalidHandler
 if TYPE_CHECKING:
     from oncekeeper.declarations.checked_options import CheckedOptions
 
+_DELIMITERS = "/?&=:;,@"
 _AMBIGUOUS = "{task_id} could mean the task's id or the handler's argument: give a function instead"
 
 
@@ -32,7 +33,9 @@ class _UrlFormatter(Formatter):
         return super().get_field(field_name, args, kwargs)
 
     def format_field(self, value: Any, format_spec: str) -> str:
-        return quote(_formatted(value, format_spec), safe="")
+        # The slash of {day:%Y/%m} belongs to the template, and not to the value.
+        is_time = "%" in format_spec and hasattr(value, "strftime")
+        return quote(_formatted(value, format_spec), safe=_DELIMITERS if is_time else "")
 
 
 def _formatted(value: object, spec: str) -> str:
