@@ -45,6 +45,7 @@ FIRST = {
     "strays-not-awaited": 2,
     "carried-rule-ignored": 9,
     "tail-overtaken": 19,
+    "holder-not-sought": 4,
 }
 """Which seed finds a planted bug at present, if it is not seed 0."""
 
