@@ -7,7 +7,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-from confluent_kafka import Consumer, Producer, TopicPartition
+from confluent_kafka import Consumer, KafkaError, Producer, TopicPartition
 
 from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.chaos.local_kafka.broker import Kafka
@@ -315,8 +315,31 @@ async def test_a_partition_that_was_full_when_it_was_taken_away_is_read_when_it_
         await one.until(lambda: len(one.seen) == 20, "all is read")
 
 
+def refused_twice(consume, before_offset):
+    """Lets a new connection restart the read while the client still holds the refusal of the first one.
+
+    The second refusal arrives together with the record at this offset."""
+    held = []
+
+    def refusals(records):
+        return [each for each in records if each.error() == KafkaError._AUTO_OFFSET_RESET]
+
+    def consume_late(group, count, timeout_s):
+        records = consume(group, count, timeout_s)
+        if refusals(records) and not held:
+            group._read_again([])
+            held.append(eventually("the second refusal", lambda: refusals(consume(group, 1, 0.1))))
+        elif held and any(not each.error() and each.offset() == before_offset for each in records):
+            records = held[0] + records
+            held[0] = []
+        return records
+
+    return consume_late
+
+
+@pytest.mark.parametrize("refusal_before", [None, 10, 11])
 async def test_retention_that_deletes_up_to_the_position_while_a_partition_is_taken_over_is_no_loss(
-    kafka: Kafka, prefix: str, monkeypatch: pytest.MonkeyPatch
+    kafka: Kafka, prefix: str, monkeypatch: pytest.MonkeyPatch, refusal_before: int | None
 ) -> None:
     topic = f"{prefix}.q.default"
     create_topic(kafka.bootstrap(), topic, 1)
@@ -334,11 +357,16 @@ async def test_retention_that_deletes_up_to_the_position_while_a_partition_is_ta
         await one.until(lambda: len(one.seen) == 10, "all is read")
         one.group.commit({0: 10})
     monkeypatch.setattr(kafka_group.Group, "_low", is_overtaken)
+    if refusal_before:
+        monkeypatch.setattr(
+            kafka_group.Group, "_consume", refused_twice(kafka_group.Group._consume, refusal_before)
+        )
     async with member(kafka.bootstrap(), prefix) as two:
         await two.until(lambda: two.at, "the partition")
-        await asyncio.to_thread(produce, kafka.bootstrap(), topic, task_values([11]), 0)
-        await two.until(lambda: two.seen or two.group.stuck, "the next task")
-        assert two.seen == [(0, 10, 11)]
+        for task in (11, 12):
+            await asyncio.to_thread(produce, kafka.bootstrap(), topic, task_values([task]), 0)
+            await two.until(lambda task=task: two.at.get(0) == task or two.group.stuck, "the next task")
+        assert two.seen == [(0, 10, 11), (0, 11, 12)]
         assert two.group.trouble == ""
 
 

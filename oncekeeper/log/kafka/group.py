@@ -479,15 +479,19 @@ class Group:
         found: list[Item] = []
         end = -1
         tasks = []
+        is_refused = False
         for record in records:
             error = record.error()
             if error is None:
                 tasks.append(record)
             elif error.code() == KafkaError._PARTITION_EOF:
                 end = record.offset() or 0
+            elif error.code() == KafkaError._AUTO_OFFSET_RESET:
+                self._out_of_range(number, record.offset())
+                is_refused = True  # the partition has stopped, or these records are fetched again
             else:
-                self._complain(number, error)
-        if number not in self._assigned or self._has_lost_tasks(number, tasks, end):
+                self._complain(error)
+        if is_refused or number not in self._assigned or self._has_lost_tasks(number, tasks, end):
             return False
         if tasks:
             # Decode without holding the lock, because this takes most of the time.
@@ -509,23 +513,26 @@ class Group:
             self._stop(number, marks.known_end, self._low(number))
         return is_replaced or is_cut
 
-    def _complain(self, number: int, error: KafkaError) -> None:
-        if error.code() == KafkaError._AUTO_OFFSET_RESET:
-            if number not in self._assigned:
-                return
-            position = self._buffers.fetched_up_to(number)
-            low = self._low(number)
-            marks = self._marks[number]
-            if marks.is_below_position(low):
-                # Retention has deleted the records below the position, which were to be read again. None is lost.
-                marks.check_from(position, low)
-                self._read_from(number, marks.start)
-            else:
-                self._stop(number, position, low)
-        elif error.fatal() or is_unsupported(error):
-            raise KafkaException(error)
+    def _out_of_range(self, number: int, offset: int | None) -> None:
+        """The broker has refused to read at this offset, and the client has stopped fetching the partition."""
+        if number not in self._assigned:
+            return
+        position = self._buffers.fetched_up_to(number)
+        low = self._low(number)
+        marks = self._marks[number]
+        # A seek discards the records of an earlier read, but not its refusal.
+        is_outdated = offset is not None and marks.knows_as_deleted(offset) and low <= position
+        if is_outdated or marks.is_below_position(low):
+            # Retention has deleted the records below the position, which were to be read again. None is lost.
+            marks.check_from(position, low)
+            self._read_from(number, marks.start)
         else:
-            self._say(f"the consumer group: {error.str()}")
+            self._stop(number, position, low)
+
+    def _complain(self, error: KafkaError) -> None:
+        if error.fatal() or is_unsupported(error):
+            raise KafkaException(error)
+        self._say(f"the consumer group: {error.str()}")
 
     # --- rebalancing, within a poll ---------------------------------------------------------------------------
 

@@ -79,6 +79,10 @@ class QueueMarks:
         """Whether a partition that ends here lacks the record that the check waits for."""
         return self._awaited is not None and end <= self._awaited.offset
 
+    def knows_as_deleted(self, offset: int) -> bool:
+        """Whether the partition began above this offset when the check began. Then the check does not read it."""
+        return offset < self._low
+
     def is_below_position(self, low: int) -> bool:
         """Whether a partition that begins here has only lost records that the check wanted to read again."""
         return self._is_checking and self.start < low <= self._position
