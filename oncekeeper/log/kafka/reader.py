@@ -95,10 +95,10 @@ class Reader:
         self._next = 0  # the offset from which the next read can continue directly
         self._held: deque[Message] = deque()  # fetched, but not returned yet
         self._end: int | None = None  # the partition's end, if it comes right after the records in _held
-        self._assignment: object = None  # stands for the present one
+        self._assignment: dict[Place, int] = {}  # where the present read began in each partition
 
     def close(self) -> None:
-        self._assignment = None
+        self._assignment = {}
         self._consumer.close()
 
     def read(
@@ -208,7 +208,7 @@ class Reader:
 
     @contextlib.contextmanager
     def _assigned(self, places: Mapping[Place, int]) -> Iterator[None]:
-        ours = self._assignment = object()
+        ours = self._assignment = dict(places)
         try:
             self._assign(places)
             yield
@@ -245,7 +245,8 @@ class Reader:
                 if said is None or said.code() == KafkaError._PARTITION_EOF:
                     found.append(record)
                 elif said.code() == KafkaError._AUTO_OFFSET_RESET:
-                    raise Passed(said.str())
+                    if not self._is_outdated(record):
+                        raise Passed(said.str())
                 elif said.code() not in PASSING:
                     raise self._unusable(KafkaException(said))
             if found:
@@ -254,6 +255,12 @@ class Reader:
                 raise LogUnusable(
                     f"{self._address}: reading: no answer within {READ_S:g} s: {self.words.why()}"
                 )
+
+    def _is_outdated(self, refusal: Message) -> bool:
+        """Whether an earlier read got this refusal. A new assignment discards its records, but not its errors."""
+        start = self._assignment.get((refusal.topic() or "", refusal.partition() or 0))
+        offset = refusal.offset()
+        return start is None or (offset is not None and offset < start)
 
     def _unusable(self, error: KafkaException) -> LogUnusable:
         why = self.words.why(error) if code_of(error) in PASSING else self._settings.clean(in_words(error))
