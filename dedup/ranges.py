@@ -1,6 +1,7 @@
 """The executed range ids: an exact set, stored like Roaring bitmaps (Lemire et al. 2016), and made for runs.
 
-A *range id* is a task's number. A *run* is consecutive ids, as (start, count). A question about many ids is
+A *range id* is a task id that is a number, from a range that the cluster gave out. Other tasks have keyed ids
+(ids.py), which are not kept here. A *run* is consecutive ids, as (start, count). A question about many ids is
 answered in *spans*: (how many ids in a row, whether they are in the set). The ids are divided into containers of
 65,536. What a container holds decides how it is stored:
 
@@ -196,7 +197,8 @@ class RangeSet:
         self._containers: RunMap[Container] = RunMap()
         """The containers that are not empty, by index: an id divided by CONTAINER_IDS."""
         self._own: dict[int, Container] = {}
-        """The containers that no copy of the set shares, by index. Only these may be changed in place."""
+        """The containers known to be shared with no copy of the set, by index. Any other is copied before it is
+        changed."""
         self.count = 0
         """How many ids are in the set."""
 

@@ -113,7 +113,7 @@ class Dispatcher:
             # The ledger calls this the first attempt, but the task is so old that an earlier run may be forgotten.
             # Put it in doubt, so that its handler's ``on_doubt`` decides.
             closing.error = FORGOTTEN
-            self._closings.append(closing.doubted(Lost.UNKNOWN))  # evidence decides, as for every suspect
+            self._closings.append(closing.doubted(Lost.UNKNOWN))  # nobody knows if it has ever started
         elif self._stops.holds(piece):  # the cancel has come before the answer to the claim
             self._closings.append(closing.ended(Result.RELEASED))
         else:
@@ -244,8 +244,8 @@ class Dispatcher:
     def _leaves(self, piece: TaskSlice) -> bool:
         """The worker has refused the tasks' arguments. Returns whether the tasks wait for a node with other code;
         if not, they become dead letters."""
-        # A task that was borrowed from another node does not wait here, so nothing is noted. That node may lend it
-        # again.
+        # A task that was borrowed from another node does not wait here, so ``_other_apps`` does not record its id
+        # as refused. That node may lend it again.
         if piece.epoch == GUEST:
             return self._other_apps.wait_ms(piece.batch.handler, self._state.now_ms) > 0
         return self._other_apps.leaves(piece.ids)
@@ -270,8 +270,8 @@ class Dispatcher:
         # open.
         self._state.effects.append(m.Release(closing.number, closing.number_at, closing.piece.count))
         is_too_late = 0 < closing.start_by_ms <= self._state.now_ms
-        # For a remote worker this is always False, because its lease holds the claim, and not our session. So its
-        # tasks are never sent twice under one fence.
+        # For a remote worker this is always False, because ``closing.session`` is then the worker's own
+        # registration in the ledger (``seat.lease``). So its tasks are never sent twice under one fence.
         is_ours = self._may_start(closing.session, closing.fence) and self._partitions.is_ours(closing.piece)
         # Is another worker likely to start the tasks? Not if they are pulled: then no program has asked for them.
         # Nor if they came back because the pool is busy with slow tasks.
@@ -294,8 +294,10 @@ class Dispatcher:
         self.park("dead", closing.ended(Result.DEAD), reason)
 
     def park(self, kind: str, put: Closing | TaskSlice, reason: str, fence: int = 0) -> None:
-        """Stores the tasks for a person, and submits a *notice*: a task that tells the application. ``kind``:
-        "dead" or "suspect". ``fence``: for suspects, the claim that was lost."""
+        """Stores the tasks for a person. A *notice*, a task that tells the application, is submitted only if that
+        has a handler for it (see ``notices``).
+
+        ``kind``: "dead" or "suspect". ``fence``: for suspects, the claim that was lost."""
         piece = put.piece if isinstance(put, Closing) else put
         # The notice must be stored in any case, and its queue may refuse a large one. So it gets only a size that
         # every queue takes.
@@ -319,8 +321,9 @@ class Dispatcher:
     def park_held(self) -> None:
         """Parks the suspects that need a person.
 
-        Those that the ledger already shows as *held* for a person need not be read from the log again. But the
-        person may have decided since, so the node first makes sure that its replica is up to date."""
+        Those that the ledger already shows as *held* for a person are parked, so the node may forget them, and
+        the partition's next owner need not read them. But the person may have decided since, so the node first
+        makes sure that its replica is up to date."""
         for piece, reason, fence in self._suspects.to_park.take():
             self.park("suspect", piece, reason, fence)
         for piece in self._suspects.held.take():

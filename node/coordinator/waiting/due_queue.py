@@ -11,9 +11,9 @@ room in memory, for other tasks, or for their turn among the tasks of one *value
 names, such as one customer. They have a very large number in place of a time, and are due when the caller says so.
 
 The *wheel* is a timer. It holds rows, not messages: those that are due within the horizon, and at most about
-``rows_max`` for each partition. The rows of a partition are loaded in due order. The *cursor* is the last row that
-was loaded. A row that is stored later and is due before the cursor goes directly into the wheel, because no later
-page will contain it.
+twice ``rows_max`` for each partition. The rows of a partition are loaded in due order. The *cursor* is the place in
+that order up to which all are loaded. A row that is stored later and is due before the cursor goes directly into
+the wheel, because no later page will contain it.
 
 A message is fetched when its row is due. The store returns it only if the row still has that due time. So other
 nodes need not tell this one when they delete a row, or *move* it to another time.
@@ -56,7 +56,8 @@ class DueSettings(msgspec.Struct, frozen=True):
     horizon_ms: int = 60_000
     """How far ahead rows are loaded."""
     rows_max: int = 5_000
-    """Rows of one partition in the wheel. More are loaded when half of them are gone."""
+    """Loads fill the wheel up to this many rows of one partition, and go on when half of them are gone. Newly
+    stored rows come on top. Above twice this number, the partition is loaded anew."""
     fetch_max: int = 4_096  # tasks of one FetchDue or EnqueueDue
     fetch_rows_max: int = 256
     """Rows of one FetchDue. The event loop decodes their messages, and must not delay heartbeats."""
@@ -299,8 +300,8 @@ class DueQueue:
         return latest if due_ms is None else min(due_ms, latest)
 
     def resumed(self, rows: Iterable[WaitRow]) -> None:
-        """Makes rows without a due time due now: their queue is not paused, or a task that they wait for
-        may have ended."""
+        """Makes rows without a due time due now: their queue is not paused any more, they were stored only for
+        lack of room in memory, or a task that they wait for may have ended."""
         for whole, run in _runs(rows):
             if whole.partition not in self._known:
                 continue
@@ -397,8 +398,8 @@ class DueQueue:
     # --- what people see ------------------------------------------------------------------------------------
 
     def untimed_by_partition(self) -> dict[int, int]:
-        """Counts the tasks in hand whose rows have no due time: they waited for a paused queue, for other tasks, or
-        for their turn in a value of ``per``."""
+        """Counts the tasks in hand whose rows have no due time: they waited for a paused queue, for room in
+        memory, for other tasks, or for their turn in a value of ``per``."""
         return {
             number: sum(
                 len(offsets) for offsets, due_ms in busy.items() if waits_for(due_ms) is not WaitsFor.TIME

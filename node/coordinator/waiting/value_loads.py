@@ -186,8 +186,9 @@ class ValueLoads:
     def loaded(
         self, event: LinesLoaded, found: list[TaskSlice], sort: Callable[[list[TaskSlice]], None]
     ) -> None:
-        """Takes the answer to a load. ``found``: its tasks. ``sort`` gets those of them that this node has read the
-        log for, and must put each into the line of its value, or list it as absent.
+        """Takes the answer to a load. ``found``: its tasks. ``sort`` gets those of them that need not wait for a
+        read of the log: this node has read all before them, or they lie beyond the log's end. It must put each into
+        the line of its value, or list it as absent.
 
         An ordered task may wait in the store for other tasks (``after``). Later tasks of its line may pass it only
         while it really still waits. So if the load has met such a task (``event.has_dependents``), the caller must
