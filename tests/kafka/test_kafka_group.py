@@ -315,7 +315,7 @@ async def test_a_partition_that_was_full_when_it_was_taken_away_is_read_when_it_
         await one.until(lambda: len(one.seen) == 20, "all is read")
 
 
-def refused_twice(consume, before_offset):
+def refused_twice(consume, before_offset, delivered):
     """Lets a new connection restart the read while the client still holds the refusal of the first one.
 
     The second refusal arrives together with the record at this offset."""
@@ -331,6 +331,7 @@ def refused_twice(consume, before_offset):
             held.append(eventually("the second refusal", lambda: refusals(consume(group, 1, 0.1))))
         elif held and any(not each.error() and each.offset() == before_offset for each in records):
             records = held[0] + records
+            delivered.extend(held[0])
             held[0] = []
         return records
 
@@ -357,9 +358,12 @@ async def test_retention_that_deletes_up_to_the_position_while_a_partition_is_ta
         await one.until(lambda: len(one.seen) == 10, "all is read")
         one.group.commit({0: 10})
     monkeypatch.setattr(kafka_group.Group, "_low", is_overtaken)
+    delivered = []
     if refusal_before:
         monkeypatch.setattr(
-            kafka_group.Group, "_consume", refused_twice(kafka_group.Group._consume, refusal_before)
+            kafka_group.Group,
+            "_consume",
+            refused_twice(kafka_group.Group._consume, refusal_before, delivered),
         )
     async with member(kafka.bootstrap(), prefix) as two:
         await two.until(lambda: two.at, "the partition")
@@ -367,6 +371,7 @@ async def test_retention_that_deletes_up_to_the_position_while_a_partition_is_ta
             await asyncio.to_thread(produce, kafka.bootstrap(), topic, task_values([task]), 0)
             await two.until(lambda task=task: two.at.get(0) == task or two.group.stuck, "the next task")
         assert two.seen == [(0, 10, 11), (0, 11, 12)]
+        assert bool(delivered) == bool(refusal_before)
         assert two.group.trouble == ""
 
 

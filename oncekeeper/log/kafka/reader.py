@@ -95,7 +95,7 @@ class Reader:
         self._next = 0  # the offset from which the next read can continue directly
         self._held: deque[Message] = deque()  # fetched, but not returned yet
         self._end: int | None = None  # the partition's end, if it comes right after the records in _held
-        self._assignment: dict[Place, int] = {}  # where the present read began in each partition
+        self._assignment: dict[Place, int] = {}  # the present read's next offset in each partition
 
     def close(self) -> None:
         self._assignment = {}
@@ -239,28 +239,39 @@ class Reader:
                 got += self._consumer.consume(_ROUND, 0) if got else []
             except KafkaException as error:
                 raise self._unusable(error) from None
-            found = []
-            for record in got:
-                said = record.error()
-                if said is None or said.code() == KafkaError._PARTITION_EOF:
-                    found.append(record)
-                elif said.code() == KafkaError._AUTO_OFFSET_RESET:
-                    if not self._is_outdated(record):
-                        raise Passed(said.str())
-                elif said.code() not in PASSING:
-                    raise self._unusable(KafkaException(said))
-            if found:
+            if found := self._without_errors(got):
                 return found
             if time.monotonic() >= until:
                 raise LogUnusable(
                     f"{self._address}: reading: no answer within {READ_S:g} s: {self.words.why()}"
                 )
 
-    def _is_outdated(self, refusal: Message) -> bool:
-        """Whether an earlier read got this refusal. A new assignment discards its records, but not its errors."""
-        start = self._assignment.get((refusal.topic() or "", refusal.partition() or 0))
-        offset = refusal.offset()
-        return start is None or (offset is not None and offset < start)
+    def _without_errors(self, got: list[Message]) -> list[Message]:
+        """Raises Passed if the broker has refused the next offset of a partition.
+
+        A refusal of another offset may be left from an earlier read, because a new assignment discards only
+        records. It may still have stopped the present read, so that begins again where it is."""
+        found = []
+        next_offsets = self._assignment
+        may_have_stopped = False
+        for record in got:
+            said = record.error()
+            place = record.topic() or "", record.partition() or 0
+            if said is None:
+                found.append(record)
+                next_offsets[place] = (record.offset() or 0) + 1
+            elif said.code() == KafkaError._PARTITION_EOF:
+                found.append(record)
+            elif said.code() != KafkaError._AUTO_OFFSET_RESET:
+                if said.code() not in PASSING:
+                    raise self._unusable(KafkaException(said))
+            elif place in next_offsets:
+                if record.offset() in (next_offsets[place], None):  # None: a new leader has cut the partition
+                    raise Passed(said.str())
+                may_have_stopped = True
+        if may_have_stopped:
+            self._assign(next_offsets)
+        return found
 
     def _unusable(self, error: KafkaException) -> LogUnusable:
         why = self.words.why(error) if code_of(error) in PASSING else self._settings.clean(in_words(error))
