@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import time
 from pathlib import Path
 
 import pytest
 
 from oncekeeper.chaos.harness.waiting import WAIT_S, eventually
+from oncekeeper.node.coordinator.scheduling.learned_classes import LONG_US
 from tests.support.own_workers import OwnShop, own_shop
 from tests.support.programs import tool
 from tests.support.searches import each_once
@@ -24,9 +26,12 @@ def fill(shop: OwnShop, name: str, slots: int) -> None:
     """Sends one task more than there are slots, and lets them end when all slots are busy."""
     sent = [shop.wait.delay(name) for _ in range(slots + 1)]
     eventually(f"{slots} run at once", lambda: len(shop.effects(name)) == slots)
+    time.sleep(3 * LONG_US / 1e6)  # if they were short, the node would claim the next ones ahead
     assert len(shop.in_state("running")) == slots
     shop.set(f"go {name}")
-    eventually("all have ended", lambda: all(each.successful() for each in sent))
+    eventually(
+        "all have ended", lambda: all(each.successful() for each in sent) and not shop.in_state("running")
+    )
     assert len(shop.effects(name)) == slots + 1
 
 
