@@ -16,6 +16,7 @@ import typer
 from typer import Option
 from typer.core import TyperGroup
 
+from oncekeeper.cli.cleanup import running_command
 from oncekeeper.cli.output import (
     BAD_USAGE,
     DONE,
@@ -232,7 +233,8 @@ def run(arguments: list[str]) -> int:
     try:
         _refuse_other_bytes(arguments)
         _refuse_other_systems(arguments)
-        code = build(_asked(arguments))(arguments or ["--help"], standalone_mode=False)
+        with running_command():
+            code = build(_asked(arguments))(arguments or ["--help"], standalone_mode=False)
         sys.stdout.flush()
     except NeedsNodes:
         return _fail(as_json, refusal_of(arguments), BAD_USAGE)

@@ -6,6 +6,7 @@ from concurrent.futures import Future
 from functools import cached_property
 from typing import TYPE_CHECKING
 
+from oncekeeper.cli.cleanup import after_command
 from oncekeeper.cli.output import note
 from oncekeeper.connection.api_client import Reply, was_not_carried_out
 from oncekeeper.diskless.asker import OpenQuestion
@@ -22,6 +23,7 @@ class StandInClient(DatabaseClient):
         super().__init__(url)
         self._database = url
         self._has_told = False
+        after_command(self.close)  # threads hold its connections, so dropping it closes nothing
 
     @cached_property
     def _stand_in(self) -> StandIn:
@@ -32,6 +34,12 @@ class StandInClient(DatabaseClient):
     def ask_stand_in(self, request: ApiRequest) -> Future[Reply] | None:
         """Returns None if the request needs a container."""
         return self._stand_in.ask(request) if self._stand_in.serves(request) else None
+
+    def close(self) -> None:
+        super().close()
+        if "_stand_in" in vars(self):
+            self._stand_in.close()
+            del self._stand_in
 
     def _reply_to(self, question: OpenQuestion, timeout_s: float) -> Reply:
         try:

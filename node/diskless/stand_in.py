@@ -8,7 +8,6 @@ those that the last leader has stored, so the application is not imported.
 from __future__ import annotations
 
 import asyncio
-import atexit
 import re
 import tempfile
 import threading
@@ -92,8 +91,8 @@ class StandIn:
         self._turn = asyncio.Lock()
         self._node: _IdleNode | None = None
         self._rest: asyncio.TimerHandle | None = None
-        threading.Thread(target=self._loop.run_forever, name="oncekeeper-stand-in", daemon=True).start()
-        atexit.register(self.close)
+        self._thread = threading.Thread(target=self._run, name="oncekeeper-stand-in", daemon=True)
+        self._thread.start()
 
     def serves(self, request: ApiRequest) -> bool:
         return route_name(request) in (*VIEWS, *CHANGES)
@@ -103,9 +102,13 @@ class StandIn:
         return asyncio.run_coroutine_threadsafe(self._answer(request), self._loop)
 
     def close(self) -> None:
-        """Gives up connections and files. A further request makes new ones."""
-        with suppress(TimeoutError):
-            self._close_soon().result(STOP_S)
+        """Gives up its connections, files and threads. It must not be used afterwards."""
+        self._close_soon().add_done_callback(lambda _: self._loop.call_soon_threadsafe(self._loop.stop))
+        self._thread.join(STOP_S)
+
+    def _run(self) -> None:
+        with asyncio.Runner(loop_factory=lambda: self._loop):  # it cancels the tasks that are left
+            self._loop.run_forever()
 
     def _close_soon(self) -> Future[None]:
         async def close() -> None:

@@ -22,7 +22,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import closing, suppress
 from functools import cache, partial
 
-from aiohttp import web
+from aiohttp import web, web_app
 
 from oncekeeper.connection import request_socket
 from oncekeeper.connection.discovery import ROLES, WORKER, role_and_queues, role_token
@@ -144,6 +144,10 @@ class HttpServer:
         if self._runner is not None:
             await self._runner.cleanup()
             self._runner = None
+            # This private cache of aiohttp would keep the node and its ledger in memory. That matters to a console
+            # or program that builds one stand-in after the other (node/diskless/stand_in.py).
+            with suppress(AttributeError):
+                web_app._cached_build_middleware.cache_clear()
 
     def _app(self) -> web.Application:
         app = web.Application(middlewares=[self._guard])

@@ -12,16 +12,14 @@ import io
 import json
 import threading
 from collections.abc import Callable, Coroutine, Iterator, Mapping
-from contextlib import ExitStack, closing, contextmanager, redirect_stderr, redirect_stdout
+from contextlib import contextmanager, redirect_stderr, redirect_stdout
 from typing import Any, TypeVar
-from unittest.mock import patch
 from urllib.parse import urlencode
 
 from aiohttp import CookieJar
 from aiohttp.test_utils import TestClient, TestServer
 
 from oncekeeper.chaos.harness.waiting import eventually
-from oncekeeper.cli import stand_in_client
 from oncekeeper.cli.program import run
 from oncekeeper.console.access import Person, Signer
 from oncekeeper.console.server import READS, ConsoleServer
@@ -55,26 +53,12 @@ def api(cluster: Cluster) -> Window:
     return ask
 
 
-@contextmanager
-def _connections_of_a_command() -> Iterator[None]:
-    """A command leaves its connection to PostgreSQL to the end of its process. Here hundreds run in one process."""
-    make = stand_in_client.StandInClient
-    with ExitStack() as stack:
-        stack.enter_context(
-            patch.object(
-                stand_in_client, "StandInClient", lambda url: stack.enter_context(closing(make(url)))
-            )
-        )
-        yield
-
-
 def command_line(cluster: Cluster) -> Window:
     def once(path: str, query: Mapping[str, object]) -> dict[str, Any]:
         flags = [f"--{name.replace('_', '-')}={value}" for name, value in query.items()]
         with (
             redirect_stdout(io.StringIO()) as printed,
             redirect_stderr(io.StringIO()) as notes,
-            _connections_of_a_command(),
         ):
             run([*COMMANDS[path].split(), *flags, "--json", f"--cluster={cluster.name}"])
         answer: dict[str, Any] = json.loads(printed.getvalue() or notes.getvalue())

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import json
 import os
 import sys
+import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
@@ -22,7 +24,10 @@ from oncekeeper.chaos.harness.container_processes import ContainerProcesses
 from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.cli.program import run
 from oncekeeper.console.node_client import ContainerClient
+from oncekeeper.diskless import asker
 from oncekeeper.diskless.client import DatabaseClient
+from oncekeeper.node.diskless import stand_in
+from oncekeeper.raft.ledger.ledger import Ledger
 from tests.support.postgres import PostgresServer, pooled, running_server
 from tests.support.searches import first
 
@@ -319,3 +324,27 @@ def test_a_broadcast_reaches_the_listeners_of_every_container(
                 boxes.node_of(name), "POST", "/v1/broker/listen", body, timeout_s=30, connect_s=1
             )
             assert reply.document()["messages"] == [message]
+
+
+@pytest.mark.parametrize("boxes", ["direct"], indirect=True)
+def test_a_command_leaves_no_connection_thread_or_ledger_in_a_program_that_goes_on(
+    boxes: ContainerProcesses, server: PostgresServer, user: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(asker, "IDLE_S", 3600)
+    monkeypatch.setattr(stand_in, "IDLE_S", 3600)
+    before = set(threading.enumerate())
+
+    def ledgers() -> int:
+        gc.collect()
+        return sum(type(each) is Ledger for each in gc.get_objects())
+
+    ledgers_before = ledgers()
+
+    assert run(["database", "migrate"]) == 0
+    assert run(["queue", "list"]) == 0
+    assert run(["workflow", "show", "unknown"]) == 1
+
+    connections = f"SELECT application_name FROM pg_stat_activity WHERE usename = '{user}'"
+    eventually("the connections are closed", lambda: not rows(server, connections))
+    eventually("the threads have ended", lambda: set(threading.enumerate()) <= before)
+    assert ledgers() <= ledgers_before
