@@ -442,13 +442,16 @@ class Claimer:
                 self._intake.route(piece, span)
         self._intake.admitted(admitted, admitting.rule)
 
-    def _refused(self, claiming: Claiming, piece: TaskSlice) -> None:
+    def _refused(self, claiming: Claiming, piece: TaskSlice, answer: object) -> None:
         """The claim was refused for a reason that is not about the tasks, such as the end of this node's
         session."""
         if claiming.is_at_once:
             # The admit in the same proposal may have failed, too. Then the task has no permit, and its line cannot
             # go on without it. So it must not wait elsewhere.
             self._line_up.add(piece)
+        elif answer is m.LOG_UNCONFIRMED and self._state.partitions.is_ours(piece):
+            # The next claim waits for the log again, so it needs no pause, in which less urgent tasks would pass.
+            self._intake.back(piece)
         else:
             self._intake.wait(piece, self._settings.held_look_ms, Outcome.HELD)
 
@@ -463,7 +466,7 @@ class Claimer:
         if not isinstance(answer, Answered):
             for piece in claiming.pieces:
                 self._closed(piece)
-                self._refused(claiming, piece)
+                self._refused(claiming, piece, answer)
             return
         asked_ms = self._state.wall_ms - (self._state.now_ms - claiming.asked_ms)
         for piece, span in share_out(claiming.pieces, answer.spans):
@@ -481,7 +484,7 @@ class Claimer:
             if span.outcome is Outcome.UNALLOCATED:
                 self._intake.refuse(piece, NEVER_GIVEN_OUT)
             elif span.outcome is Outcome.LAPSED:
-                self._refused(claiming, piece)
+                self._refused(claiming, piece, answer)
             else:
                 piece.enter(SliceState.SORTING)
                 self._intake.route(piece, span)

@@ -43,14 +43,12 @@ from oncekeeper.raft.ledger.commands import (
     Claim,
     Command,
     Outcome,
-    Rejected,
     Result,
     Settle,
     Settlement,
 )
 
 CONFIRM_AGAIN_MS = 50
-_NOT_NOW = Rejected("the task log has not confirmed that it belongs to this ledger")
 
 
 @define(eq=False, slots=False)
@@ -218,7 +216,7 @@ class Performer:
         rest = tuple(command for command in commands if not isinstance(command, Claim | Admit))
         answers = iter((await self._proposer.propose(rest)).answers if rest else ())
         return tuple(
-            _NOT_NOW if isinstance(command, Claim | Admit) else next(answers) for command in commands
+            m.LOG_UNCONFIRMED if isinstance(command, Claim | Admit) else next(answers) for command in commands
         )
 
     async def _give_back(
@@ -236,7 +234,7 @@ class Performer:
                 )
                 if granted:
                     await self._proposer.propose((Settle(claim.lease or claim.session, granted),))
-        return tuple(_NOT_NOW if isinstance(command, Claim) else answer for command, answer in pairs)
+        return tuple(m.LOG_UNCONFIRMED if isinstance(command, Claim) else answer for command, answer in pairs)
 
     async def _forward(self, ticket: int, tasks: tuple[tuple[int, TaskBatch], ...]) -> None:
         await self._log.run(lambda log: log.append_to(tasks))

@@ -423,8 +423,9 @@ class GenerationGuard:
         began_ms = self._clock.lease_ms()
         stands = await self._log.run_urgent(lambda log: put(log, new))
         self._took_ms = self._clock.lease_ms() - began_ms
-        self._wants_horizon = False
         self._written(seen, stands)
+        # A claim that came during this write may need a further one.
+        self._wants_horizon &= self._has_claimed and not self._covers(self._needed_ms())
 
     @property
     def _has_had_tasks(self) -> bool:

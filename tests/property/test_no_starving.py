@@ -168,3 +168,20 @@ def test_the_test_finds_planted_bugs(name) -> None:
     with PLANTS[name](), pytest.raises(AssertionError):  # noqa: PT012 - any of the scenes may show it
         for scene in scenes(56):
             play(scene)
+
+
+def test_an_urgent_task_keeps_its_place_if_its_claim_has_waited_in_vain_for_the_log():
+    world = crowded(Scene("retries", 0, 65_536, 1, ""), nodes=1)
+    node = world.nodes["n1"]
+    node.answer_all()
+    (urgent,) = world.submit("app.crowd", 1, priority=1)
+    world.read()
+    (other,) = world.submit("app.crowd", 1)
+    world.read()
+    world.others = frozenset((urgent, other))
+
+    node.feed(m.Answers(node.asked.popleft().ticket, (m.LOG_UNCONFIRMED,)))
+    for _ in range(3):
+        run_one_task(world)
+
+    assert [task for task, _ in world.started] == [urgent, other]

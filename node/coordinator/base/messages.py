@@ -41,7 +41,7 @@ from oncekeeper.node.coordinator.base.stray_search import StraySearch as StraySe
 from oncekeeper.node.coordinator.base.stray_search import StraysSearched as StraysSearched
 from oncekeeper.node.history.model import Attempt
 from oncekeeper.raft.ledger import reads
-from oncekeeper.raft.ledger.commands import Answer, Command
+from oncekeeper.raft.ledger.commands import Answer, Command, Rejected
 from oncekeeper.worker.messages import HandlerInfo, Report, Work
 
 # --- what the coordinator is given ----------------------------------------------------------------------------
@@ -219,6 +219,11 @@ class PermitsFreed(msgspec.Struct, frozen=True):
     """These values may have a free permit. Each is named by its key, a hash of the value."""
 
     keys: tuple[bytes, ...]
+
+
+LOG_UNCONFIRMED = Rejected("the task log has not confirmed that it belongs to this ledger")
+"""The node's own answer to a claim or an admit, after it has waited in vain for the log
+(node/session/generation.py)."""
 
 
 class Answers(msgspec.Struct, frozen=True):

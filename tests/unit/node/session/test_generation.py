@@ -181,6 +181,23 @@ async def test_the_horizon_is_past_a_task_before_it_is_claimed_whatever_its_prog
     assert (log.generation() or Generation()).horizon_ms > NOW_MS + 3_600_000
 
 
+async def test_a_claim_that_comes_during_a_write_gets_its_horizon_from_the_next_one() -> None:
+    node = await working(log := LogWithLives(1))
+    node.driver.join("n2")  # the log must learn of the new session
+    claims = []
+
+    async def call(work: Callable[[MemoryLog], Any]) -> Any:
+        if isinstance(done := work(log), Generation):
+            claims.append(asyncio.ensure_future(node.guard.may_claim()))
+            await asyncio.sleep(0)
+        return done
+
+    with patch.object(node.guard._log, "run_urgent", call):
+        await node.guard._compare()
+    await node.guard._compare()
+    assert await asyncio.gather(*claims) == [True]
+
+
 def test_a_record_of_a_newer_format_is_refused() -> None:
     with pytest.raises(LogUnusable, match="format=2 is newer"):
         decode_generation('{"format": 2, "progress": "otherwise"}')
