@@ -614,10 +614,9 @@ class App:
         tasks. The database is asked until it has agreed once."""
         client = self.client
         if not self._may_submit and type(url := client.cluster.database) is str and url and not workers:
-            # Not at the top: it needs psycopg.
-            from oncekeeper.diskless.applications import Application, check_submitter
+            with fork_safety.importing():  # not at the top: it needs psycopg
+                from oncekeeper.diskless.applications import Application, check_submitter
 
-            fork_safety.check()
             try:
                 check_submitter(url, Application(self._application, self.name, tuple(self.handlers)))
             except OncekeeperError as error:

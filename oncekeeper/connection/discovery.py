@@ -251,7 +251,8 @@ def tls_context(ca: str) -> ssl.SSLContext:
 
     Raises NoCluster, which names the file, if ``ca`` cannot be used.
     """
-    import ssl  # not at the top: a client on the cluster's own machine often needs none
+    with fork_safety.importing():
+        import ssl  # not at the top: a client on the cluster's own machine often needs none
 
     try:
         if not ca:

@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from oncekeeper.errors import Refused
+from oncekeeper.host import fork_safety
 
 OF_BALANCER = ". If a balancer ends TLS, name its authority there, or none for a public one"
 _CAUSES = {
@@ -46,7 +47,8 @@ def unused_proxy(address: str, has_tls: bool) -> str:
     """Returns a sentence if the environment names a proxy for this HOST:PORT; otherwise ""."""
     if address.startswith(("127.", "localhost:", "[::1]")):
         return ""
-    from urllib.request import getproxies_environment, proxy_bypass  # not at the top: it is slow to import
+    with fork_safety.importing():  # not at the top: it is slow to import
+        from urllib.request import getproxies_environment, proxy_bypass
 
     schemes = getproxies_environment().keys() & {"https" if has_tls else "http", "all"}
     if not schemes or proxy_bypass(address):

@@ -293,12 +293,13 @@ class TaskQueries:
         return ended[1]
 
     def _asking_threads(self) -> ThreadPoolExecutor:
-        from concurrent.futures import ThreadPoolExecutor
-
         fork_safety.check()
         # There is no lock here, because the event loop must not wait. If two pools are made at once, both work.
         threads = self._asking
         if threads is None:
+            with fork_safety.importing():
+                from concurrent.futures import ThreadPoolExecutor
+
             threads = self._asking = ThreadPoolExecutor(_ASKING_THREADS, "oncekeeper-results")
         return threads
 

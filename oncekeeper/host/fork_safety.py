@@ -15,6 +15,7 @@ that interrupted a submit forks. The child then opens no log, and sends its task
 
 from __future__ import annotations
 
+import logging  # noqa: F401 - see the end of this file
 import os
 import threading
 from typing import Protocol
@@ -46,6 +47,7 @@ class _Process:
         self.known: WeakValueDictionary[int, Forked] = WeakValueDictionary()
         self.stopped: list[Forked] = []  # clients that the current fork has told so far
         self.lock = threading.RLock()  # held during a fork, and by code that no fork may interrupt
+        self.import_lock = threading.RLock()  # the same for imports. A fork takes it after all other locks
         # By pid. Each child makes a lock of its own, because a thread of the parent may have held an older one.
         self.unseen: dict[int, threading.Lock] = {}
 
@@ -67,12 +69,18 @@ def may_open_log() -> bool:
 
 
 def none_meanwhile() -> threading.RLock:
-    """Returns a lock; while a thread holds it, the program does not fork.
-
-    Hold it while importing modules. Python locks each module during its import. If another thread forked meanwhile,
-    the child would inherit a locked module and wait for it for ever.
-    """
+    """Returns a lock; while a thread holds it, the program does not fork. Take it before any client's lock."""
     return _process.lock
+
+
+def importing() -> threading.RLock:
+    """Like ``none_meanwhile``, for nothing but an import inside a function. The caller may hold any other lock.
+
+    Python locks each module during its import. If another thread forked meanwhile, the child would inherit a locked
+    module and wait for it for ever.
+    """
+    check()
+    return _process.import_lock
 
 
 def check() -> None:
@@ -93,21 +101,26 @@ def _before() -> None:
     for client in _clients():
         client.before_fork()
         _process.stopped.append(client)
+    _process.import_lock.acquire()
 
 
 def _after_in_parent() -> None:
     while _process.stopped:
         _process.stopped.pop().after_fork_in_parent()
     _process.lock.release()
+    _process.import_lock.release()  # last, because an interrupted ``_before`` has not taken it
 
 
 def _begin_in_child() -> None:
     _process.stopped.clear()
     _process.lock = threading.RLock()
+    _process.import_lock = threading.RLock()
     for client in _clients():
         if client.begin_in_child():
             _process.may_open_log = False
     _process.pid = os.getpid()  # last, because other threads pass check() from here on
 
 
+# The hook that was registered last runs first. Ours must run before that of ``logging``, which takes that module's
+# lock: the threads for which ours waits may need it.
 at_fork(before=_before, after_in_parent=_after_in_parent, after_in_child=_begin_in_child)

@@ -12,6 +12,8 @@ from contextvars import copy_context
 from functools import partial
 from typing import TYPE_CHECKING, Final, TypeVar
 
+from oncekeeper.host import fork_safety
+
 if TYPE_CHECKING:
     from concurrent.futures import ThreadPoolExecutor
 
@@ -38,7 +40,8 @@ class OwnThreads:
     def _pool(self) -> ThreadPoolExecutor:
         # There is no lock here, because the event loop must not wait. If two pools are made at once, both work.
         if (pool := self._pools.get(os.getpid())) is None:
-            from concurrent.futures import ThreadPoolExecutor
+            with fork_safety.importing():
+                from concurrent.futures import ThreadPoolExecutor
 
             pool = ThreadPoolExecutor(self._threads_max, self._name)
             self._pools = {os.getpid(): pool}

@@ -17,6 +17,7 @@ import msgspec
 from oncekeeper.encryption.key_source import Source
 from oncekeeper.encryption.keyring import NO_KEYS, KeyRing
 from oncekeeper.errors import LogUnusable
+from oncekeeper.host import fork_safety
 from oncekeeper.host.libraries import require
 from oncekeeper.log.defaults import LogDefaults
 from oncekeeper.log.delay_port import WaitStore
@@ -168,7 +169,8 @@ def ring_of(address: LogAddress) -> KeyRing:
     """Returns the key ring of a cluster. A process has one ring for each source of keys. Raises LogUnusable."""
     if (source := source_of(address)) is None:
         return NO_KEYS
-    from oncekeeper.encryption.aes_gcm import shared_ring  # slow to import
+    with fork_safety.importing():
+        from oncekeeper.encryption.aes_gcm import shared_ring  # slow to import
 
     return shared_ring(source)
 

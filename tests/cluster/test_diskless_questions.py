@@ -229,9 +229,15 @@ def test_a_wait_outlasts_a_crash_of_the_database(
 
 
 PROGRAM = """
-import asyncio, atexit, os
+import asyncio, atexit, os, sys
 from concurrent.futures import ThreadPoolExecutor
 from asked_app import echo
+from oncekeeper.host.fork_safety import _process
+def report_import(event, details):  # a child that is forked during it would hang
+    if event == "import" and details[0] not in sys.builtin_module_names:
+        if not (_process.lock._is_owned() or _process.import_lock._is_owned()):
+            print("imported while a fork may come:", details[0], file=sys.stderr)
+sys.addaudithook(report_import)
 def one(text): assert echo.submit(text).result(60) == text
 async def later(text): assert await (await echo.submit_async(text)).result_async(60) == text
 async def many(): await asyncio.gather(*(later(f"c{n}") for n in range(50)))
