@@ -294,7 +294,7 @@ class TaskQueries:
 
     def _asking_threads(self) -> ThreadPoolExecutor:
         fork_safety.check()
-        # There is no lock here, because the event loop must not wait. If two pools are made at once, both work.
+        # The pool has no lock, because the event loop must not wait. If two pools are made at once, both work.
         threads = self._asking
         if threads is None:
             with fork_safety.importing():

@@ -38,7 +38,7 @@ class OwnThreads:
         return await asyncio.get_running_loop().run_in_executor(self._pool(), work)
 
     def _pool(self) -> ThreadPoolExecutor:
-        # There is no lock here, because the event loop must not wait. If two pools are made at once, both work.
+        # The pool has no lock, because the event loop must not wait. If two pools are made at once, both work.
         if (pool := self._pools.get(os.getpid())) is None:
             with fork_safety.importing():
                 from concurrent.futures import ThreadPoolExecutor
