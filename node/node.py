@@ -25,7 +25,7 @@ from oncekeeper.node.pools.events import (
     WorkerStartError,
 )
 from oncekeeper.node.ports import HttpPart, Parts
-from oncekeeper.node.recovery.copied import OldCopy
+from oncekeeper.node.recovery.copied import OldCopy, forget_older_journals
 from oncekeeper.node.recovery.outbox_rows import until_rows_are_moved
 from oncekeeper.node.recovery.recovery import Recovery
 from oncekeeper.node.remote.newest_handlers import newest_handlers
@@ -110,6 +110,7 @@ class Node(Wiring):
         if self.parts.incarnations.is_behind(seen):
             self.parts.incarnations.distrust()
             raise OldCopy(self.config.data_dir, seen)
+        forget_older_journals(self.parts.evidence, self.incarnation, seen)
         self.parts.incarnations.joins()
         # The ledger may know this process's incarnation number already: the numbers come from the clock's seconds,
         # and a new disk or a copy does not know the earlier ones. Joining under a known number would continue an

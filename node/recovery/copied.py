@@ -41,3 +41,16 @@ def forget_copied(directory: Path, evidence: EvidencePart, files: Files = OS_FIL
         directory,
         moved,
     )
+
+
+def forget_older_journals(evidence: EvidencePart, own: int, seen: int) -> None:
+    """Deletes the former work journals if they alone were put back from a snapshot. Call it before joining.
+
+    ``own``: the incarnation of this process's journals. ``seen``: the ledger's last incarnation of this node. An
+    incarnation notes its number beside its journals before it joins, so journals that end before ``seen`` are old.
+    """
+    former = {each: numbers for each, numbers in evidence.incarnations().items() if each != own}
+    if former and all(number < seen for numbers in former.values() for number in numbers):
+        _log.warning("the work journals lack incarnation %d, so they prove nothing, and are deleted", seen)
+        for each in former:
+            evidence.forget(each)
