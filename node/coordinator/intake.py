@@ -19,6 +19,7 @@ from __future__ import annotations
 import itertools
 from collections.abc import Iterable, Iterator, Sequence
 
+from oncekeeper.dedup.ids import TaskId
 from oncekeeper.dedup.suspects import is_parked
 from oncekeeper.dedup.value_rules import ValueRule
 from oncekeeper.log.delay_port import ENQUEUE, has_order
@@ -270,8 +271,10 @@ class Intake:
                 for part in self._suspects_with_turn(piece):
                     self._suspects.add(part, span.fence, self._state.now_ms)
             case Outcome.EARLY:
-                # The ledger grants the tasks only after ``span.detail`` milliseconds, as for a retry.
-                due_ms = self._state.now_ms + max(1, span.detail)
+                # The ledger grants the tasks only after ``span.detail`` milliseconds, as for a retry. A reschedule
+                # may cut a long wait short, and nothing wakes a task that is in its queue already.
+                wait_ms = DUE_LOOK_MS if is_far_retry(span.detail) else max(1, span.detail)
+                due_ms = self._state.now_ms + wait_ms
                 look_ms = -(-due_ms // EARLY_LOOK_MS) * EARLY_LOOK_MS
                 self._partitions.wait(piece, look_ms, Outcome.EARLY)
             case Outcome.HELD if span.detail in self._state.fleet.workers:
@@ -320,7 +323,14 @@ class Intake:
         """Whether the ledger refuses the tasks only because of a *hold*, which a reschedule sets while it works.
         Unlike a retry's delay, a hold is no reason to go to the store, however long it is. The reschedule takes a
         row as proof that a task is still delayed, and would then move one that is in its queue already."""
+        if not piece.is_delayed and all(map(self._is_rescheduled_far, piece.ids)):
+            # Two reschedules have overlapped: the task has joined its queue by the earlier time, and the ledger has
+            # kept the later one. So it is delayed again, and needs a row by which people can see and move it.
+            return False
         return all(self._ledger.describe(each).why == "held" for each in piece.ids)
+
+    def _is_rescheduled_far(self, task_id: TaskId) -> bool:
+        return is_far_retry(self._ledger.rescheduled_to_ms(task_id) - self._state.wall_ms)
 
     def _is_for_store(self, piece: TaskSlice, span: Span) -> bool:
         if span.outcome is Outcome.EARLY and is_far_retry(span.detail) and not self._is_held(piece):

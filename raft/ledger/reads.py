@@ -351,6 +351,10 @@ class LedgerReads:
         but the holder must not start the others."""
         return self._claimed_in(self._state.steering.last_attempts, holder)
 
+    def rescheduled_to_ms(self, task_id: TaskId) -> int:
+        """Returns the time (wall clock) before which a reschedule lets no copy of the task start; 0: none."""
+        return self._state.steering.due_times.get(task_id) or 0
+
     def _claimed_in(self, cancels: RunMap[str], holder: int) -> tuple[TaskId, ...]:
         claimed = (ids for ids, _, _ in self.open_claims(holder)) if cancels else ()
         return tuple(

@@ -318,8 +318,8 @@ class RescheduleCaller:
         node.answer_all()
         return True
 
-    def reschedule(self, task_id: TaskId, due_ms: int) -> Result:
-        steps = Rescheduler(
+    def steps(self) -> Rescheduler:
+        return Rescheduler(
             self.world.ledger,
             propose=self.propose,
             barrier=self.barrier,
@@ -327,7 +327,9 @@ class RescheduleCaller:
             tell=self.tell,
             wall_ms=lambda: self.world.wall_ms,
         )
-        return asyncio.run(steps.reschedule(task_id, due_ms))
+
+    def reschedule(self, task_id: TaskId, due_ms: int) -> Result:
+        return asyncio.run(self.steps().reschedule(task_id, due_ms))
 
 
 def run_schedule(world: World, steps: int, kills: float) -> None:
