@@ -12,7 +12,7 @@ import pytest
 from oncekeeper.node.cluster import incarnation
 from oncekeeper.node.cluster.incarnation import NAME, Incarnations
 from oncekeeper.node.cluster.restored import is_whole_copy
-from oncekeeper.node.recovery.copied import forget_copied
+from oncekeeper.node.recovery.copied import forget_copied, forget_older_journals
 from oncekeeper.node.system import WorkJournals
 from oncekeeper.raft.storage.store import open_store
 
@@ -118,3 +118,13 @@ def test_a_cluster_is_a_copy_when_the_directories_of_all_nodes_are(tmp_path: Pat
     Incarnations(tmp_path / "b" / "nodes" / "n2").accept()
     assert not is_whole_copy(tmp_path / "b", nodes)
     assert not is_whole_copy(tmp_path / "b", (*nodes, "n3")), "n3 lives elsewhere"
+
+
+@pytest.mark.parametrize(("seen", "kept"), [(0, {5, 9}), (5, {5, 9}), (6, {5, 9}), (7, {9})])
+def test_journals_that_end_before_the_ledgers_last_incarnation_are_deleted(tmp_path, seen, kept):
+    for number in (5, 9):
+        (tmp_path / "work" / str(number)).mkdir(parents=True)
+    evidence = WorkJournals(SimpleNamespace(data_dir=tmp_path))
+    evidence.name(5, 6)
+    forget_older_journals(evidence, own=9, seen=seen)
+    assert evidence.incarnations().keys() == kept
