@@ -109,15 +109,17 @@ class FirstSubmits:
         from a backup. This is the index of the last Raft entry that may have granted such a claim. If a task's last
         claim has at most this index (its *fence*), the task may have run although it has no fingerprint here."""
         self.unknown_until_ms = row.unknown_until_ms
-        """The same limit as a time (wall clock), for executed tasks: the ledger does not keep their fences."""
+        """The same limit as a time (wall clock), for executed tasks: the ledger does not keep their fences. A
+        record of such a task that was ready to run by this time may be the one that ran; a newer one is a later
+        submit."""
         self.bound = dict(row.bound)
         """The fingerprint of each id's first submit, until its task is executed or forgotten."""
         self.numbers: RunMap[bool] = RunMap()
         """The range ids that have ever had a fingerprint here, also if it is forgotten by now. The value is always
-        True. Python's clients use only numbers that the cluster has given to them, so their tasks usually need no
-        fingerprint."""
+        True. A number that the cluster has given to its submitter needs no fingerprint, unless another producer has
+        named it, too. By this set a node knows of that, however late the rightful record comes."""
         self._recent = list(row.recent)
-        """The arguments of executed tasks, for at most two periods, the newest first."""
+        """The checksums of executed tasks' arguments, for at most two periods, the newest first."""
         for ids in row.numbers:
             self.numbers.set(ids, True)
 

@@ -80,8 +80,8 @@ CHECKSUM_ITEMS_MAX = 4000
 """A state with more items than this is large. Its checksum covers only its counts, because a digest of everything
 would hold up the node."""
 CONTAINER_ITEMS = 32
-"""Executed ids that are numbers are stored in blocks of 65,536. A digest of one block may take as long as that of
-so many other items."""
+"""Executed ids that are numbers are stored in blocks of 65,536. One block counts as this many items, because its
+digest may take as long as theirs."""
 
 # Each function checks its whole command before it changes anything.
 _RULES: Final[Mapping[type, Callable[[LedgerState, Any], Answer]]] = {
@@ -241,7 +241,7 @@ class Ledger(ScheduleReads):
         def become() -> None:
             loaded.executed.succeed(self._state.executed)  # frees the old set's memory bit by bit
             self._state = loaded
-            self._listing = (-1, [])  # the cached list of tasks in doubt
+            self._listing = (-1, [])  # empties a base class's cache of the old state; -1: not made yet
 
         return become
 

@@ -10,8 +10,8 @@ handler and priority) at a time.
 Each ownership of a partition is an *epoch*. Tasks that were read under an earlier epoch may still run to their end,
 but they neither wait here nor move the position, because the partition's next owner reads them again.
 
-A *piece* is some neighbouring tasks of one batch. The *store* is a table of waiting tasks beside the log, and tasks
-that need a person are *parked* in another one. The *ledger* (the cluster's replicated record of tasks) says whether
+A *batch* is tasks that were submitted together, and a *piece* is some neighbouring tasks of one batch. The *store*
+is a table of waiting tasks beside the log. The *ledger* (the cluster's replicated record of tasks) says whether
 a task has run. A *value* is what a handler's option ``per`` names, such as one customer; its *rule* limits or
 orders the tasks of each value.
 """
@@ -96,10 +96,9 @@ class Partitions:
         self._paused: frozenset[str] = frozenset()
         """The queues that are paused now, or that no live node serves."""
         self.costs = Costs()
-        """How the kinds of log differ; until ``describe``, the values of a log in a database. Only other parts of
-        the coordinator read it. ``sure_body_bytes``: a size of arguments that every queue takes; some take more.
-        ``store_has_copies``: a waiting task's row has its whole message, because the partition may lose it, as on
-        Kafka. ``stores_every_submit``: the log also stores the later submits of an id."""
+        """What this kind of log can do, and how cheaply: whether it finds a task by its id without a search, for
+        example. It is kept here only for other parts of the coordinator. Until ``describe`` is called, it has the
+        values of a log in a database."""
 
     def describe(self, queues: Mapping[int, str], costs: Costs) -> None:
         """Notes the queue of each partition and the log's ``costs``. Both come with each new assignment of

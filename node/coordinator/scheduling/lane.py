@@ -54,9 +54,10 @@ HELD_UP_MS = 1_000
 """Workers give back tasks that are queued behind slow ones. Then they get no more until a task ends, or for this
 long."""
 SHARED_SLOTS_MIN = 8
-"""On a node without a disk, a pool with so many started slots leaves one idle slot to a handler whose tasks wait
-while none of them runs (``idle_slots``). A smaller pool cannot afford that: a limit may keep that handler from
-using the slot."""
+"""A node that keeps no files, as in a container, cannot prove after a crash which tasks had not begun. So it claims
+only for ``idle_slots``. There, a pool with at least this many started slots leaves one idle slot to a handler whose
+tasks wait while none of them runs. A smaller pool cannot afford that: a limit may keep that handler from using the
+slot."""
 
 
 class LaneHandlerStats:
@@ -72,7 +73,8 @@ class LaneHandlerStats:
         """Computes that mean."""
         self.outstanding = 0
         """How many of its tasks are claimed or being claimed for this pool, and not back from the workers. Slots
-        that are kept for tasks which the node is about to borrow count, too. Tasks at remote workers do not."""
+        that are kept for tasks which the node is about to take over from a busier node count, too. Tasks at remote
+        workers (``oncekeeper worker``, with pools of their own) do not."""
         self.by_queue: Counter[str] = Counter()  # the same, for each queue
         self.length: str | None = None
         """A cache of ``Lane.length``: SHORT, LONG, or UNKNOWN if too few tasks were measured. None: it must be
