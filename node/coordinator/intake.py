@@ -324,8 +324,8 @@ class Intake:
         Unlike a retry's delay, a hold is no reason to go to the store, however long it is. The reschedule takes a
         row as proof that a task is still delayed, and would then move one that is in its queue already."""
         if not piece.is_delayed and all(map(self._is_rescheduled_far, piece.ids)):
-            # Two reschedules have overlapped: the task has joined its queue by the earlier time, and the ledger has
-            # kept the later one. So it is delayed again, and needs a row by which people can see and move it.
+            # The task has joined its queue by a time that no longer counts, such as that of a reschedule which had
+            # lost its turn. So it is delayed again, and needs a row by which people can see and move it.
             return False
         return all(self._ledger.describe(each).why == "held" for each in piece.ids)
 

@@ -4,7 +4,8 @@ Any node can do it. The difficulty: near its old due time the message may alread
 where it waits for its turn. So:
 
 1. ``Hold``: for HOLD_MS the ledger grants nobody the task. This is repeated until the reschedule ends. The ledger's
-   answer says whether the task had started. The hold replaces the delay of a retry.
+   answer says whether the task had started. The hold replaces the delay of a retry. If another reschedule of the
+   task is at work, this one waits for its turn, and begins anew.
 2. The task's row in the log's store gets the new time, durably. A task without a row (it is due soon, or was not
    read yet) gets one. A node that finds the task in its queue looks for a row before it starts the task
    (node/coordinator/waiting/row_look_ups.py).
@@ -227,6 +228,13 @@ class Rescheduler:
 
         Raises OutcomeUnknown or UnknownAppend if the task may be rescheduled. Asking again is safe.
         """
+        for _ in range(round(TELL_S / TELL_PAUSE_S)):
+            with contextlib.suppress(_NotOurTurn):
+                return await self._in_turn(task_id, due_ms)
+            await asyncio.sleep(TELL_PAUSE_S)
+        raise Unavailable("another reschedule of the task is still at work: ask again")
+
+    async def _in_turn(self, task_id: TaskId, due_ms: int) -> Result:
         standing = self._ledger.describe(task_id)
         was_freed = standing.state == "waiting" and standing.why != "held"
         if was_freed:
@@ -338,6 +346,10 @@ class Rescheduler:
                 await asyncio.sleep(TELL_PAUSE_S)
 
 
+class _NotOurTurn(Exception):
+    """Another reschedule of the task is at work. Nothing was changed."""
+
+
 class _Hold:
     """Keeps the ledger from granting a task. Each command holds for HOLD_MS of ledger time and is repeated until
     the reschedule ends. So if this node dies, the task is late by HOLD_MS at most."""
@@ -347,6 +359,7 @@ class _Hold:
         self._propose = propose
         self._task_id = task_id
         self._due_ms = max(1, due_ms)
+        self._turn = 0  # its number, once the ledger has given one
         self._until_ms = 0
         self._ran_out = False
         self._ended = asyncio.Event()
@@ -395,16 +408,22 @@ class _Hold:
         # applied, and its clock afterwards is at least that time.
         until_ms = self._ledger.now_ms + hold_ms
         ids = ids_of([self._task_id])
-        hold = Hold(ids, hold_ms, self._due_ms if hold_ms or is_moved else 0)
+        hold = Hold(ids, hold_ms, self._due_ms if hold_ms or is_moved else 0, self._turn)
         holds = (
-            (Hold(ids, 0), hold) if ends_retry_delay else (hold,)
+            (Hold(ids, 0, turn=self._turn), hold) if ends_retry_delay else (hold,)
         )  # one proposal, so no claim comes between
         *_, answer = await self._propose(holds, PROPOSE_MS)
         if not isinstance(answer, Answered):
             raise Unavailable(f"the ledger refused to hold it: {answer!r}")
         outcome = answer.spans[0].outcome
+        if outcome is Outcome.HELD and not self._until_ms:
+            raise _NotOurTurn
+        if outcome in (Outcome.HELD, Outcome.STALE):  # HELD: we began before the ledger had version 8
+            self._ran_out = True
+            return None
         if outcome is not Outcome.SETTLED:
             return TooLate(outcome)
+        self._turn = answer.spans[0].fence
         if self._until_ms and self._ledger.now_ms >= self._until_ms:
             self._ran_out = True
         if hold_ms:

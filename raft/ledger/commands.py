@@ -505,6 +505,10 @@ class Hold(msgspec.Struct, frozen=True, array_like=True, tag="O"):
     """The task's new time (wall clock); 0: none. With ``hold_ms`` 0 the task log has this time, and no copy of the
     task may start before it. Otherwise the reschedule may still fail, so either time may hold in the end. Then this
     time only replaces a later one from an earlier reschedule (raft/ledger/steering.py). Version 8."""
+    turn: int | None = None
+    """Reschedules of one task take turns. 0 asks for a turn: the answer has its number as the fence, or is HELD if
+    another reschedule is at work. Later commands name that number, and get STALE if the turn is lost. None: no turn
+    is needed. Version 8."""
 
 
 class Renew(msgspec.Struct, frozen=True, array_like=True, tag="RN"):

@@ -50,7 +50,7 @@ from oncekeeper.raft.ledger.limits import Limit
 from oncekeeper.raft.ledger.records import HandlerClass, QueueSetting
 from oncekeeper.raft.ledger.standstills import time_at
 from oncekeeper.raft.ledger.state import SEEN_ENDS_SINCE, STOPPED_SINCE, LedgerState, put
-from oncekeeper.raft.ledger.steering import STEERING_SINCE
+from oncekeeper.raft.ledger.steering import STEERING_SINCE, Turn
 from oncekeeper.raft.ledger.value_table import IN_TURNS_SINCE
 
 KINDS = ("cpu", "io")
@@ -238,23 +238,38 @@ def hold(state: LedgerState, command: Hold) -> Answered:
     check_number("hold_ms", command.hold_ms, 0, HOLD_MS_MAX)
     new_ms = command.due_ms if state.version >= STEERING_SINCE else 0
     check_number("due_ms", new_ms, 0, TIME_MS_MAX)
+    turn = command.turn if state.version >= STEERING_SINCE else None
+    check_number("turn", turn or 0, 0, state.index)
     state.check_room("ids", command.ids)
     until_ms = state.now_ms + command.hold_ms
+    fence = 0 if turn is None else turn or state.index
+
+    def note_turn(ids: Ids) -> None:
+        # The turn ends before the hold. So if this reschedule dies, a repeat of it can keep the task from starting.
+        if fence:
+            state.steering.turns.set(ids, Turn(fence, state.now_ms + command.hold_ms * 2 // 3))
+
     spans: list[Span] = []
     for part, count, value in state.parts(command.ids):
         if value is None:
             for fresh, number, outcome in state.unknown(part):
-                if outcome is Outcome.NEW:
-                    outcome = Outcome.SETTLED
-                    if command.hold_ms:
-                        state.move(fresh, number, None, Waiting(0, 1, until_ms, "held", state.now_ms))
-                put(spans, number, outcome)
+                if outcome is not Outcome.NEW:
+                    put(spans, number, outcome)
+                    continue
+                if command.hold_ms:
+                    state.move(fresh, number, None, Waiting(0, 1, until_ms, "held", state.now_ms))
+                    note_turn(fresh)
+                put(spans, number, Outcome.SETTLED, fence)
         elif isinstance(value, OpenClaim | Suspect):
             put(spans, count, Outcome.BUSY)
         elif isinstance(value, MergedTask):
             put(spans, count, Outcome.MERGED)
         elif isinstance(value, Dead | Cancelled):
             put(spans, count, Outcome.DEAD if isinstance(value, Dead) else Outcome.CANCELLED)
+        elif turn is not None and not state.steering.has_turn(part, turn, state.now_ms):
+            if turn and new_ms:  # it may have written its time to the task log after it had lost its turn
+                state.steering.reschedule(part, new_ms, is_stored=False)
+            put(spans, count, Outcome.STALE if turn else Outcome.HELD)
         else:
             due_ms = max(value.due_ms, until_ms) if command.hold_ms else min(value.due_ms, until_ms)
             if due_ms != value.due_ms:
@@ -266,7 +281,8 @@ def hold(state: LedgerState, command: Hold) -> Answered:
                 # records the new time when the hold ends, and lets none start before it. When the hold begins, the
                 # reschedule may still fail, so the new time can only lower one that a former reschedule recorded.
                 state.steering.reschedule(part, new_ms, is_stored=not command.hold_ms)
-            put(spans, count, Outcome.SETTLED)
+            note_turn(part)
+            put(spans, count, Outcome.SETTLED, fence)
     return Answered(tuple(spans))
 
 

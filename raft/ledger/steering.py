@@ -14,6 +14,9 @@ middle of a person's retry may append another copy of the task at any time, with
 be on its way to another node, which runs it for the partition's owner. So the ledger keeps the new time
 (``due_times``), and grants no claim before it, by the clock of the claiming node.
 
+If two reschedules overlapped, the task log could keep the time of one, and the ledger that of the other. The task
+would then be due, and yet not start. So they take ``turns``.
+
 The cancel of a workflow's run must not interrupt its steps, and must not let them be tried again. So the ledger
 notes that their present attempt is the last (``last_attempts``), also while they are in doubt.
 """
@@ -37,6 +40,15 @@ STEERING_SINCE: Final = 8
 """The first version of the ledger's rules that has these tables."""
 
 
+class Turn(msgspec.Struct, frozen=True, array_like=True):
+    """The right of one reschedule to work on a task."""
+
+    number: int
+    """The index of the entry that gave it."""
+    until_ms: int
+    """From this ledger time on, another reschedule may take over."""
+
+
 class SteeringRow(msgspec.Struct, frozen=True, array_like=True):
     """``Steering`` as it stands in a snapshot, with the same fields."""
 
@@ -44,10 +56,11 @@ class SteeringRow(msgspec.Struct, frozen=True, array_like=True):
     cancels: tuple[tuple[Ids, int], ...] = ()
     due_times: tuple[tuple[Ids, int], ...] = ()
     last_attempts: tuple[tuple[Ids, str], ...] = ()
+    turns: tuple[tuple[Ids, Turn], ...] = ()
 
 
 class Steering:
-    """Three tables, each for one race that the top of this file describes."""
+    """Four tables, each for one race that the top of this file describes."""
 
     def __init__(self, row: SteeringRow | None = None) -> None:
         row = row or SteeringRow()
@@ -61,6 +74,8 @@ class Steering:
         them may start (wall clock)."""
         self.last_attempts = _map_of(row.last_attempts)
         """For tasks that run or are in doubt, and whose further attempts were cancelled: who has done that."""
+        self.turns = _map_of(row.turns)
+        """For waiting tasks: the turn of their last reschedule."""
 
     def row(self) -> SteeringRow:
         return SteeringRow(
@@ -68,6 +83,7 @@ class Steering:
             tuple(self.cancels.items()),
             tuple(self.due_times.items()),
             tuple(self.last_attempts.items()),
+            tuple(self.turns.items()),
         )
 
     def changed(self, ids: Ids, old: TaskValue, new: TaskValue, index: int, now_ms: int) -> None:
@@ -87,6 +103,15 @@ class Steering:
             self.due_times.remove(ids)
         if self.last_attempts:
             self.last_attempts.remove(ids)
+        if self.turns:
+            self.turns.remove(ids)
+
+    def has_turn(self, ids: Ids, number: int, now_ms: int) -> bool:
+        """Whether the reschedule with this turn may work on all these tasks. ``number`` 0: one that begins now."""
+        turns = (turn for _, turn in self.turns.spans(ids))
+        if number:
+            return all(turn is not None and turn.number == number for turn in turns)
+        return all(turn is None or turn.until_ms <= now_ms for turn in turns)
 
     def reschedule(self, ids: Ids, due_ms: int, is_stored: bool) -> None:
         """Notes the new time of these tasks. A reschedule takes several steps, and its node may die after any of

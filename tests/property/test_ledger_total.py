@@ -125,7 +125,7 @@ commands: st.SearchStrategy[Command] = st.one_of(
     st.builds(Rule, ids, st.sampled_from(Verdict), texts, texts, numbers),
     st.builds(Cancel, ids, texts),
     st.builds(Revive, ids, texts, numbers, numbers, flags),
-    st.builds(Hold, ids, numbers, numbers),
+    st.builds(Hold, ids, numbers, numbers, st.none() | numbers),
     st.builds(Renew, ids),
     st.builds(ForgetLeads, ids),
     st.builds(words.Expire, ids, numbers),

@@ -109,6 +109,38 @@ def test_after_a_reschedule_that_was_cut_short_the_earlier_time_counts(new_ms, k
     assert new_time(world) == world.now_ms + kept_ms
 
 
+def take_turn(world):
+    (span,) = world.apply(c.Hold(ONE, 3000, turn=0))[0].spans
+    assert span.outcome is Outcome.SETTLED
+    return span.fence
+
+
+def test_a_reschedule_changes_nothing_until_the_one_before_it_has_ended():
+    world, _ = rescheduled()
+    turn = take_turn(world)
+    world.ledger.restore(world.ledger.snapshot())
+    assert said(world, c.Hold(ONE, 3000, world.now_ms + 1, turn=0)) == [Outcome.HELD]
+    assert new_time(world) == world.now_ms + 900
+    world.apply(c.Hold(ONE, 0, turn=turn))
+    assert take_turn(world) > turn
+
+
+@pytest.mark.parametrize(("new_ms", "kept_ms"), [(100, 100), (5000, 900)])
+def test_a_reschedule_that_has_lost_its_turn_neither_frees_nor_postpones_the_task(new_ms, kept_ms):
+    world, _ = rescheduled()
+    lost = take_turn(world)
+    world.apply(c.Advance("n1", 1000), c.Advance("n1", 1000))
+    assert world.ledger.classify(ONE)[0].outcome is Outcome.EARLY, "the turn ends before its hold"
+    take_turn(world)
+    assert said(world, c.Hold(ONE, 0, world.now_ms + new_ms, lost)) == [Outcome.STALE]
+    assert (world.ledger.classify(ONE)[0].outcome, new_time(world)) == (Outcome.EARLY, world.now_ms + kept_ms)
+
+
+def test_version_7_has_no_turns():
+    world, _ = rescheduled(7)
+    assert take_turn(world) == take_turn(world) == 0
+
+
 def test_a_cancel_ends_the_new_time():
     world, _ = rescheduled()
     world.apply(c.Cancel(ONE))
