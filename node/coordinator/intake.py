@@ -271,10 +271,7 @@ class Intake:
                 for part in self._suspects_with_turn(piece):
                     self._suspects.add(part, span.fence, self._state.now_ms)
             case Outcome.EARLY:
-                # The ledger grants the tasks only after ``span.detail`` milliseconds, as for a retry. A reschedule
-                # may cut a long wait short, and nothing wakes a task that is in its queue already.
-                wait_ms = DUE_LOOK_MS if is_far_retry(span.detail) else max(1, span.detail)
-                due_ms = self._state.now_ms + wait_ms
+                due_ms = self._state.now_ms + self._next_look_ms(piece, max(1, span.detail))
                 look_ms = -(-due_ms // EARLY_LOOK_MS) * EARLY_LOOK_MS
                 self._partitions.wait(piece, look_ms, Outcome.EARLY)
             case Outcome.HELD if span.detail in self._state.fleet.workers:
@@ -284,6 +281,15 @@ class Intake:
                 self._state.orphans.append(piece)
             case _:  # claimed by a live session, or an outcome that may be different at the next look
                 self.wait(piece, self._settings.held_look_ms, Outcome.HELD)
+
+    def _next_look_ms(self, piece: TaskSlice, early_ms: int) -> int:
+        """Returns in how long to look again at tasks that the ledger grants only after ``early_ms``, as for a
+        retry. A reschedule may cut that time short, and it usually ends its own hold within milliseconds."""
+        if is_far_retry(early_ms):
+            return DUE_LOOK_MS
+        if self._ledger.has_reschedules(piece.ids):
+            return min(early_ms, self._settings.held_look_ms)
+        return early_ms
 
     def _suspects_with_turn(self, piece: TaskSlice) -> Iterator[TaskSlice]:
         """Yields the suspects that may be decided now, and lets the others wait.

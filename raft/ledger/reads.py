@@ -351,6 +351,11 @@ class LedgerReads:
         but the holder must not start the others."""
         return self._claimed_in(self._state.steering.last_attempts, holder)
 
+    def has_reschedules(self, ids: Ids) -> bool:
+        """Whether a reschedule works on one of these waiting tasks, or has done so."""
+        turns = self._state.steering.turns
+        return bool(turns) and any(turn for _, turn in turns.spans(ids))
+
     def rescheduled_to_ms(self, task_id: TaskId) -> int:
         """Returns the time (wall clock) before which a reschedule lets no copy of the task start; 0: none."""
         return self._state.steering.due_times.get(task_id) or 0

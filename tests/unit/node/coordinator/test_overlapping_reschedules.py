@@ -118,3 +118,11 @@ def test_a_task_in_its_queue_runs_soon_if_the_earlier_time_wins_just_after_its_c
     world.propose = with_second_reschedule
     work_for(world, 11)
     assert (world.effects, world.unsettled()) == ({TASK: 1}, 0)
+
+
+@pytest.mark.parametrize("then", ["", "enqueue"])
+def test_a_task_that_is_moved_to_the_present_does_not_wait_until_its_hold_would_have_run_out(then):
+    world = with_delayed_task(1, then)
+    assert RescheduleCaller(world).reschedule(TASK, world.wall_ms) == Rescheduled()
+    work_for(world, 1)
+    assert world.effects == {TASK: 1}
