@@ -14,7 +14,7 @@ Operations without an answer are left out. If they had an effect, it is in the l
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 
 from oncekeeper.chaos.invariants.task_life import UNTOUCHED, LifeStage, Standing, lives
 from oncekeeper.chaos.recording import events as h
@@ -73,6 +73,7 @@ def answers_fit_the_log(history: History) -> list[str]:
     ledger's code."""
     wrong = []
     known = lives(history)
+    decisions = history.by_id()
     sessions = Sessions(history)
     settled = {(each.index, each.id, each.fence) for each in history.decisions if isinstance(each, h.Settled)}
     for each in history.operations:
@@ -83,7 +84,12 @@ def answers_fit_the_log(history: History) -> list[str]:
             continue
         life = known.get(each.id)
         standings = life.at(each.index) if life is not None else [UNTOUCHED]
-        if not _fits(each, standings, sessions, settled):
+        if each.kind == "HOLD" and each.outcome is Outcome.HELD:
+            is_waiting = any(standing.state is LifeStage.WAITING for standing in standings)
+            fits = is_waiting and _has_open_hold(decisions.get(each.id, ()), each.index)
+        else:
+            fits = _fits(each, standings, sessions, settled)
+        if not fits:
             now = standings[-1]
             wrong.append(
                 f"{id_text(each.id)}: {each.process} asked {each.kind} of session {each.session} under "
@@ -91,6 +97,15 @@ def answers_fit_the_log(history: History) -> list[str]:
                 f"under {now.fence}"
             )
     return wrong
+
+
+def _has_open_hold(decisions: Iterable[h.Decision], index: int) -> bool:
+    """Whether a reschedule had taken a hold on the task, and not given it back, at some moment of this entry."""
+    is_open = False
+    for each in decisions:
+        if isinstance(each, h.Postponed) and each.index <= index:
+            is_open = each.hold_ms > 0 or (is_open and each.index == index)
+    return is_open
 
 
 def _fits(

@@ -399,6 +399,18 @@ def test_a_claim_that_was_asked_for_twice_may_start_after_its_first_answer() -> 
     assert wrong(history) == {}
 
 
+@pytest.mark.parametrize(
+    ("index", "is_right"), [(21, False), (22, True), (23, True), (24, True), (25, False)]
+)
+def test_a_reschedule_must_wait_for_its_turn_only_while_another_one_holds_the_task(index, is_right):
+    history = good()
+    history.decisions += [h.Postponed(22, 7, 2500, 10 * S), h.Postponed(24, 7, 0, 10 * S)]
+    history.operations.append(
+        h.Operation("n2/2", 9, "HOLD", 7, 0, 10 * S, 10 * S, 0, None, Outcome.HELD, index)
+    )
+    assert (wrong(history) == {}) == is_right
+
+
 def test_what_is_revived_twice_held_back_or_cancelled_and_revived_is_no_violation() -> None:
     """Task 4 was cancelled. It is revived by two clients, held back by a reschedule, and runs after all."""
     history = good()

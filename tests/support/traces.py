@@ -344,8 +344,8 @@ class Story(World):
                 return self._tasks(Ids((), (value,)))
             case int() if name == "session":
                 return f"session={self._sessions[value]}"
-            case int() if name == "fence":
-                return f"fence={self._fences.setdefault(value, len(self._fences) + 1)}"
+            case int() if name in ("fence", "turn"):
+                return f"{name}={self._fences.setdefault(value, len(self._fences) + 1)}"
             case int() if waits_for(value) is not WaitsFor.TIME:
                 return f"{name[:-3]}=resumed"
             case int() if name in ("due_ms", "at_ms"):
