@@ -193,7 +193,7 @@ def _why_not(node: NodeApi, task_id: TaskId, refused: Refused) -> ApiError:
                 return refusal(node, task_id, Outcome.MERGED, "reschedule")
             if state not in PENDING:
                 return too_late(state, task_id, "reschedule")
-            why = "cannot reschedule: it waits for its turn in its queue, and for no time"
+            why = "cannot reschedule: it waits for its turn in its queue, because it is due already"
             if (permit := node.ledger.values.permits.get(task_id)) is not None and permit.due_ms > wall_ms():
                 why = "cannot reschedule: its debounce decides when it starts"
             return ApiError(409, why, outcome="not delayed", state=state, id=id_text(task_id))
