@@ -149,10 +149,15 @@ def test_delayed_tasks_come_back_from_an_index_after_their_topic_was_deleted(run
         rows = running.ask("task list --state delayed")["tasks"]
         return {row["id"]: (row["queue"], row["due"]) for row in rows}
 
+    def have_left_both_queues() -> bool:
+        """The list also has tasks that are still in their queue's topic, and those would survive the deletion."""
+        rows = running.ask("status")["partitions"]
+        return len(rows) == 2 * 12 and all(row["committed"] == row["end"] for row in rows)
+
     names = {"plain": "", "keyed": "--key k", "moved": "", "of another queue": "--queue mail"}
     ids = {name: delay(name, flags) for name, flags in names.items()}
     cancelled = delay("cancelled")
-    eventually("all tasks are in the topic", lambda: len(waiting()) == 5)
+    eventually("all tasks are in the topic", lambda: have_left_both_queues() and len(waiting()) == 5)
     running.run(f"oncekeeper task reschedule {ids['moved']} --delay 2h")
     running.run(f"oncekeeper task cancel {cancelled}")
     eventually("one task is cancelled", lambda: waiting().keys() == set(ids.values()))
