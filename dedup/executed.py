@@ -1,4 +1,6 @@
-"""The executed set: the ids of all tasks that count as executed, also by a ruling or because another task ran.
+"""The executed set: the ids of all tasks that count as executed.
+
+That includes a task whose doubt was decided so, and one that was merged into another, as by a debounce.
 
 A *range id* is a number, and a *keyed id* (here also: a *key*) is the hash of an idempotency key. A task's id is
 one of the two. Range ids stay in the set for ever, because a *run* of consecutive ones needs next to no memory
@@ -9,7 +11,7 @@ Keyed ids are kept in *generations*, one for each period of *ledger time*, the c
 (dedup/key_generation.py). A generation takes new keys for a quarter of the retention, and is removed (*retired*) as
 a whole once its newest key is older than the retention. So a key is remembered for at least the retention and,
 unless it is renewed, at most a quarter longer. While the retention stays the same, there are at most six
-generations.
+generations. Both upper bounds rely on the caller, which must call ``retire`` as time passes.
 
 Answers are always exact. The Bloom filters only save the exact look-up of ids that are surely new.
 

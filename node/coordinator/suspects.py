@@ -16,9 +16,9 @@ to read. Evidence is gathered in this order:
    a task waits until the program's time to run it is over.
 2. *The handler's policy*: ``rerun`` and ``skip`` rule at once; ``check`` runs the user's check in a worker.
    A task that somebody cancelled while it ran does not count as executed by ``skip``: it is cancelled.
-   After a restore from a backup, every further task of an older workflow is in doubt (``_has_restored_step``).
+   If a workflow began before a restore from a backup, its further tasks are in doubt (``_has_restored_step``).
    ``skip`` would leave out all of them, so a person decides.
-   A log entry that cannot be decoded has no handler and never ran, so it is ruled "not executed" at once.
+   A log entry that cannot be decoded has no handler and never ran, so it is ruled "not executed".
    A check that cannot tell is asked again, until the task has been in doubt for ``check_wait_ms``: the service
    that it asks may be down, or restarting.
 3. *A person*: if the policy is ``hold``, if no node has the handler, or if the check could not tell in that time or
@@ -70,7 +70,7 @@ class _Doubt:
     since_ms: int
     """When this node learned of the doubt. The waits for testimony and for ``absent_ms`` count from here."""
     look_ms: int
-    """When this node looks at the evidence next."""
+    """When this node looks at the evidence next. While a check runs: when the look was due that has started it."""
     tries: int = 0
     """How often the check could not tell."""
     unsure_until_ms: int = 0
@@ -89,7 +89,7 @@ class _Doubt:
 
     def is_early(self, absent_ms: int) -> bool:
         """The lost attempt may have sent a request that is still on its way. The handler says for how long
-        (``absent_ms``). Returns whether the check begins within that time, so that its "no effect" proves nothing
+        (``absent_ms``). Returns whether the check is due within that time, so that its "no effect" proves nothing
         yet."""
         return self.look_ms < self.since_ms + absent_ms
 
@@ -135,7 +135,7 @@ class Suspects:
     handlers: Mapping[str, HandlerInfo] = field(factory=dict, init=False)
     """What the application registers, by name."""
     _undecided: dict[_Doubt, None] = field(factory=dict, init=False)
-    """An ordered set of the doubts without a ruling. Each of them is in one of the next three."""
+    """An ordered set of the doubts with a task that has no ruling yet. Each of them is in one of the next three."""
     _waiting: list[tuple[int, int, _Doubt]] = field(factory=list, init=False)
     """A heap of those that wait for testimony, an outside program, a node with their handler, or the next check: by
     ``look_ms``, and then by serial."""
@@ -179,7 +179,10 @@ class Suspects:
         heappush(self._waiting, (look_ms, next(self._serials), doubt))
 
     def drop(self, partitions: frozenset[int]) -> None:
-        """These partitions are another node's now, and so are their suspects."""
+        """These partitions are another node's now, and so are their suspects.
+
+        A doubt whose check is running, or whose ruling is made, still takes its course here. So both nodes may rule
+        on it, and the ledger accepts the first decision."""
         self._undecided = {each: None for each in self._undecided if each.piece.partition not in partitions}
         self._parking = {piece: each for piece, each in self._parking.items() if each in self._undecided}
         self._waiting = [entry for entry in self._waiting if entry[2] in self._undecided]
@@ -215,7 +218,9 @@ class Suspects:
                 self.returned.append(part)
             elif is_parked(suspect.held_by):
                 self.held.append(part)
-            elif suspect.held_by:  # a restored log lacked its message, and has got it since
+            elif suspect.held_by:
+                # It was held without its message, which a restored log lacked. Now we have read the message, as
+                # after a second submit of the task, so it can be parked.
                 self._park(replace(doubt, piece=part), suspect.held_reason)
             else:
                 for alike in self._alike(doubt, part, suspect):
@@ -269,8 +274,8 @@ class Suspects:
             case "hold":
                 self._park(doubt, "the handler asks for a person where a task may have run")
             case _:
-                # This node lacks the handler, so wait while another node may have it. Nodes without disks (they
-                # keep no journals) are deployed together with the programs that submit, and a program may be first.
+                # This node lacks the handler, so wait while another node may have it. Nodes that keep no journals
+                # are the application's own containers. In a deploy, a submitter may get the new code first.
                 # So there ``_other_apps`` always expects the handler to come, and the wait needs an end.
                 may_wait = (
                     self._settings.keeps_journals or now_ms < doubt.since_ms + self._settings.check_wait_ms
@@ -314,6 +319,7 @@ class Suspects:
         info = self.handlers.get(doubt.piece.batch.handler)
         delay_ms = 0
         if verdict is Verdict.NOT_EXECUTED and info is not None and (past.lost or past.runs_apart):
+            # ``past.lost`` counts only the losses before this one.
             # The delay has a random part. It is computed from the fence and not from the task, so that all tasks of
             # one claim get the same delay, and share a command.
             delay_ms = retry_delay_ms(Ids(((doubt.fence, 1),)), past.lost + 1, info)
@@ -339,7 +345,7 @@ class Suspects:
             self._checking[report.number] = (doubt, at_end)
         else:
             del self._checking[report.number]
-            self._undecided.pop(doubt, None)  # it is gone if its partition has moved
+            self._undecided.pop(doubt, None)  # ``drop`` may have removed it
         for part in report.parts:
             self._checked(replace(doubt, piece=doubt.piece.part(part.at, part.count)), part, now_ms)
         return True
@@ -369,7 +375,7 @@ class Suspects:
     def _unsure_check(self, doubt: _Doubt, reason: str, now_ms: int) -> None:
         if not doubt.tries:
             # Count the wait from the start of the doubt by the ledger's clock, so that a restart of this node does
-            # not prolong it. But a check that begins late still gets a tenth of the time.
+            # not begin it anew. But a check that begins late still gets a tenth of the time.
             wait_ms = self._settings.check_wait_ms
             in_doubt_ms = self._ledger.now_ms - doubt.began_ms
             doubt.unsure_until_ms = now_ms + max(wait_ms - in_doubt_ms, wait_ms // 10)

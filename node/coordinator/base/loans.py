@@ -36,8 +36,8 @@ Kind = tuple[str, str]
 def code_of(info: HandlerInfo) -> str:
     """Returns a text that is equal on two nodes if they may run each other's tasks of this handler.
 
-    During a deploy or an upgrade, the other node might refuse the arguments, ignore the rule for their value, or
-    drop an option of the message."""
+    During a deploy or an upgrade, the other node might refuse the arguments, ignore the handler's order or limit
+    for each customer (``per``), or drop an option of the message."""
     return f"{len(Header.__struct_fields__)} {info.takes} {info.per}"
 
 
@@ -71,11 +71,13 @@ class Offers(msgspec.Struct, frozen=True, array_like=True):
 
 class Wish(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     session: Annotated[int, Meta(description="of the node that has offered the tasks")]
+    """A *session* is a node's registration in the cluster. If the node has a new one by now, it lends nothing."""
     queue: str
     handler: str
     code: Annotated[str, Meta(description="as in the offer")]
     count: Annotated[int, Meta(ge=1, le=LOAN_TASKS_MAX)]
     waited_ms: Annotated[int | None, Meta(description="only tasks that have waited at least so long")] = None
+    """The least urgency, counted as in ``Offer.waited_ms``, so with the priority. None: any."""
 
 
 class LentTasks(msgspec.Struct, frozen=True):
@@ -86,7 +88,7 @@ class LentTasks(msgspec.Struct, frozen=True):
     """With ``partition``: where the first of them stands in the log."""
     batch: TaskBatch
     row: WaitRow | None
-    """Their row in the store of waiting tasks, if they came from there."""
+    """Their row in the store, which keeps delayed and blocked tasks on disk, if they came from there."""
     ready_ms: int
     """Since when they could run (wall clock); 0: unknown."""
     waited_ms: int

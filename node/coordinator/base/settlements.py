@@ -52,28 +52,30 @@ class Closing:
     results: tuple[bytes, ...] | None = None
     """What each task has returned, as JSON. None: nothing is kept."""
     error: str = ""
-    """With ``trace`` and ``cause``: what went wrong, for the history."""
-    trace: str = ""
-    cause: Cause | None = None
+    """What went wrong, as a line for the history."""
+    trace: str = ""  # the traceback, if the handler has raised
+    cause: Cause | None = None  # what similar failures have in common, so that they can be grouped
     number: int = 0
     """The number of the Work that had the tasks. The worker's journal, which records starts and ends, keeps that
     Work until the ledger has the settlement. 0: there was no Work, or the journal was told to forget it already."""
     number_at: int = 0
     """The index of the first of these tasks in that Work."""
     start_by_ms: int = 0
-    """Under a limit of rate: until when the tasks must have started (monotonic clock); 0: at any time."""
+    """Under a limit of rate: until when the tasks must have started (monotonic clock); 0: at any time. Late
+    starts could bunch up, and exceed the rate."""
     grace_ms: int = 0
-    """How long the tasks may run on after their holder's lease has ended."""
+    """How long the tasks may run on after the lease of their node or remote worker has ended. Then they are
+    killed, and are in doubt."""
     result: Result = Result.DONE
     """What the ledger is told."""
     delay_ms: int = 0
     """With RETRY: how long the tasks wait for their next attempt. With DOUBT: how long an outside program may still
-    run them. Before ``ended`` is called, it has what the worker has reported; 0: no wish."""
+    run them. Before ``ended`` is called, it has what the worker has reported; 0: nothing."""
     culprit: Culprit = Culprit.ITSELF
-    """If the worker was lost: what may have caused that. These tasks, any task in their process, a later task
-    there, or the node."""
+    """If the worker was lost: what may have caused that. These tasks, any task in their process, the node, or
+    a later task, which began after these had returned and before their outcome was reported."""
     ran_on: bool = False
-    """Whether the tasks still ran long after their deadline, because their machine was frozen."""
+    """Whether the tasks still ran long after they should have been killed, because their machine was frozen."""
     doubt: Lost = Lost.STARTED
     """Why the tasks are in doubt, if ``result`` is DOUBT."""
 
@@ -146,7 +148,7 @@ _ENDINGS = {
 
 
 class Closings:
-    """Closings that wait for the next proposal."""
+    """Closings that wait for the next *proposal*: the commands that the node sends to the ledger together."""
 
     def __init__(self) -> None:
         self._waiting: list[Closing] = []
@@ -173,9 +175,9 @@ class Closings:
         settlements, the closings in the order of the settlements)."""
         waiting = self._waiting
         self._waiting = []
-        # Closings with the same fence and result share a settlement. But tasks whose ids are numbers share none
-        # with tasks whose ids are hashed keys: ``Ids`` puts numbers first, so the answers would not be in the order
-        # of the closings.
+        # Closings with the same fence, result, delay and doubt share a settlement. But tasks whose ids are numbers
+        # share none with tasks whose ids are hashed keys: ``Ids`` puts numbers first, so the answers would not be
+        # in the order of the closings.
         groups: dict[int, dict[tuple[int, Result, int, Lost, bool], list[Closing]]] = {}
         for closing in waiting:
             alike = (closing.fence, closing.result, closing.delay_ms, closing.doubt, is_keyed(closing.piece))

@@ -74,7 +74,10 @@ class _Value(msgspec.Struct, gc=False):
 
 
 def needs_permit(ledger: LedgerReads, task_id: TaskId) -> bool:
-    """Whether the task is still waiting for its first turn. "held" only means that it was rescheduled."""
+    """Whether the task is still waiting for its first turn.
+
+    "unallocated": this replica has not seen a client reserve the id. "held": the task was kept from starting
+    while somebody moved its due time, which has nothing to do with a doubt that is held for a person."""
     if task_id in ledger.values.permits:
         return False
     known = ledger.describe(task_id)
@@ -100,12 +103,13 @@ class StrayIndex:
         self.strays = Counter[str]()
         """For each order: how many of its ``_Neighbours`` are strays."""
         self.has_times = False
-        """Whether any task with a due time was ever added. A reschedule may make such a time wrong."""
+        """Whether any task with a due time was ever added. A reschedule may make such a time wrong, so the
+        caller then builds a new index."""
         self._values: OrderedDict[bytes, _Value] = OrderedDict()
         """The tasks of each value, by its key. ``tidy`` goes on with the first."""
 
     def add(self, entry: Entry, keys: list[bytes], strayed_from: str) -> None:
-        """Adds tasks that were read from any partition, or from the store. ``keys``: the value of each.
+        """Adds tasks that were read from any partition, or from the store. ``keys``: the key of each one's value.
         ``strayed_from``: as in ``_Neighbours``."""
         item = entry.item
         due_ms, is_dependent = _waits_of(entry)
