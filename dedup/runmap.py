@@ -1,8 +1,8 @@
 """A map from task ids to values, which stores neighbouring ids with an equal value as one entry.
 
-The ledger (the replicated record of tasks) keeps the states of claimed, waiting and doubtful tasks in such a map. A
-*range id* is a number, and 1,000 consecutive ones are one *run*: it is set, read and removed with a bisection and
-one splice, not with 1,000 steps. A *keyed id* is the hash of an idempotency key. It has no neighbours, so each is
+The ledger (the replicated record of tasks) keeps task states, such as "claimed", in such a map. A *range id*
+is a number, and consecutive ones are one *run*, of any length. It is set, read and removed with a bisection and
+one splice, not id by id. A *keyed id* is the hash of an idempotency key. It has no neighbours, so each is
 an entry of its own. ``Ids`` is a batch of both kinds: runs as (start, count), and then keys. A *span* is (how many
 ids in a row, their common value).
 
@@ -32,7 +32,7 @@ W = TypeVar("W")
 Runs = tuple[tuple[int, int], ...]
 MANY_RUNS = 16
 """From this many runs on, ``set`` and ``remove`` change a copy of the section that has them, and splice it in
-once."""
+once. They make no copy if the section has more than this many entries for each run."""
 _SORTED_AT_ONCE = 8192
 """How many keys one call of ``sorted`` gets in ``each_key``."""
 
@@ -127,7 +127,7 @@ class RunMap(Generic[V]):
             yield key, self._keyed[key]
 
     def copy(self) -> RunMap[V]:
-        """Returns a map that shares the values with this one. It takes no step in Python for an entry."""
+        """Returns a map that shares the values with this one. It is quick, because no loop runs in Python."""
         other: RunMap[V] = RunMap()
         other._splice(0, 0, self._starts, self._ends, self._values)
         other._keyed = self._keyed.copy()

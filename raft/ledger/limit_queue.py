@@ -1,4 +1,4 @@
-"""The queue in which sessions wait for limits, oldest task first. It exists from ledger version 6 on.
+"""The queue in which sessions wait for limits, by the priority and age of their tasks. Ledger version 6.
 
 A *session* is a node's registration in the *ledger*, the replicated record of tasks. If a limit of rate or
 concurrency refuses its claim to run tasks, the session gets a place in this queue, a ``LimitTicket``. The ticket
@@ -11,7 +11,8 @@ take nothing from the other handlers of their queue. The first ticket that count
 whenever the limits allow a waiting task to start, at least one session is allowed to start a task.
 
 A session further back that asks first may take an equal share of what is free, and leaves as much for each ticket
-in front of it. A strict order would need a Raft entry for each task.
+in front of it. The tasks of several sessions alternate in age, so a strict order would need a claim, and so a
+Raft entry, for each task.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from typing import Final
 import msgspec
 
 TICKET_MS: Final = 2_000
-"""A session keeps its ticket until its rates allow a start again, and so much longer. By then it must have asked
+"""A session keeps its ticket until its rates allow a start again, plus this time. By then it must have asked
 again."""
 
 Scopes = tuple[str, ...]
@@ -46,7 +47,7 @@ class LimitTicket(msgspec.Struct, frozen=True, array_like=True):
     waiter: Waiter
     sort_key: SortKey
     until_ms: int
-    """The ledger time at which the ticket ends, unless the session asks again."""
+    """When the ticket ends by the ledger's own, replicated clock, unless the session asks again."""
 
 
 class LimitQueue:
@@ -61,7 +62,7 @@ class LimitQueue:
         return any(scope in ticket.waiter.scopes for ticket in self.tickets)
 
     def share(self, waiter: Waiter, sort_key: SortKey, free: Callable[[str], int]) -> int:
-        """Returns how many tasks the waiter may start now. ``free``: how many a scope allows in total."""
+        """Returns how many tasks the waiter may start now. ``free``: what a scope has left for all waiters."""
         if not all(map(free, waiter.scopes)):
             return 0
         known: dict[str, int] = {}  # what each scope has free

@@ -57,12 +57,14 @@ from oncekeeper.raft.ledger.records import Firing, Schedule, SetAside
 from oncekeeper.raft.ledger.state import LedgerState
 
 CATCH_UPS: Final = ("none", "latest", "all")
+"""Which of a schedule's *missed* times still fire: those that no leader has fired within ``schedule_late_ms``."""
 OWNERS: Final = ("code", "hand")
-"""Who has made a schedule: the application's code, or a person. Neither may change or delete the other's."""
+"""Who has made a schedule: the application's code, or a person. Neither may replace or delete the other's.
+Anybody may pause it."""
 WHEN_BYTES_MAX: Final = 256
 ASIDE_MS: Final = 86_400_000
 AFTER_SINCE: Final = 7
-"""From this version on, a firing is refused unless it follows the time that it names (``Fire.after_ms``)."""
+"""From this version on, a firing is refused unless ``Fire.after_ms`` is the schedule's last time, or 0 for any."""
 _MISSED_MAX: Final = 2**40
 _TTR_MS_MAX: Final = 2**40
 """The longest time limit of a schedule's task."""
@@ -109,7 +111,8 @@ def _begin_change(state: LedgerState, command: PutSchedule | DeleteSchedule) -> 
     application's schedules. Otherwise notes this entry as the last change, and drops what was set aside too long
     ago.
 
-    ``seen_index`` is the last entry that the leader had applied; 0 in a person's command."""
+    ``seen_index`` is the last entry that the leader had applied; 0 in a person's command. For such a command,
+    and before version 8, this only returns True."""
     if state.version < RANKS_SINCE or not command.seen_index:
         return True
     if state.declared_index != state.index:
@@ -178,7 +181,8 @@ def delete_schedule(state: LedgerState, command: DeleteSchedule) -> Done | Stale
     if not _set_aside(state, command, known):
         _forget(state, command.name)
     elif (overlap := state.overlaps.get(command.name)) is not None:
-        state.overlaps[command.name] = replace(overlap, in_a_row=0, held_since_ms=0)  # nothing is skipped now
+        # A deleted schedule leaves out no firings, so its streak of left-out ones ends.
+        state.overlaps[command.name] = replace(overlap, in_a_row=0, held_since_ms=0)
     state.events.append(ScheduleChanged(command.name))
     return Done()
 
@@ -224,7 +228,8 @@ def fire(state: LedgerState, command: Fire) -> Done | Stale:
         if state.version >= OVERLAPS_SINCE:
             note_task(state, name, overlap, at_ms)
     if command.missed:
-        # Remember the gap. If the wall clock was only set ahead, the leader will recognise its return by this.
+        # Remember the missed span. If the wall clock was wrongly set ahead, and is corrected later, the leader can
+        # then tell that it is right again.
         note_gap(state, name, last_ms, at_ms)
     state.schedules[name] = replace(
         known, fired_ms=at_ms, fired=known.fired + runs, missed=known.missed + command.missed

@@ -1,4 +1,4 @@
-"""The lanes of a node, one for each kind of pool: in which one a task waits, and who gets it (pure).
+"""The lanes of a node: in which one a task waits, and who gets it (pure).
 
 A *lane* is a pool of workers with the tasks that wait for it. The pool has a *slot* for each task that it can hold
 at once. Before a task runs, the node *claims* it in the *ledger* (the cluster's replicated record of tasks), and
@@ -17,9 +17,10 @@ Tasks for which the node's own pool has no room go to remote workers, if there a
 *crowded*, and may be offered to the other nodes (node/coordinator/sharing/offering.py). That excludes pulled tasks,
 those of unknown handlers, and those in APART.
 
-A *guest* is a task that this node has borrowed from another one; its ``epoch`` is GUEST. A *seat* names the remote
-worker that gets a task. A queue is also *paused* if no live node serves it. Which of the waiting tasks is next: see
-fair_queues.py.
+A *guest* is a task that this node has borrowed from another one; its ``epoch``, which otherwise tells under
+which assignment of its partition a piece was read, is GUEST. A *seat* names the remote worker that gets a task. A
+queue counts as *paused* if a person has paused it, or no live node serves it. Which of the waiting tasks is next:
+see fair_queues.py.
 """
 
 from __future__ import annotations
@@ -106,7 +107,7 @@ class Lanes:
         self.ready: dict[str, int] = {}
         """For each lane: how many of its slots are in processes that have started. The coordinator fills it only on
         a node without a disk, which claims for no other slots (``_own_room``). All are 0 while that node's database
-        refuses it. A lane without an entry claims for all its slots."""
+        refuses its login. A lane without an entry claims for all its slots."""
         self.lack_workers: dict[str, None] = {}
         """An ordered set of the lanes that would claim more if they had more ``ready`` slots. The coordinator takes
         each out, and has a process started for it."""
@@ -180,7 +181,8 @@ class Lanes:
 
     def rule_of(self, piece: TaskSlice) -> ValueRule | None:
         """Returns the tasks' rule of ``per``, which limits or orders the tasks of each customer or other value;
-        None if they have none. The handler's rule counts, unless the message carries a stricter one."""
+        None if they have none. The handler's rule counts, unless the message carries a stricter one. An order is
+        the strictest, then a debounce, then any limit."""
         info = self.handlers.get(piece.batch.handler)
         carried = piece.batch.per
         text = "" if info is None else info.per
@@ -302,7 +304,8 @@ class Lanes:
         if lane.name == UNKNOWN_KIND or self.is_own(first):
             room = self._own_room(lane, handler, now_ms, lane.kept_for_others(gate.reserved, queue))
         if self._fleet.workers and room > 0 and (takes := self.own_takes(first)):
-            # During a deploy, this node's own code may have refused the tasks' arguments already.
+            # During a deploy, this node's own code may have refused the tasks' arguments already. ``unfit``:
+            # the digests of the parameter types that have refused the first ``count`` tasks.
             count, unfit = self._fleet.unfit(first)
             room = 0 if takes in unfit else min(room, count)
         if room > 0:
@@ -489,7 +492,8 @@ class Lanes:
         return self._cancelled_look_ms if self._cancelled else None
 
     def drop_cancelled(self, now_ms: int) -> list[TaskSlice]:
-        """Takes out and returns the pieces with cancelled tasks.
+        """Takes out and returns the pieces that may have cancelled tasks: all, after ``cancelled(None)``. The
+        caller must put back the tasks that are not cancelled.
 
         The ledger forgets after some weeks that a task was cancelled, and a queue may be paused for longer. A
         cancelled task that waited here all that time would then be granted, and run.

@@ -23,7 +23,7 @@ from oncekeeper.node.coordinator.base import messages as m
 from oncekeeper.node.coordinator.base.partitions import Partitions
 from oncekeeper.node.coordinator.base.slices import SliceState, TaskSlice
 
-LOOK_UP_MAX = 256  # pieces of one LookUp: a few milliseconds of the loop
+LOOK_UP_MAX = 256  # pieces of one LookUp: a few milliseconds of the node's event loop
 
 
 @define(eq=False, slots=False)
@@ -47,7 +47,7 @@ class RowLookUps:
         self.to_look = looked
 
     def add(self, piece: TaskSlice) -> None:
-        """Asks the store whether a retry, or a task that is due by its message, was rescheduled."""
+        """Queues a look-up for a retry, or a task that is due by its message. STORING is its state meanwhile."""
         piece.enter(SliceState.STORING)
         if self._partitions.is_ours(piece):
             self.to_look.append(piece)
@@ -66,7 +66,8 @@ class RowLookUps:
     def looked_up(self, event: m.LookedUp) -> list[TaskSlice]:
         """Returns the pieces that are not in the store, and so were not rescheduled. The caller goes on with them.
 
-        The others wait in the store, durably, so the position may pass them.
+        The others wait in the store, durably, so the position may pass them. Pieces of a partition that has
+        moved are dropped, because its new owner reads them again.
         """
         rows: dict[int, list[WaitRow]] = {}
         for row in event.rows:
