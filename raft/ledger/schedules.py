@@ -57,7 +57,7 @@ from oncekeeper.raft.ledger.records import Firing, Schedule, SetAside
 from oncekeeper.raft.ledger.state import LedgerState
 
 CATCH_UPS: Final = ("none", "latest", "all")
-"""Which of a schedule's *missed* times still fire: those that no leader has fired within ``schedule_late_ms``."""
+"""Which missed times still fire. A time is *missed* if no leader has fired it within ``schedule_late_ms``."""
 OWNERS: Final = ("code", "hand")
 """Who has made a schedule: the application's code, or a person. Neither may replace or delete the other's.
 Anybody may pause it."""
