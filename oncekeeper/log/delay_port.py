@@ -239,6 +239,14 @@ class WaitReads(Protocol):
         ...
 
 
+class RowsByPlace(Protocol):
+    """What a store may offer besides, so that it is read whole more quickly."""
+
+    def rows_from(self, partition: int, offset: int, limit: int) -> list[WaitRow]:
+        """Returns the first ``limit`` rows that begin at this offset or later, in the order of their places."""
+        ...
+
+
 @runtime_checkable
 class WaitStore(WaitReads, Protocol):
     """Keeps delayed tasks. A write is durable when it returns, all or none. Writes raise Unsent or UnknownAppend,

@@ -148,6 +148,15 @@ def standing(ask: Ask, number: int, place: LogPosition) -> list[WaitRow]:
     return found
 
 
+def rows_from(ask: Ask, number: int, partition: int, offset: int, limit: int) -> list[WaitRow]:
+    """See ``RowsByPlace.rows_from``. ``number``: what "partition" means in the table."""
+    rows = ask(
+        "SELECT place, count, due_ms, way FROM delayed WHERE place >= ? AND place <= ? ORDER BY place LIMIT ?",
+        (number << SHIFT | offset, number << SHIFT | OFFSETS, limit),
+    )
+    return [WaitRow(due_ms, partition, at & OFFSETS, count, WAYS[way]) for at, count, due_ms, way in rows]
+
+
 def due(
     ask: Ask, numbers: Mapping[int, int], until_ms: int, after: WaitRow | None, limit: int
 ) -> list[WaitRow]:

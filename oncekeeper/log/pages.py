@@ -9,11 +9,13 @@ A task may be in several places at once. ``Whereabouts.current`` (locating.py) s
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Iterator, Sequence
-from typing import Any, NamedTuple, Protocol, TypeVar
+from itertools import accumulate
+from typing import Any, NamedTuple, Protocol, TypeVar, cast
 
-from oncekeeper.log.delay_port import FetchedRows, LogPosition, WaitRow, fetch_heads, fetch_page
+from oncekeeper.log.delay_port import FetchedRows, LogPosition, RowsByPlace, WaitRow, fetch_heads, fetch_page
 from oncekeeper.log.port import Fetched, ParkedTask, TaskLog
 
 P = TypeVar("P", covariant=True)
@@ -21,6 +23,7 @@ T = TypeVar("T")
 
 EVER_MS = 1 << 60
 """Later than the due time of every row, also of those that wait for no time."""
+FEW_ROWS = 16  # in a page whose rows may each need another batch to be decoded
 
 
 class Entry(NamedTuple):
@@ -52,6 +55,33 @@ class StoreCursor(NamedTuple):
         found, count = fetch_page(store, rows) if self.with_bodies else (fetch_heads(store, rows), len(rows))
         is_last = count == len(rows) < self.rows_max
         return decoded(found), None if is_last else self._replace(after=rows[count - 1])
+
+
+class StoredPartitionCursor(NamedTuple):
+    """The rows that the store has of one partition from ``offset`` on, in the order of their offsets.
+
+    Use it to read all rows. It decodes a batch once for all its rows, while ``StoreCursor`` may do so for each. And
+    it misses no task whose due time changes meanwhile, because a task keeps its offset."""
+
+    partition: int
+    tasks_max: int  # a page ends with the row that reaches this, or PAGE_BYTES
+    offset: int = 0
+
+    def read(self, log: TaskLog) -> tuple[list[Entry], PageCursor[list[Entry]] | None]:
+        if not hasattr(log.delays, "rows_from"):  # the log of another package
+            return StoreCursor(FEW_ROWS, [self.partition], with_bodies=True).read(log)
+        listed = cast(RowsByPlace, log.delays).rows_from(self.partition, self.offset, self.tasks_max)
+        if not listed:
+            return [], None
+        rows = listed[: 1 + bisect_left([*accumulate(row.count for row in listed)], self.tasks_max)]
+        found, count = fetch_page(log.delays, rows)
+        # The fetch leaves out tasks that were moved or dropped since the listing. The next page begins with them.
+        fetched = {at for row, _ in found for at in range(row.offset, row.end)}
+        changed = (row.offset for row in rows[:count] if not fetched.issuperset(range(row.offset, row.end)))
+        end = next(changed, rows[count - 1].end)
+        is_last = len(listed) < self.tasks_max and end == listed[-1].end
+        page = decoded([(row, item) for row, item in found if row.offset < end])
+        return page, None if is_last else self._replace(offset=end)
 
 
 class PartitionCursor(NamedTuple):

@@ -7,6 +7,7 @@ any more.
 from __future__ import annotations
 
 import random
+from types import SimpleNamespace
 from typing import Any
 
 import msgspec
@@ -29,7 +30,7 @@ from oncekeeper.log.delay_port import (
     when_resumed,
 )
 from oncekeeper.log.locating import locate, locate_one, message_of
-from oncekeeper.log.pages import PartitionCursor, StoreCursor
+from oncekeeper.log.pages import PartitionCursor, StoreCursor, StoredPartitionCursor
 from oncekeeper.log.port import Fetched, Located, ParkedTask
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.message.wire import encode_task
@@ -137,6 +138,41 @@ def test_people_are_shown_the_delayed_tasks_of_all_queues(log: Log) -> None:
     rows = [delayed(log, 1, 2, NOW_MS), delayed(log, 10, 1, NOW_MS + 1)]  # not of the queue "default"
     found, following = StoreCursor(10).read(log)
     assert (joined([row for _, row in found]), following) == (rows, None)
+
+
+def stored_ids(store: Any, partition: int) -> list[int]:
+    cursor = StoredPartitionCursor(partition, 4)
+    found = []
+    while cursor is not None:
+        page, cursor = cursor.read(SimpleNamespace(delays=store))
+        found += [task_id for item, _ in page for task_id in item.batch.ids]
+    return found
+
+
+def test_a_stored_partition_is_read_in_the_order_of_its_offsets(log: Log) -> None:
+    row = delayed(log, 1, 12, NOW_MS)
+    for at in (1, 2, 3, 7, 11):
+        log.delays.move([LogPosition(row.partition, row.offset + at)], NOW_MS - at)
+    assert [each for at in log.ends() for each in stored_ids(log.delays, at)] == [*range(1, 13)]
+    of_another_package = SimpleNamespace(due=log.delays.due, fetch=log.delays.fetch)
+    assert sorted(stored_ids(of_another_package, row.partition)) == [*range(1, 13)]
+
+
+def test_tasks_that_move_while_their_partition_is_read_are_found_once(log: Log) -> None:
+    row = delayed(log, 1, 12, NOW_MS)
+    changes = [
+        lambda: log.delays.move([LogPosition(row.partition, row.offset + 2)], NOW_MS - 5),
+        lambda: log.delays.drop([LogPosition(row.partition, row.offset + 5)]),
+        lambda: log.delays.move([LogPosition(row.partition, row.offset + 11)], when_resumed("q")),
+    ]
+
+    def fetch(*given):
+        if changes:
+            changes.pop(0)()
+        return log.delays.fetch(*given)
+
+    store = SimpleNamespace(rows_from=log.delays.rows_from, fetch=fetch)
+    assert (stored_ids(store, row.partition), changes) == ([1, 2, 3, 4, 5, 7, 8, 9, 10, 11, 12], [])
 
 
 def test_a_task_is_located_on_its_whole_way(log: Log) -> None:

@@ -438,6 +438,9 @@ class FollowedReads:
     def standing(self, place: LogPosition) -> list[WaitRow]:
         return self._read(lambda file: file.standing(place))
 
+    def rows_from(self, partition: int, offset: int, limit: int) -> list[WaitRow]:
+        return self._read(lambda file: file.rows_from(partition, offset, limit))
+
     def lines(self, partition: int, numbers: Sequence[int]) -> LinesInStore:
         return self._read(lambda file: file.lines(partition, numbers))
 

@@ -90,6 +90,10 @@ class DelayIndexReads(IndexFile):
         slot = self._slot(place.partition)
         return [] if slot is None else rows_of.standing(self._rows, slot, place)
 
+    def rows_from(self, partition: int, offset: int, limit: int) -> list[WaitRow]:
+        slot = self._slot(partition)
+        return [] if slot is None else rows_of.rows_from(self._rows, slot, partition, offset, limit)
+
     def lines(self, partition: int, numbers: Sequence[int]) -> LinesInStore:
         slot = self._slot(partition)
         return LinesInStore() if slot is None else reservations.lines(self._rows, slot, numbers)

@@ -226,6 +226,9 @@ class TableDelays:
     def standing(self, place: LogPosition) -> list[WaitRow]:
         return rows_of.standing(self._log._rows, place.partition, place)
 
+    def rows_from(self, partition: int, offset: int, limit: int) -> list[WaitRow]:
+        return rows_of.rows_from(self._log._rows, partition, partition, offset, limit)
+
     def lines(self, partition: int, numbers: Sequence[int]) -> LinesInStore:
         return reservations.lines(self._log._rows, partition, numbers)
 
