@@ -221,9 +221,12 @@ class Reading:
         if is_open and not is_behind:
             self._state.effects.extend(
                 self._partitions.reads(
-                    room, self._copies.has_room, self._backlog.wanted_from_log, self._lines.overflow_tasks
+                    room, self._may_read_on, self._backlog.wanted_from_log, self._lines.overflow_tasks
                 )
             )
+
+    def _may_read_on(self, partition: int) -> bool:
+        return self._copies.has_room(partition) and not self._loads.awaits_search(partition)
 
 
 def _piece_of(found: DueEntry) -> TaskSlice:

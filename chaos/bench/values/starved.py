@@ -19,6 +19,7 @@ from oncekeeper.chaos.bench.values import app as values_app
 from oncekeeper.chaos.bench.values.backlog import READ_S_MAX
 from oncekeeper.chaos.harness.process_trees import family
 from oncekeeper.chaos.harness.waiting import eventually
+from oncekeeper.cli.output import CliError
 from oncekeeper.node.cluster.directory import ClusterDirectory
 
 SHARE = 0.1
@@ -46,6 +47,8 @@ def starved(plan: BenchPlan, cluster: ClusterDirectory, report: Callable[[str], 
             yield _rate("a tenth of a core each, while they load it", nodes, starved_s)
         yield _rate("right after that", nodes, plan.live_s)
         yield _losses(nodes)
+        if effects() == first:
+            raise CliError(f"none of the {plan.waiting:,} tasks has run")
         check_not_twice(first)
 
 

@@ -2,36 +2,65 @@
 
 This finds *strays*. Tasks that must run in order, such as those of one customer, normally share a partition. A
 stray was submitted without knowing that, so it may stand in any partition. Tasks that wait for long may have moved
-to the *store*, a table beside the log, so a search may read that, too."""
+to the *store*, a table beside the log, so a search may read that, too.
+
+Usually there is no stray, but there may be millions of other tasks. So a search first looks only at the rule that
+each message carries, and reports nothing. If it meets a stray, it begins again, and reports all tasks."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
+from typing import NamedTuple
 
 import msgspec
 from msgspec.structs import replace
 
-from oncekeeper.log.pages import Entry, PageCursor, PartitionCursor, StoreCursor
+from oncekeeper.dedup.value_rules import ValueRule, parse_rule, rule_in_force
+from oncekeeper.log.pages import Entry, PageCursor, PartitionCursor, StoredPartitionCursor
 from oncekeeper.log.port import PAGE_BYTES, Fetched, TaskLog
+from oncekeeper.message.envelope import TaskBatch
 
 PAGE_TASKS = 1_024
-"""Tasks in one page of a partition. Few, because the event loop decodes the arguments of each."""
-PAGE_ROWS = 16  # rows in one page of the store
+"""Tasks in one page. Few, because the event loop decodes the arguments of each."""
 STEP_PAGES = 16
 """Pages that one step reads at most while it finds nothing. The store may have very many rows of other handlers."""
+
+
+class Order(NamedTuple):
+    """What a handler declares whose tasks must run in order."""
+
+    name: str  # the name that several handlers share, else the handler's own
+    rule: str  # the handler's rule of ``per``, as text
+    queue: str
+    """The handler's queue. If queues have partitions of their own, a search reads only the partitions of such
+    queues."""
+
+    def rule_of(self, batch: TaskBatch) -> ValueRule:
+        """Returns the rule that these tasks obey: the handler's, or a stricter one in their message."""
+        rule = parse_rule(rule_in_force(self.rule, batch.per))
+        assert rule is not None
+        return rule
+
+    def is_stray(self, batch: TaskBatch) -> bool:
+        if batch.per == self.rule:
+            return False
+        carried = parse_rule(batch.per)
+        return carried is None or not carried.is_like(self.rule_of(batch))
 
 
 class StraySearch(msgspec.Struct, frozen=True):
     """One step of a search, which the coordinator asks its node to perform: call ``step``, and give the coordinator
     the result."""
 
-    queues: Mapping[str, str]
-    """The handlers whose tasks are wanted, each with its queue."""
+    orders: Mapping[str, Order]
+    """The handlers whose tasks are wanted, each with what it declares."""
     ends: Mapping[int, int]
     """An offset for each partition. Before the first step: where earlier searches have stopped, and this one
     begins. After it: where this one stops."""
     with_store: bool
     """Whether the store of waiting tasks is read, too."""
+    reports_tasks: bool
+    """Whether this search, or an earlier one that it continues, has met a stray."""
     cursors: tuple[PageCursor[list[Entry]], ...] | None = None
     """What is left to read; None before the first step."""
 
@@ -45,14 +74,17 @@ class StraySearch(msgspec.Struct, frozen=True):
             if cursor is None or found:
                 break
             entries, cursor = cursor.read(log)
-            wanted = (each for each in entries if each.item.batch.handler in self.queues)
-            found = [Entry(part, row) for item, row in wanted for part in _timed(item, log)]
+            wanted = (each for each in entries if each.item.batch.handler in self.orders)
+            if self.reports_tasks:
+                found = [Entry(part, row) for item, row in wanted for part in _timed(item, log)]
+            elif any(self.orders[item.batch.handler].is_stray(item.batch) for item, _ in wanted):
+                return StraySearch(self.orders, {}, with_store=True, reports_tasks=True).step(log)
         cursors = self.cursors[1:] if cursor is None else (cursor, *self.cursors[1:])
         return StraysSearched(replace(self, cursors=cursors), tuple(found))
 
     def skipped(self) -> StraysSearched:
-        """Gives up a step that cannot be read. The search goes on without the rest of that partition, or of the
-        store."""
+        """Gives up a step that cannot be read. The search goes on without the rest of that partition, or of its
+        rows in the store."""
         return StraysSearched(replace(self, cursors=(self.cursors or ())[1:]))
 
     def _planned(self, log: TaskLog) -> StraySearch:
@@ -60,17 +92,18 @@ class StraySearch(msgspec.Struct, frozen=True):
         # task only after that move. So read the committed offsets first and the store last: then the task is found
         # in one of the two places.
         committed = log.committed()
-        ends = {
-            at: end for at, end in log.ends().items() if log.queue_of(at) in (None, *self.queues.values())
-        }
+        queues = {None, *(order.queue for order in self.orders.values())}
+        ends = {at: end for at, end in log.ends().items() if log.queue_of(at) in queues}
         cursors: list[PageCursor[list[Entry]]] = []
         for partition, end in ends.items():
             if (offset := self.ends.get(partition, committed.get(partition, 0))) < end:
                 cursors.append(
-                    PartitionCursor(partition, offset, PAGE_TASKS, PAGE_BYTES, end, with_rows=True)
+                    PartitionCursor(
+                        partition, offset, PAGE_TASKS, PAGE_BYTES, end, with_rows=self.reports_tasks
+                    )
                 )
         if self.with_store:
-            cursors.append(StoreCursor(PAGE_ROWS, tuple(ends), with_bodies=True))
+            cursors += (StoredPartitionCursor(partition, PAGE_TASKS) for partition in ends)
         return replace(self, ends=ends, cursors=tuple(cursors))
 
 
@@ -78,7 +111,7 @@ class StraysSearched(msgspec.Struct, frozen=True):
     rest: StraySearch
     """The next step. The search is over if it has no cursors."""
     found: tuple[Entry, ...] = ()
-    """The tasks of the wanted handlers that this step has read."""
+    """The tasks of the wanted handlers that this step has read, if the search ``reports_tasks``."""
 
 
 def _timed(item: Fetched, log: TaskLog) -> Iterator[Fetched]:

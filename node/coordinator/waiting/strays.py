@@ -24,7 +24,7 @@ has rescheduled tasks, the node makes a new index.
 Reading everything costs time, so the ledger says until when an order may have strays (``NoteStrays``). A node that
 knows of a stray keeps moving that time on, and until then all nodes keep an index. So a stray may wait for as long
 as it needs. A stray that no node has read yet is not noted. So nodes also search once for a new order, and once for
-the tasks from before their own start.
+the tasks from before their own start. The index stays empty until a search meets a stray.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ from typing import NamedTuple
 from attrs import define, field
 
 from oncekeeper.dedup.ids import TaskId, serial_of
-from oncekeeper.dedup.value_rules import ValueRule, parse_rule, rule_in_force
+from oncekeeper.dedup.value_rules import parse_rule
 from oncekeeper.log.delay_port import ENQUEUE
 from oncekeeper.log.pages import Entry
 from oncekeeper.message.envelope import TaskBatch
@@ -44,7 +44,7 @@ from oncekeeper.message.value_keys import value_keys
 from oncekeeper.node.coordinator.base.messages import Confirm, LedgerReads
 from oncekeeper.node.coordinator.base.partitions import Partitions
 from oncekeeper.node.coordinator.base.slices import Mailbox, TaskSlice
-from oncekeeper.node.coordinator.base.stray_search import StraySearch, StraysSearched
+from oncekeeper.node.coordinator.base.stray_search import Order, StraySearch, StraysSearched
 from oncekeeper.node.coordinator.waiting.flows import Flows
 from oncekeeper.node.coordinator.waiting.stray_index import FirstOfValue, StrayIndex, needs_permit
 from oncekeeper.raft.ledger.commands import NoteStrays
@@ -68,16 +68,6 @@ RENEW_MS_MAX = 600_000
 
 _Wake = Callable[[int, bytes], None]
 """Is called with the partition and the value's key of a line that may go on now."""
-
-
-class _Order(NamedTuple):
-    """What a handler with an order declares."""
-
-    name: str  # the name that several handlers share, else the handler's own
-    rule: str  # the handler's rule of ``per``, as text
-    queue: str
-    """The handler's queue. If queues have partitions of their own, a search reads only the partitions of such
-    queues."""
 
 
 class _HeldLine(NamedTuple):
@@ -108,7 +98,7 @@ class Strays:
     notes: Mailbox[NoteStrays] = field(factory=Mailbox, init=False)
     """Commands for the next proposal, which tell the ledger until when an order may have strays. If they are lost,
     they are made again."""
-    _orders: dict[str, _Order] = field(factory=dict, init=False)  # by handler
+    _orders: dict[str, Order] = field(factory=dict, init=False)  # by handler
     _started_ms = 0
     """When this node first knew its handlers (wall clock); 0: not yet. Older tasks may be strays that no node has
     read and noted, so they need one search."""
@@ -120,9 +110,9 @@ class Strays:
     _awaiting_task: OrderedDict[tuple[int, bytes], _HeldLine] = field(factory=OrderedDict, init=False)
     """The lines that wait for an earlier task of their value in another partition. Here and below, a line is named
     by its partition and the key of its value."""
-    _awaiting_search: dict[tuple[int, bytes], None] = field(factory=dict, init=False)
+    _awaiting_search: dict[int, dict[bytes, None]] = field(factory=dict, init=False)
     """The lines whose first task no search has covered yet, or whose index is outdated, so that an earlier stray
-    may be unknown."""
+    may be unknown. For each partition, this is an ordered set of their keys."""
     _awaiting_walk: dict[tuple[int, bytes], None] = field(factory=dict, init=False)
     """The lines whose value has a task that waits for a flow. They wait until the node has found out whether that
     flow is over."""
@@ -144,7 +134,8 @@ class Strays:
     _ends: Mapping[int, int] = field(factory=dict, init=False)
     """For each partition of the log: the offset up to which searches have read it into the index. The next search
     goes on there."""
-    _has_store = False  # whether the index also has the tasks that wait in the store
+    _has_store = False  # whether a search for this index has also read the store
+    _has_tasks = False  # whether a search for this index has met a stray, so that searches fill it
     _covered: dict[int, int] = field(factory=dict, init=False)
     """For each partition of this node: the tasks below this offset were in the log before the last finished search
     began. So the index has every stray that was submitted before them. Later tasks need another search, and so do
@@ -176,7 +167,7 @@ class Strays:
 
     def know(self, handlers: Mapping[str, HandlerInfo], wall_ms: int) -> None:
         orders = {
-            name: _Order(rule.ordered or name, info.per, info.queue)
+            name: Order(rule.ordered or name, info.per, info.queue)
             for name, info in handlers.items()
             if (rule := parse_rule(info.per)) is not None and rule.keeps_order
         }
@@ -184,13 +175,11 @@ class Strays:
         self._orders = orders
         self._started_ms = self._started_ms or wall_ms
 
-    def meet(self, batch: TaskBatch, rule: ValueRule) -> None:
-        """These tasks enter a line. Notes it if they are strays. ``rule``: the one that they obey. Ledgers before
-        the version SUBMITS_SINCE cannot record strays, so there this class does nothing."""
+    def meet(self, batch: TaskBatch) -> None:
+        """These tasks enter a line. Notes it if they are strays. Ledgers before the version SUBMITS_SINCE cannot
+        record strays, so there this class does nothing."""
         order = self._orders.get(batch.handler)
-        if order is None or batch.per == order.rule or self._ledger.version < SUBMITS_SINCE:
-            return
-        if _is_stray(batch, rule):
+        if order is not None and order.is_stray(batch) and self._ledger.version >= SUBMITS_SINCE:
             if order.name not in self._met_ms:
                 self._note_ms = 0  # the other nodes must learn it at once
             self._met_ms[order.name] = self._now_ms
@@ -206,9 +195,8 @@ class Strays:
             order = self._orders.get(batch.handler)
             if order is None or piece.row or not _has_wait(batch) or self._ledger.version < SUBMITS_SINCE:
                 continue
-            rule = _rule_of(order, batch)
-            if _is_stray(batch, rule):
-                self.meet(batch, rule)
+            if order.is_stray(batch):
+                self.meet(batch)
                 self._want(piece.partition, piece.end)
 
     def rescheduled(self) -> None:
@@ -226,7 +214,7 @@ class Strays:
         """Returns the orders of which this node knows strays."""
         return [*dict.fromkeys((*self._met_ms, *(self._index.strays if self._index else ())))]
 
-    def _may_have_strays(self, order: _Order) -> bool:
+    def _may_have_strays(self, order: Order) -> bool:
         """Also True if the ledger has no note of the order, because then no search has been reported yet."""
         until_ms = self._ledger.values.strays_until_ms.get(order.name)
         if until_ms is None or until_ms > self._ledger.now_ms or order.name in self._met_ms:
@@ -251,7 +239,7 @@ class Strays:
         is_covered = self._covered.get(partition, 0) > offset and (self._has_store or not needs_store)
         if not is_covered or self._is_outdated or self._index is None:
             self._want(partition, offset + 1)
-            self._awaiting_search[partition, key] = None
+            self._awaiting_search.setdefault(partition, {})[key] = None
             return True
         head = FirstOfValue(piece.batch.submitted_ms, serial_of(task_id), partition, offset, task_id)
         firsts = self._index.firsts(key, wall_ms)
@@ -277,6 +265,9 @@ class Strays:
             self._awaiting_confirm[partition, key] = task_id
             return True
         return False
+
+    def lines_awaiting_search(self, partition: int) -> int:
+        return len(self._awaiting_search.get(partition, ()))
 
     def confirmed(self, ticket: int, wake: _Wake) -> None:
         for (partition, key), task_id in self.confirming.pop(ticket).items():
@@ -317,13 +308,16 @@ class Strays:
             }
             self._wanted = {}
             with_store = not self._has_store and any(map(self._may_have_strays, self._orders.values()))
-            queues = {handler: order.queue for handler, order in self._orders.items()}
-            self._next_step = StraySearch(queues, self._ends, with_store)
+            self._next_step = StraySearch(self._orders, self._ends, with_store, self._has_tasks)
         if (step := self._next_step) is not None:
             self._next_step = None
             yield step
 
     def searched(self, event: StraysSearched, wake: _Wake) -> None:
+        if event.rest.reports_tasks and not self._has_tasks:  # the search begins again
+            self._has_tasks = True
+            self._has_store = False
+            self._covered = {}
         for entry in event.found:
             self._list(entry)
         if event.rest.cursors:
@@ -337,8 +331,9 @@ class Strays:
         self._covering = None
         self._has_searched = True
         self._note_ms = 0
-        for line in self._awaiting_search:
-            wake(*line)
+        for partition, keys in self._awaiting_search.items():
+            for key in keys:
+                wake(partition, key)
         self._awaiting_search.clear()
 
     def _list(self, entry: Entry) -> None:
@@ -348,18 +343,18 @@ class Strays:
         # order, so this one is not listed.
         if order is None or self._index is None or batch.then == ENQUEUE:
             return
-        rule = _rule_of(order, batch)
-        keys = value_keys(rule, batch.handler, batch.bodies)
-        self._index.add(entry, keys, strayed_from=order.name if _is_stray(batch, rule) else "")
+        keys = value_keys(order.rule_of(batch), batch.handler, batch.bodies)
+        self._index.add(entry, keys, strayed_from=order.name if order.is_stray(batch) else "")
 
     def _drop_index(self) -> None:
         self._index = None
         self._ends = {}
         self._covered = {}
-        self._awaiting_search |= dict.fromkeys(self._awaiting_index)
+        for partition, key in self._awaiting_index:
+            self._awaiting_search.setdefault(partition, {})[key] = None
         self._awaited_index = self._awaiting_index
         self._awaiting_index = {}
-        self._has_store = self._is_outdated = self._has_old_times = False
+        self._has_store = self._has_tasks = self._is_outdated = self._has_old_times = False
 
     # --- time -------------------------------------------------------------------------------------------------
 
@@ -463,14 +458,3 @@ def _earlier(head: FirstOfValue, firsts: Mapping[int, FirstOfValue], has_waited:
 
 def _has_wait(batch: TaskBatch) -> bool:
     return bool(batch.due_ms or batch.after)
-
-
-def _rule_of(order: _Order, batch: TaskBatch) -> ValueRule:
-    rule = parse_rule(rule_in_force(order.rule, batch.per))
-    assert rule is not None
-    return rule
-
-
-def _is_stray(batch: TaskBatch, rule: ValueRule) -> bool:
-    carried = parse_rule(batch.per)
-    return carried is None or not carried.is_like(rule)

@@ -215,7 +215,7 @@ class ValueLines:
         if not self._partitions.is_ours(piece):
             return []
         piece.enter(SliceState.IN_LINE)
-        self.strays.meet(piece.batch, rule)
+        self.strays.meet(piece.batch)
         if rule.ordered:
             self.queues_of_orders.setdefault(rule.ordered, set()).add(piece.batch.queue)
         owned = self.owned[piece.partition]

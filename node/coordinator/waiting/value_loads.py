@@ -120,6 +120,12 @@ class ValueLoads:
             return False
         return sum([line.known_to == UNKNOWN for lines in wanted for line in lines.values()]) > most
 
+    def awaits_search(self, partition: int) -> bool:
+        """Whether reads and sweeps of the partition must pause, because too many of its lines wait until all
+        partitions were searched for earlier tasks (strays.py). Further lines would only go to the store, which
+        takes time from that search, and gives it more to read."""
+        return self._lines.strays.lines_awaiting_search(partition) >= self._settings.ready_max
+
     def found(self, partition: int, short_hash: int) -> None:
         """The scan for rows without a due time (resumed.py) has met lines in the range of this hash, perhaps stored
         by a former owner. So the range must be swept, unless this node has done that."""
@@ -144,7 +150,8 @@ class ValueLoads:
             lines = {line.short_hash: line for line in reversed([*islice(owned.wanted.values(), most)])}
             lines = {at: line for at, line in lines.items() if owned.wanted.pop(line.key).needs_load()}
             waits_for_reads = read_to < owned.found_ahead_to and len(owned.incomplete) >= rows_max
-            sweep = None if owned.wanted or waits_for_reads else self._sweep(owned)
+            is_busy = owned.wanted or waits_for_reads or self.awaits_search(owned.partition)
+            sweep = None if is_busy else self._sweep(owned)
             holders = tuple(
                 (each, owned.missing_holders.pop(each))
                 for each in [*islice(owned.missing_holders, HOLDERS_MAX)]

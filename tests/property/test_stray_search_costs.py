@@ -1,0 +1,103 @@
+"""What the search for tasks without their rule costs, if many ordered tasks wait. These tests count work."""
+
+from __future__ import annotations
+
+from unittest.mock import patch
+
+import pytest
+from msgspec.structs import replace
+
+from oncekeeper.log.delay_port import RUN, Deferral, when_admitted
+from oncekeeper.message.value_keys import value_keys
+from oncekeeper.node.coordinator.base.messages import Read
+from oncekeeper.node.coordinator.base.settings import ValueSettings
+from oncekeeper.node.coordinator.base.stray_search import Order, StraySearch
+from oncekeeper.node.coordinator.waiting.stray_index import StrayIndex
+from tests.property.test_strays import put_each, restart
+from tests.property.test_value_lines import ORDERED, SlowStoreNode, ValueWorld, never_fails
+from tests.support.coordinated import PARTITIONS
+
+TASKS = 1_200
+FEW = ValueSettings(ready_max=16, read_max=16, sweep_rows=16)
+
+
+def down_with_backlog(is_stored, **settings):
+    """Returns a world whose node is down. Each of its waiting tasks has a value of its own."""
+    world = ValueWorld(1, {"app.book": ORDERED}, nodes=1, **settings)
+    world.nodes["n1"].kill()
+    with patch.object(world, "read"):
+        for first in range(0, TASKS, 200):
+            world.put("app.book", range(first, first + 200))
+    if is_stored:
+        for item in batches_of(world.log):
+            keys = value_keys(ORDERED, "app.book", item.batch.bodies)
+            world.log.delays.defer(
+                [
+                    Deferral(item.partition, item.base + at, when_admitted(key), RUN, item.batch.part(at, 1))
+                    for at, key in enumerate(keys)
+                ]
+            )
+        world.log.commit(world.log.ends())
+    return world
+
+
+def batches_of(log):
+    return [item for partition in log.ends() for item in log.read(partition, 0, TASKS, 1 << 30)]
+
+
+@pytest.mark.parametrize("is_stored", [False, True])
+def test_a_backlog_without_strays_is_not_indexed(monkeypatch, is_stored):
+    never_fails(monkeypatch)
+    world = down_with_backlog(is_stored)
+    with patch.object(StrayIndex, "add") as add:
+        restart(world)
+        world.check_end()
+    assert (add.call_count, len(world.effects)) == (0, TASKS)
+
+
+@pytest.mark.parametrize("is_stored", [False, True])
+def test_strays_behind_a_backlog_pass_none_of_the_tasks_that_the_search_had_left_out(monkeypatch, is_stored):
+    never_fails(monkeypatch)
+    world = down_with_backlog(is_stored, values=FEW)
+    strays = {value: put_each(world, [""] * 3, value) for value in range(TASKS - 20, TASKS)}
+    restart(world)
+    world.check_end()
+    assert {value: world.starts_of(value)[1:] for value in strays} == strays
+
+
+def test_a_search_decodes_each_stored_batch_once_and_not_once_for_each_value():
+    log = down_with_backlog(is_stored=True).log
+    search = StraySearch({"app.book": Order("account", ORDERED.text, "default")}, {}, True, True)
+    found = 0
+    with patch.object(log, "_decoded", side_effect=log._decoded) as decode:
+        while search.cursors != ():
+            searched = search.step(log)
+            search = searched.rest
+            found += len(searched.found)
+    assert (found, decode.call_count) == (TASKS, len(batches_of(log)))
+
+
+@pytest.mark.parametrize("is_stored", [False, True])
+def test_a_node_takes_in_only_a_few_tasks_while_all_must_wait_for_a_slow_search(monkeypatch, is_stored):
+    never_fails(monkeypatch)
+    world = down_with_backlog(is_stored, values=FEW)
+    slow = []
+    perform = SlowStoreNode.perform
+
+    def hold_searches(node, effect):
+        if isinstance(effect, StraySearch):
+            slow.append(effect)
+        elif isinstance(effect, Read):  # a partition's first read is larger than this whole backlog
+            perform(node, replace(effect, tasks_max=FEW.read_max))
+        else:
+            perform(node, effect)
+
+    with patch.object(SlowStoreNode, "perform", hold_searches):
+        restart(world)
+        world.work(10)
+    node = world.nodes["n1"]
+    assert 0 < len(node.coordinator.value_lines()) <= PARTITIONS * (FEW.ready_max + 2 * FEW.read_max)
+    (search,) = slow
+    node.feed(search.step(world.log))
+    world.check_end()
+    assert len(world.effects) == TASKS
