@@ -243,7 +243,8 @@ class RowsByPlace(Protocol):
     """What a store may offer besides, so that it is read whole more quickly."""
 
     def rows_from(self, partition: int, offset: int, limit: int) -> list[WaitRow]:
-        """Returns the first ``limit`` rows that begin at this offset or later, in the order of their places."""
+        """Returns the first ``limit`` rows from this offset on, in the order of their places. A row that begins
+        before the offset is cut there."""
         ...
 
 

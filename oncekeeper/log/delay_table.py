@@ -150,11 +150,18 @@ def standing(ask: Ask, number: int, place: LogPosition) -> list[WaitRow]:
 
 def rows_from(ask: Ask, number: int, partition: int, offset: int, limit: int) -> list[WaitRow]:
     """See ``RowsByPlace.rows_from``. ``number``: what "partition" means in the table."""
+    first = number << SHIFT
+    start = first + offset
     rows = ask(
-        "SELECT place, count, due_ms, way FROM delayed WHERE place >= ? AND place <= ? ORDER BY place LIMIT ?",
-        (number << SHIFT | offset, number << SHIFT | OFFSETS, limit),
+        "SELECT place, place + count, due_ms, way FROM delayed"
+        " WHERE place >= coalesce((SELECT max(place) FROM delayed WHERE place <= ?), 0)"
+        " AND place <= ? AND place + count > ? ORDER BY place LIMIT ?",
+        (start, first + OFFSETS, start, limit),
     )
-    return [WaitRow(due_ms, partition, at & OFFSETS, count, WAYS[way]) for at, count, due_ms, way in rows]
+    return [
+        WaitRow(due_ms, partition, max(at, start) - first, end - max(at, start), WAYS[way])
+        for at, end, due_ms, way in rows
+    ]
 
 
 def due(

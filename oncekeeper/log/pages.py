@@ -15,8 +15,17 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iter
 from itertools import accumulate
 from typing import Any, NamedTuple, Protocol, TypeVar, cast
 
-from oncekeeper.log.delay_port import FetchedRows, LogPosition, RowsByPlace, WaitRow, fetch_heads, fetch_page
-from oncekeeper.log.port import Fetched, ParkedTask, TaskLog
+from oncekeeper.encryption.keyring import KeyMissing
+from oncekeeper.log.delay_port import (
+    FetchedRows,
+    LogPosition,
+    RowsByPlace,
+    WaitRow,
+    fetch_heads,
+    fetch_page,
+    fetched_up_to,
+)
+from oncekeeper.log.port import PAGE_BYTES, Fetched, ParkedTask, TaskLog, Undecodable
 
 P = TypeVar("P", covariant=True)
 T = TypeVar("T")
@@ -61,7 +70,8 @@ class StoredPartitionCursor(NamedTuple):
     """The rows that the store has of one partition from ``offset`` on, in the order of their offsets.
 
     Use it to read all rows. It decodes a batch once for all its rows, while ``StoreCursor`` may do so for each. And
-    it misses no task whose due time changes meanwhile, because a task keeps its offset."""
+    it misses no task whose due time changes meanwhile, because a task keeps its offset. It leaves out the rows
+    whose encryption key is missing."""
 
     partition: int
     tasks_max: int  # a page ends with the row that reaches this, or PAGE_BYTES
@@ -74,11 +84,15 @@ class StoredPartitionCursor(NamedTuple):
         if not listed:
             return [], None
         rows = listed[: 1 + bisect_left([*accumulate(row.count for row in listed)], self.tasks_max)]
-        found, count = fetch_page(log.delays, rows)
-        # The fetch leaves out tasks that were moved or dropped since the listing. The next page begins with them.
+        try:
+            found = log.delays.fetch(rows, PAGE_BYTES)
+        except KeyMissing:
+            found = fetched_up_to(PAGE_BYTES, (_fetch_unless_locked(log, row) for row in rows))
+        # The fetch leaves out tasks beyond PAGE_BYTES, and those that were moved or dropped since the listing. The
+        # next page begins with them.
         fetched = {at for row, _ in found for at in range(row.offset, row.end)}
-        changed = (row.offset for row in rows[:count] if not fetched.issuperset(range(row.offset, row.end)))
-        end = next(changed, rows[count - 1].end)
+        left_out = (row.offset for row in rows if not fetched.issuperset(range(row.offset, row.end)))
+        end = next(left_out, rows[-1].end)
         is_last = len(listed) < self.tasks_max and end == listed[-1].end
         page = decoded([(row, item) for row, item in found if row.offset < end])
         return page, None if is_last else self._replace(offset=end)
@@ -136,6 +150,13 @@ async def pages(
 def decoded(found: FetchedRows) -> list[Entry]:
     """Leaves out the rows that cannot be decoded. They become dead letters when they are due."""
     return [Entry(item, row) for row, item in found if isinstance(item, Fetched)]
+
+
+def _fetch_unless_locked(log: TaskLog, row: WaitRow) -> FetchedRows:
+    try:
+        return log.delays.fetch([row])
+    except KeyMissing as error:
+        return [(row, Undecodable(row.partition, row.offset, row.count, b"", str(error)))]
 
 
 def _split(items: Iterable[Fetched], rows: Sequence[WaitRow], end: int) -> Iterator[Entry]:

@@ -14,6 +14,7 @@ import msgspec
 import pytest
 
 from oncekeeper.dedup.ids import Ids, keyed_id
+from oncekeeper.encryption.keyring import KeyMissing
 from oncekeeper.log.delay_port import (
     ENQUEUE,
     RUN,
@@ -173,6 +174,26 @@ def test_tasks_that_move_while_their_partition_is_read_are_found_once(log: Log) 
 
     store = SimpleNamespace(rows_from=log.delays.rows_from, fetch=fetch)
     assert (stored_ids(store, row.partition), changes) == ([1, 2, 3, 4, 5, 7, 8, 9, 10, 11, 12], [])
+
+
+def test_a_page_of_stored_tasks_may_begin_inside_of_a_row(log: Log) -> None:
+    """On Kafka, a move may join the last row of one page with the first of the next."""
+    row = delayed(log, 1, 12, NOW_MS)
+    assert ids_of(log, log.delays.rows_from(row.partition, row.offset + 9, 5)) == [10, 11, 12]
+    assert log.delays.rows_from(row.partition, row.end, 5) == []
+
+
+def test_a_stored_task_without_its_encryption_key_hides_no_other(log: Log) -> None:
+    row = delayed(log, 1, 6, NOW_MS)
+    log.delays.move([LogPosition(row.partition, row.offset + 1)], NOW_MS + 1)
+
+    def fetch(rows, *more):
+        if any(each.due_ms != NOW_MS for each in rows):
+            raise KeyMissing("the key is missing")
+        return log.delays.fetch(rows, *more)
+
+    store = SimpleNamespace(rows_from=log.delays.rows_from, fetch=fetch)
+    assert stored_ids(store, row.partition) == [1, 3, 4, 5, 6]
 
 
 def test_a_task_is_located_on_its_whole_way(log: Log) -> None:
