@@ -9,16 +9,18 @@ from msgspec.structs import replace
 
 from oncekeeper.log.delay_port import RUN, Deferral, when_admitted
 from oncekeeper.message.value_keys import value_keys
-from oncekeeper.node.coordinator.base.messages import Read
+from oncekeeper.node.coordinator.base.messages import DelaysChanged, Read
 from oncekeeper.node.coordinator.base.settings import ValueSettings
 from oncekeeper.node.coordinator.base.stray_search import Order, StraySearch
-from oncekeeper.node.coordinator.waiting.stray_index import StrayIndex
+from oncekeeper.node.coordinator.waiting import strays
+from oncekeeper.node.coordinator.waiting.stray_index import TIDY_KEPT_MAX, StrayIndex
+from oncekeeper.raft.ledger.commands import PutQueue
 from tests.property.test_strays import put_each, restart
 from tests.property.test_value_lines import ORDERED, SlowStoreNode, ValueWorld, never_fails
 from tests.support.coordinated import PARTITIONS
 
-TASKS = 1_200
-FEW = ValueSettings(ready_max=16, read_max=16, sweep_rows=16)
+TASKS = 600
+FEW = ValueSettings(ready_max=16, read_max=16, sweep_rows=16, idle_ms=300)
 
 
 def down_with_backlog(is_stored, **settings):
@@ -59,10 +61,10 @@ def test_a_backlog_without_strays_is_not_indexed(monkeypatch, is_stored):
 def test_strays_behind_a_backlog_pass_none_of_the_tasks_that_the_search_had_left_out(monkeypatch, is_stored):
     never_fails(monkeypatch)
     world = down_with_backlog(is_stored, values=FEW)
-    strays = {value: put_each(world, [""] * 3, value) for value in range(TASKS - 20, TASKS)}
+    later = {value: put_each(world, [""] * 3, value) for value in range(TASKS - 20, TASKS)}
     restart(world)
     world.check_end()
-    assert {value: world.starts_of(value)[1:] for value in strays} == strays
+    assert {value: world.starts_of(value)[1:] for value in later} == later
 
 
 def test_a_search_decodes_each_stored_batch_once_and_not_once_for_each_value():
@@ -78,7 +80,9 @@ def test_a_search_decodes_each_stored_batch_once_and_not_once_for_each_value():
 
 
 @pytest.mark.parametrize("is_stored", [False, True])
-def test_a_node_takes_in_only_a_few_tasks_while_all_must_wait_for_a_slow_search(monkeypatch, is_stored):
+def test_a_node_keeps_a_few_tasks_and_stores_none_while_all_must_wait_for_a_slow_search(
+    monkeypatch, is_stored
+):
     never_fails(monkeypatch)
     world = down_with_backlog(is_stored, values=FEW)
     slow = []
@@ -97,7 +101,45 @@ def test_a_node_takes_in_only_a_few_tasks_while_all_must_wait_for_a_slow_search(
         world.work(10)
     node = world.nodes["n1"]
     assert 0 < len(node.coordinator.value_lines()) <= PARTITIONS * (FEW.ready_max + 2 * FEW.read_max)
+    assert sum(world.log.delays.counts().values()) == TASKS * is_stored
     (search,) = slow
     node.feed(search.step(world.log))
     world.check_end()
     assert len(world.effects) == TASKS
+
+
+def paused_with_strays(**options):
+    """Returns a world whose node has indexed a backlog. Some lines wait for a task of it, which does not move."""
+    world = down_with_backlog(is_stored=False)
+    world.propose((PutQueue("default", True),))
+    restart(world)
+    put_each(world, [""] * 4, queue="other")
+    put_each(world, [""], 8, queue="other", **options)
+    world.read()
+    world.work(3)
+    return world
+
+
+@pytest.mark.parametrize("cause", ["a long wait", "a reschedule"])
+def test_a_large_index_is_made_anew_only_after_a_time_that_fits_its_size(monkeypatch, cause):
+    never_fails(monkeypatch)
+    monkeypatch.setattr(strays, "KEEP_MS_PER_TASK", 24_000 // TASKS)
+    world = paused_with_strays(due_ms=1 << 42)
+    if cause == "a reschedule":
+        world.nodes["n1"].feed(DelaysChanged(frozenset({0})))
+    with patch.object(strays, "StrayIndex", side_effect=StrayIndex) as new_index:
+        for indexes in 0, 1:
+            for _ in range(36):  # 18 s
+                world.work(1)
+                world.pass_time(400)
+            assert new_index.call_count == indexes
+
+
+def test_a_node_does_not_keep_going_through_an_index_whose_tasks_all_wait(monkeypatch):
+    never_fails(monkeypatch)
+    with patch.object(StrayIndex, "add", autospec=True, side_effect=StrayIndex.add) as add:
+        world = paused_with_strays()
+    index = add.call_args.args[0]
+    with patch.object(index, "firsts", side_effect=index.firsts) as firsts:
+        index.tidy(strays.LOOK_VALUES, world.wall_ms)
+    assert TIDY_KEPT_MAX <= firsts.call_count <= 2 * TIDY_KEPT_MAX

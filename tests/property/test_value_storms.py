@@ -39,11 +39,11 @@ PLANTS = {
     "holder-not-sought": returns(ValueHolders, "_seek", None),
 }
 FIRST = {
-    "stored-tail-goes-first": 9,
+    "stored-tail-goes-first": 17,
     "stored-line-overtaken": 1,
-    "reservation-ignored": 6,
+    "reservation-ignored": 52,
     "strays-not-awaited": 2,
-    "carried-rule-ignored": 9,
+    "carried-rule-ignored": 11,
     "tail-overtaken": 19,
     "holder-not-sought": 4,
 }

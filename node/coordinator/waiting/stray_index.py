@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from collections import Counter, OrderedDict
 from heapq import heappop, heappush, heapreplace
-from itertools import groupby
+from itertools import groupby, islice
 from typing import NamedTuple
 
 import msgspec
@@ -28,6 +28,10 @@ from oncekeeper.node.coordinator.base.messages import LedgerReads
 from oncekeeper.node.coordinator.base.slices import is_delayed
 from oncekeeper.node.coordinator.waiting.dependents import look_before
 from oncekeeper.node.coordinator.waiting.flows import Flows, flow_of
+
+TIDY_KEPT_MAX = 8
+"""``tidy`` stops after so many values that still have tasks. Otherwise it would go through a long backlog again and
+again, and take the time that the backlog needs."""
 
 
 class _Neighbours(msgspec.Struct, frozen=True, gc=False):
@@ -102,11 +106,14 @@ class StrayIndex:
         self._flows = flows  # knows what the walks of flows have found
         self.strays = Counter[str]()
         """For each order: how many of its ``_Neighbours`` are strays."""
+        self.added = 0  # how many tasks were ever added
         self.has_times = False
         """Whether any task with a due time was ever added. A reschedule may make such a time wrong, so the
         caller then builds a new index."""
         self._values: OrderedDict[bytes, _Value] = OrderedDict()
         """The tasks of each value, by its key. ``tidy`` goes on with the first."""
+        self._strayed: OrderedDict[bytes, None] = OrderedDict()
+        """The keys of those values that have had a stray. The index is needed until their strays are forgotten."""
 
     def add(self, entry: Entry, keys: list[bytes], strayed_from: str) -> None:
         """Adds tasks that were read from any partition, or from the store. ``keys``: the key of each one's value.
@@ -115,6 +122,7 @@ class StrayIndex:
         due_ms, is_dependent = _waits_of(entry)
         dependent = item.batch.without_bodies() if is_dependent else None
         self.has_times |= bool(due_ms)
+        self.added += len(keys)
         at = 0
         for key, same in groupby(keys):
             count = len([*same])
@@ -126,6 +134,7 @@ class StrayIndex:
             at += count
             if strayed_from:
                 self.strays[strayed_from] += 1
+                self._strayed[key] = None
 
     def firsts(self, key: bytes, wall_ms: int) -> dict[int, FirstOfValue]:
         """Returns for each partition the value's first task that waits only for its turn. Forgets the tasks
@@ -152,6 +161,7 @@ class StrayIndex:
                     self._forget(heappop(heap))
         if not (found or value.timed or value.dependents):
             del self._values[key]
+            self._strayed.pop(key, None)
         return found
 
     def _end_waits(self, value: _Value, wall_ms: int) -> None:
@@ -210,9 +220,13 @@ class StrayIndex:
             value.confirmed[partition] = first
 
     def tidy(self, values_max: int, wall_ms: int) -> None:
-        """Forgets the tasks that need no turn any more, of the next ``values_max`` values. ``firsts`` does that,
-        too, but is never called for a value whose lines are all on other nodes."""
-        for _ in range(min(values_max, len(self._values))):
-            key = next(iter(self._values))
-            self._values.move_to_end(key)
-            self.firsts(key, wall_ms)
+        """Forgets the tasks that need no turn any more, of the next ``values_max`` values, and of as many that have
+        had strays. ``firsts`` does that, too, but is not called for a value whose lines are all on other nodes."""
+        for keys in self._strayed, self._values:
+            kept = 0
+            for key in [*islice(keys, values_max)]:
+                keys.move_to_end(key)
+                self.firsts(key, wall_ms)
+                kept += key in keys
+                if kept == TIDY_KEPT_MAX:
+                    break

@@ -30,7 +30,7 @@ the tasks from before their own start. The index stays empty until a search meet
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from typing import NamedTuple
 
 from attrs import define, field
@@ -57,7 +57,7 @@ new ones only once a minute."""
 NOTE_AGAIN_MS = 1_000
 """How often a node considers telling the ledger of its strays."""
 KEEP_INDEX_MS = 2_000
-"""After an index was made, reschedules do not drop it for so long."""
+"""After an index was made, it is not made anew for at least so long, unless the rules change."""
 LOOK_MS = 50  # how often the lines that wait for another partition are checked
 LOOK_VALUES = 256  # lines or values in one such check, during which the event loop does nothing else
 
@@ -65,6 +65,9 @@ LOOK_VALUES = 256  # lines or values in one such check, during which the event l
 # example because the task was appended to another partition, whose owner serves its queue.
 RENEW_MS_MIN = 10_000
 RENEW_MS_MAX = 600_000
+KEEP_MS_PER_TASK = 1
+"""All lines wait while an index is made anew. So a large one is kept longer: by this time for each task that it was
+made of, and at most by RENEW_MS_MAX. That is a few times as long as it takes to list the task."""
 
 _Wake = Callable[[int, bytes], None]
 """Is called with the partition and the value's key of a line that may go on now."""
@@ -160,8 +163,8 @@ class Strays:
     _has_old_times = False
     """Whether a task of the index may have been rescheduled, so that its due time there is wrong."""
     _keep_index_until_ms = 0
-    """Before this time, a reschedule does not drop the index. Otherwise frequent reschedules would let no search
-    finish, and hold back all lines."""
+    """Before this time, neither a reschedule nor a line's long wait drops the index. Otherwise the node might spend
+    most of its time on new indexes, and hold back all lines."""
     _renew_ms = RENEW_MS_MIN
     """How long a line waits for a task that does not move before the index is made anew. It doubles each time."""
 
@@ -266,8 +269,9 @@ class Strays:
             return True
         return False
 
-    def lines_awaiting_search(self, partition: int) -> int:
-        return len(self._awaiting_search.get(partition, ()))
+    def awaiting_search(self, partition: int) -> Collection[bytes]:
+        """Returns the keys of the partition's lines that the end of a search will wake."""
+        return self._awaiting_search.get(partition, ())
 
     def confirmed(self, ticket: int, wake: _Wake) -> None:
         for (partition, key), task_id in self.confirming.pop(ticket).items():
@@ -325,8 +329,11 @@ class Strays:
             return
         self._ends = event.rest.ends
         self._has_store |= event.rest.with_store
+        assert self._index is not None  # it is not dropped during a search
+        self._has_old_times &= self._index.has_times
         if event.rest.with_store:
-            self._keep_index_until_ms = self._now_ms + KEEP_INDEX_MS
+            longer_ms = min(KEEP_MS_PER_TASK * self._index.added, RENEW_MS_MAX)
+            self._keep_index_until_ms = self._now_ms + KEEP_INDEX_MS + longer_ms
         self._covered = self._covering or {}
         self._covering = None
         self._has_searched = True
@@ -428,9 +435,9 @@ class Strays:
             elif held.since_ms + self._renew_ms > self._now_ms:
                 self._awaiting_task[line] = held
             else:
-                if not self._is_outdated:
+                if self._has_store and not self._is_outdated and self._now_ms >= self._keep_index_until_ms:
                     self._renew_ms = min(2 * self._renew_ms, RENEW_MS_MAX)
-                self._is_outdated = True
+                    self._is_outdated = True
                 wake(*line)
 
 

@@ -213,11 +213,17 @@ class ValueCache:
                 # may be such lines that fill it.
                 if self._bodies.free <= 0:
                     yield line, True
-            elif line.active_ms < lines.now_ms - idle_ms:
+            elif line.active_ms < lines.now_ms - idle_ms and not self._stays_for_search(line):
                 if (head := line.head()) is not None and lines.free(line, head):
                     lines.wake(line)
                 else:
                     yield line, head is None
+
+    def _stays_for_search(self, line: ValueLine) -> bool:
+        """Whether the line only waits until all partitions were searched for earlier tasks (strays.py). Such lines
+        all go on at once, and loading each from the store would take far longer than the search."""
+        is_waiting = line.key in self._lines.strays.awaiting_search(line.partition)
+        return is_waiting and not self._lacks_bytes(_first(line))
 
     def _take_wrongly_paused(self) -> Iterator[ValueLine]:
         """Takes lines out of the groups of paused queues, if their next task may now be in a running queue.

@@ -124,7 +124,7 @@ class ValueLoads:
         """Whether reads and sweeps of the partition must pause, because too many of its lines wait until all
         partitions were searched for earlier tasks (strays.py). Further lines would only go to the store, which
         takes time from that search, and gives it more to read."""
-        return self._lines.strays.lines_awaiting_search(partition) >= self._settings.ready_max
+        return len(self._lines.strays.awaiting_search(partition)) >= self._settings.ready_max
 
     def found(self, partition: int, short_hash: int) -> None:
         """The scan for rows without a due time (resumed.py) has met lines in the range of this hash, perhaps stored
