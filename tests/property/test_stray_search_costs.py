@@ -140,6 +140,7 @@ def test_a_node_does_not_keep_going_through_an_index_whose_tasks_all_wait(monkey
     with patch.object(StrayIndex, "add", autospec=True, side_effect=StrayIndex.add) as add:
         world = paused_with_strays()
     index = add.call_args.args[0]
+    index.tidy(strays.LOOK_VALUES, world.wall_ms)
     with patch.object(index, "firsts", side_effect=index.firsts) as firsts:
         index.tidy(strays.LOOK_VALUES, world.wall_ms)
     assert TIDY_KEPT_MAX <= firsts.call_count <= 2 * TIDY_KEPT_MAX

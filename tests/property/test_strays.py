@@ -16,6 +16,7 @@ from oncekeeper.node.coordinator.base.messages import DelaysChanged
 from oncekeeper.node.coordinator.base.settings import ValueSettings
 from oncekeeper.node.coordinator.base.stray_search import StraySearch
 from oncekeeper.node.coordinator.waiting import strays
+from oncekeeper.node.coordinator.waiting.admissions import Admissions
 from oncekeeper.node.coordinator.waiting.strays import NOTED_MS
 from oncekeeper.node.operations.reschedule import Rescheduled
 from oncekeeper.raft.ledger.commands import Cancel, PutQueue
@@ -154,6 +155,21 @@ def test_a_task_that_was_just_rescheduled_to_the_present_is_not_passed(monkeypat
     world.propose((PutQueue("default", False),))
     world.check_end()
     assert world.starts_of(7) == [delayed, *later]
+
+
+@pytest.mark.parametrize("value", range(4))
+def test_a_debounced_task_that_was_just_rescheduled_does_not_replace_a_newer_one(monkeypatch, value):
+    never_fails(monkeypatch)
+    world = searched_world(DEBOUNCED, nodes=1)
+    with patch.object(Admissions, "_take", return_value=0):  # as behind a backlog
+        put_each(world, [DEBOUNCED.text], value)
+        (delayed,) = put_each(world, [""], value, due_ms=world.wall_ms + 60_000)
+        (newest,) = put_each(world, [DEBOUNCED.text], value)
+        world.work(3)
+        assert RescheduleCaller(world).reschedule(delayed, world.wall_ms) == Rescheduled()
+        world.work(2)
+    world.check_end()
+    assert world.starts_of(value)[-1] == newest
 
 
 def test_a_stream_of_reschedules_does_not_keep_tasks_behind_a_delayed_one(monkeypatch):

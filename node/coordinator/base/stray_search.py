@@ -83,7 +83,7 @@ class StraySearch(msgspec.Struct, frozen=True):
         return StraysSearched(replace(self, cursors=cursors), tuple(found))
 
     def skipped(self) -> StraysSearched:
-        """Gives up a step that cannot be read. The search goes on without the rest of that partition."""
+        """Gives up a step that cannot be read. The search goes on with its next cursor."""
         return StraysSearched(replace(self, cursors=(self.cursors or ())[1:]))
 
     def _planned(self, log: TaskLog) -> StraySearch:

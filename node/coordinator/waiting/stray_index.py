@@ -30,8 +30,8 @@ from oncekeeper.node.coordinator.waiting.dependents import look_before
 from oncekeeper.node.coordinator.waiting.flows import Flows, flow_of
 
 TIDY_KEPT_MAX = 8
-"""``tidy`` stops after so many values that still have tasks. Otherwise it would go through a long backlog again and
-again, and take the time that the backlog needs."""
+"""``tidy`` leaves each of its two lists after so many values that still have tasks. Otherwise it would go through a
+long backlog again and again, and leave the node little time to run it."""
 
 
 class _Neighbours(msgspec.Struct, frozen=True, gc=False):
@@ -81,7 +81,7 @@ def needs_permit(ledger: LedgerReads, task_id: TaskId) -> bool:
     """Whether the task is still waiting for its first turn.
 
     "unallocated": this replica has not seen a client reserve the id. "held": the task was kept from starting
-    while somebody moved its due time, which has nothing to do with a doubt that is held for a person."""
+    while somebody moved its due time."""
     if task_id in ledger.values.permits:
         return False
     known = ledger.describe(task_id)
@@ -106,14 +106,17 @@ class StrayIndex:
         self._flows = flows  # knows what the walks of flows have found
         self.strays = Counter[str]()
         """For each order: how many of its ``_Neighbours`` are strays."""
-        self.added = 0  # how many tasks were ever added
+        self.tasks = 0  # how many it has, also those that have had their turn and are not forgotten yet
+        self._newly_added = 0
+        """Tasks that were added since the last ``tidy``. It passes so many more values, to keep up with them."""
         self.has_times = False
         """Whether any task with a due time was ever added. A reschedule may make such a time wrong, so the
         caller then builds a new index."""
         self._values: OrderedDict[bytes, _Value] = OrderedDict()
         """The tasks of each value, by its key. ``tidy`` goes on with the first."""
         self._strayed: OrderedDict[bytes, None] = OrderedDict()
-        """The keys of those values that have had a stray. The index is needed until their strays are forgotten."""
+        """The keys of those values that have had a stray. ``tidy`` looks at them first, because the index
+        cannot be dropped until all strays are forgotten."""
 
     def add(self, entry: Entry, keys: list[bytes], strayed_from: str) -> None:
         """Adds tasks that were read from any partition, or from the store. ``keys``: the key of each one's value.
@@ -122,7 +125,8 @@ class StrayIndex:
         due_ms, is_dependent = _waits_of(entry)
         dependent = item.batch.without_bodies() if is_dependent else None
         self.has_times |= bool(due_ms)
-        self.added += len(keys)
+        self.tasks += len(keys)
+        self._newly_added += len(keys)
         at = 0
         for key, same in groupby(keys):
             count = len([*same])
@@ -145,14 +149,16 @@ class StrayIndex:
         self._end_waits(value, wall_ms)
         found = {}
         for partition, heap in value.ready.items():
-            while heap and partition not in found:
+            while heap:
                 tasks = heap[0]
                 task_id = next(iter(tasks.ids))
                 if needs_permit(self._ledger, task_id):
                     found[partition] = FirstOfValue(
                         tasks.submitted_ms, serial_of(task_id), partition, tasks.offset, task_id
                     )
-                elif rest := len(tasks.ids) - 1:
+                    break
+                self.tasks -= 1
+                if rest := len(tasks.ids) - 1:
                     heapreplace(
                         heap,
                         msgspec.structs.replace(tasks, offset=tasks.offset + 1, ids=tasks.ids.part(1, rest)),
@@ -228,5 +234,6 @@ class StrayIndex:
                 keys.move_to_end(key)
                 self.firsts(key, wall_ms)
                 kept += key in keys
-                if kept == TIDY_KEPT_MAX:
+                if kept == TIDY_KEPT_MAX + self._newly_added:
                     break
+        self._newly_added = 0

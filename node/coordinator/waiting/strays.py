@@ -57,7 +57,8 @@ new ones only once a minute."""
 NOTE_AGAIN_MS = 1_000
 """How often a node considers telling the ledger of its strays."""
 KEEP_INDEX_MS = 2_000
-"""After an index was made, it is not made anew for at least so long, unless the rules change."""
+"""For at least so long after an index was made, neither a reschedule nor a line's long wait has it made anew.
+Otherwise the node might spend most of its time on new indexes."""
 LOOK_MS = 50  # how often the lines that wait for another partition are checked
 LOOK_VALUES = 256  # lines or values in one such check, during which the event loop does nothing else
 
@@ -66,8 +67,8 @@ LOOK_VALUES = 256  # lines or values in one such check, during which the event l
 RENEW_MS_MIN = 10_000
 RENEW_MS_MAX = 600_000
 KEEP_MS_PER_TASK = 1
-"""All lines wait while an index is made anew. So a large one is kept longer: by this time for each task that it was
-made of, and at most by RENEW_MS_MAX. That is a few times as long as it takes to list the task."""
+"""All lines wait while an index is made anew. So a large one is kept longer: by this time for each task that it
+still has, which is a few times as long as it takes to list a task. The sum is at most RENEW_MS_MAX."""
 
 _Wake = Callable[[int, bytes], None]
 """Is called with the partition and the value's key of a line that may go on now."""
@@ -132,13 +133,13 @@ class Strays:
     confirming: dict[int, dict[tuple[int, bytes], TaskId]] = field(factory=dict, init=False)
     """The same lines, once the node has begun to check its replica (``Confirm``), by the ticket of that check."""
     _index: StrayIndex | None = None
-    """The waiting tasks of all partitions, by value. None before the first search, and after the index was dropped
-    because it is outdated or no longer needed."""
+    """The waiting tasks of all partitions, by value; empty unless ``_has_met_stray``. None before the first
+    search, and after the index was dropped because it is outdated or no longer needed."""
     _ends: Mapping[int, int] = field(factory=dict, init=False)
-    """For each partition of the log: the offset up to which searches have read it into the index. The next search
+    """For each partition of the log: the offset up to which searches have read it for this index. The next search
     goes on there."""
     _has_store = False  # whether a search for this index has also read the store
-    _has_tasks = False  # whether a search for this index has met a stray, so that searches fill it
+    _has_met_stray = False  # whether a search for this index has met a stray, so that searches fill it
     _covered: dict[int, int] = field(factory=dict, init=False)
     """For each partition of this node: the tasks below this offset were in the log before the last finished search
     began. So the index has every stray that was submitted before them. Later tasks need another search, and so do
@@ -162,11 +163,11 @@ class Strays:
     """The wall clock at the last ``poll``."""
     _has_old_times = False
     """Whether a task of the index may have been rescheduled, so that its due time there is wrong."""
-    _keep_index_until_ms = 0
-    """Before this time, neither a reschedule nor a line's long wait drops the index. Otherwise the node might spend
-    most of its time on new indexes, and hold back all lines."""
+    _made_ms = 0
+    """When a search last ended that had read the store, too (monotonic clock)."""
     _renew_ms = RENEW_MS_MIN
-    """How long a line waits for a task that does not move before the index is made anew. It doubles each time."""
+    """How long a line waits for a task that does not move before the index is made anew. It doubles with each
+    such index."""
 
     def know(self, handlers: Mapping[str, HandlerInfo], wall_ms: int) -> None:
         orders = {
@@ -312,14 +313,14 @@ class Strays:
             }
             self._wanted = {}
             with_store = not self._has_store and any(map(self._may_have_strays, self._orders.values()))
-            self._next_step = StraySearch(self._orders, self._ends, with_store, self._has_tasks)
+            self._next_step = StraySearch(self._orders, self._ends, with_store, self._has_met_stray)
         if (step := self._next_step) is not None:
             self._next_step = None
             yield step
 
     def searched(self, event: StraysSearched, wake: _Wake) -> None:
-        if event.rest.reports_tasks and not self._has_tasks:  # the search begins again
-            self._has_tasks = True
+        if event.rest.reports_tasks and not self._has_met_stray:  # the search begins again
+            self._has_met_stray = True
             self._has_store = False
             self._covered = {}
         for entry in event.found:
@@ -330,10 +331,9 @@ class Strays:
         self._ends = event.rest.ends
         self._has_store |= event.rest.with_store
         assert self._index is not None  # it is not dropped during a search
-        self._has_old_times &= self._index.has_times
+        self._has_old_times &= self._index.has_times  # ``rescheduled`` could not know that yet
         if event.rest.with_store:
-            longer_ms = min(KEEP_MS_PER_TASK * self._index.added, RENEW_MS_MAX)
-            self._keep_index_until_ms = self._now_ms + KEEP_INDEX_MS + longer_ms
+            self._made_ms = self._now_ms
         self._covered = self._covering or {}
         self._covering = None
         self._has_searched = True
@@ -361,7 +361,7 @@ class Strays:
             self._awaiting_search.setdefault(partition, {})[key] = None
         self._awaited_index = self._awaiting_index
         self._awaiting_index = {}
-        self._has_store = self._has_tasks = self._is_outdated = self._has_old_times = False
+        self._has_store = self._has_met_stray = self._is_outdated = self._has_old_times = False
 
     # --- time -------------------------------------------------------------------------------------------------
 
@@ -375,7 +375,7 @@ class Strays:
     def poll(self, now_ms: int, wall_ms: int, wake: _Wake) -> None:
         self._now_ms = now_ms
         self._wall_ms = wall_ms
-        if self._has_old_times and self._covering is None and now_ms >= self._keep_index_until_ms:
+        if self._has_old_times and self._covering is None and self._may_renew():
             self._is_outdated = True
             for partition, _ in self._awaiting_index:
                 self._want(partition, 0)
@@ -406,6 +406,10 @@ class Strays:
             self._drop_index()
             self._renew_ms = RENEW_MS_MIN
 
+    def _may_renew(self) -> bool:
+        tasks = 0 if self._index is None else self._index.tasks
+        return self._now_ms >= self._made_ms + min(KEEP_INDEX_MS + KEEP_MS_PER_TASK * tasks, RENEW_MS_MAX)
+
     def _search_if_noted(self) -> None:
         """Starts a search if the ledger says that an order may have strays. The node that has noted them may die.
         Then this one must know them, too, to keep moving the ledger's time on."""
@@ -420,7 +424,7 @@ class Strays:
         soon_ms = self._ledger.now_ms + NOTED_MS // 2
         notes = {name: NOTED_MS for name in self._with_strays() if until_ms.get(name, 0) < soon_ms}
         if self._has_store and not self._is_outdated:
-            # The index is complete. For an order of which the ledger has no note yet, 0 says "searched, and no
+            # All was searched. For an order of which the ledger has no note yet, 0 says "searched, and no
             # stray found".
             notes = {order.name: 0 for order in self._orders.values() if order.name not in until_ms} | notes
         self.notes[:] = [NoteStrays(name, ms) for name, ms in notes.items()]
@@ -435,7 +439,8 @@ class Strays:
             elif held.since_ms + self._renew_ms > self._now_ms:
                 self._awaiting_task[line] = held
             else:
-                if self._has_store and not self._is_outdated and self._now_ms >= self._keep_index_until_ms:
+                # Without ``_has_store``, a new index is being made already.
+                if self._has_store and not self._is_outdated and self._may_renew():
                     self._renew_ms = min(2 * self._renew_ms, RENEW_MS_MAX)
                     self._is_outdated = True
                 wake(*line)
@@ -453,8 +458,8 @@ def _earlier(head: FirstOfValue, firsts: Mapping[int, FirstOfValue], has_waited:
         earliest = min(firsts.values()) if own.id == head.id else own
         return None if earliest.id == head.id else earliest.id
     if not has_waited:
-        # The search has covered the head's offset, and yet the index lacks it. So it was submitted to another queue
-        # than its handler's, which no search reads.
+        # The search has covered the head's offset, and yet the index lacks it. So no search has met a stray, or the
+        # head was submitted to another queue than its handler's, which no search reads.
         return None
     # The index still takes the head for waiting, and so do other nodes. They see the next task of this partition as
     # its first, and may be waiting for that one. So the head also goes on if that next task is the earliest.
