@@ -9,11 +9,12 @@ from msgspec.structs import replace
 
 from oncekeeper.log.delay_port import RUN, Deferral, when_admitted
 from oncekeeper.message.value_keys import value_keys
-from oncekeeper.node.coordinator.base.messages import DelaysChanged, Read
+from oncekeeper.node.coordinator.base.messages import Defer, DelaysChanged, Read
 from oncekeeper.node.coordinator.base.settings import ValueSettings
 from oncekeeper.node.coordinator.base.stray_search import Order, StraySearch
 from oncekeeper.node.coordinator.waiting import strays
 from oncekeeper.node.coordinator.waiting.stray_index import TIDY_KEPT_MAX, StrayIndex
+from oncekeeper.node.coordinator.waiting.value_loads import ValueLoads
 from oncekeeper.raft.ledger.commands import PutQueue
 from tests.property.test_strays import put_each, restart
 from tests.property.test_value_lines import ORDERED, SlowStoreNode, ValueWorld, never_fails
@@ -104,6 +105,29 @@ def test_a_node_keeps_a_few_tasks_and_stores_none_while_all_must_wait_for_a_slow
     assert sum(world.log.delays.counts().values()) == TASKS * is_stored
     (search,) = slow
     node.feed(search.step(world.log))
+    world.check_end()
+    assert len(world.effects) == TASKS
+
+
+def test_lines_on_their_way_to_a_slow_store_are_not_checked_again_and_again(monkeypatch):
+    never_fails(monkeypatch)
+    world = down_with_backlog(is_stored=False, values=FEW)
+    slow = []
+    perform = SlowStoreNode.perform
+
+    def hold_writes(node, effect):
+        if isinstance(effect, Defer):
+            slow.append(effect)
+        else:
+            perform(node, effect)
+
+    with patch.object(SlowStoreNode, "perform", hold_writes):
+        restart(world)
+        world.work(5)
+        with patch.object(ValueLoads, "_has_left", return_value=False) as check:
+            world.work(5)
+    assert (bool(slow), check.call_count) == (True, 0)
+    world.nodes["n1"].late += slow
     world.check_end()
     assert len(world.effects) == TASKS
 

@@ -99,11 +99,13 @@ class ValueLoads:
             return
         self._absent_ms = self._lines.now_ms + ABSENT_MS
         for owned in self._running():
+            # The end of a write lists its line here again. Until then, checks would only take time from the write.
+            writing = set(owned.writing.values()) if owned.incomplete else ()
             for line in map(owned.incomplete.pop, [*islice(owned.incomplete, ABSENT_LINES)]):
                 if gone := [*takewhile(partial(self._has_left, owned), line.absent())]:
                     self._lines.release(line, gone)
                     self._lines.wake(line)
-                elif len(line.tasks) > line.count:
+                elif len(line.tasks) > line.count and line.key not in writing:
                     owned.incomplete[line.key] = line
 
     def _has_left(self, owned: OwnedLines, offset: int) -> bool:
@@ -122,9 +124,9 @@ class ValueLoads:
 
     def awaits_search(self, partition: int) -> bool:
         """Whether reads and sweeps of the partition must pause, because too many of its lines wait until all
-        partitions were searched for earlier tasks (strays.py). Further lines would only go to the store, which
-        takes time from that search, and gives it more to read."""
-        return len(self._lines.strays.awaiting_search(partition)) >= self._settings.ready_max
+        partitions were searched for earlier tasks (strays.py). Further lines would take time from that search. And
+        they would fill the room of ``ready_max`` when it ends, so that all later ones would go to the store."""
+        return len(self._lines.strays.awaiting_search(partition)) > self._settings.ready_max // 16
 
     def found(self, partition: int, short_hash: int) -> None:
         """The scan for rows without a due time (resumed.py) has met lines in the range of this hash, perhaps stored
