@@ -11,7 +11,7 @@ from oncekeeper.log.delay_port import RUN, Deferral, when_admitted
 from oncekeeper.message.value_keys import value_keys
 from oncekeeper.node.coordinator.base.messages import Defer, DelaysChanged, Read
 from oncekeeper.node.coordinator.base.settings import ValueSettings
-from oncekeeper.node.coordinator.base.stray_search import Order, StraySearch
+from oncekeeper.node.coordinator.base.stray_search import DeclaredOrder, StraySearch
 from oncekeeper.node.coordinator.waiting import strays
 from oncekeeper.node.coordinator.waiting.stray_index import TIDY_KEPT_MAX, StrayIndex
 from oncekeeper.node.coordinator.waiting.value_loads import ValueLoads
@@ -70,7 +70,7 @@ def test_strays_behind_a_backlog_pass_none_of_the_tasks_that_the_search_had_left
 
 def test_a_search_decodes_each_stored_batch_once_and_not_once_for_each_value():
     log = down_with_backlog(is_stored=True).log
-    search = StraySearch({"app.book": Order("account", ORDERED.text, "default")}, {}, True, True)
+    search = StraySearch({"app.book": DeclaredOrder("account", ORDERED.text, "default")}, {}, True, True)
     found = 0
     with patch.object(log, "_decoded", side_effect=log._decoded) as decode:
         while search.cursors != ():

@@ -93,6 +93,7 @@ PURE = (
     "worker/throttle.py",
     "oncekeeper/text/cutting.py",
     "oncekeeper/text/words.py",
+    "oncekeeper/encryption/keyring.py",
     "oncekeeper/log/children.py",
     "oncekeeper/log/delay_port.py",
     "oncekeeper/message/firings.py",

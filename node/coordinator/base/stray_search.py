@@ -26,7 +26,7 @@ STEP_PAGES = 16
 """Pages that one step reads at most while it finds nothing. The store may have very many rows of other handlers."""
 
 
-class Order(NamedTuple):
+class DeclaredOrder(NamedTuple):
     """What a handler declares whose tasks must run in order."""
 
     name: str  # the name that several handlers share, else the handler's own
@@ -52,7 +52,7 @@ class StraySearch(msgspec.Struct, frozen=True):
     """One step of a search, which the coordinator asks its node to perform: call ``step``, and give the coordinator
     the result."""
 
-    orders: Mapping[str, Order]
+    orders: Mapping[str, DeclaredOrder]
     """The handlers whose tasks are wanted, each with what it declares."""
     ends: Mapping[int, int]
     """An offset for each partition. Before the first step: where earlier searches have stopped, and this one

@@ -44,7 +44,7 @@ from oncekeeper.message.value_keys import value_keys
 from oncekeeper.node.coordinator.base.messages import Confirm, LedgerReads
 from oncekeeper.node.coordinator.base.partitions import Partitions
 from oncekeeper.node.coordinator.base.slices import Mailbox, TaskSlice
-from oncekeeper.node.coordinator.base.stray_search import Order, StraySearch, StraysSearched
+from oncekeeper.node.coordinator.base.stray_search import DeclaredOrder, StraySearch, StraysSearched
 from oncekeeper.node.coordinator.waiting.flows import Flows
 from oncekeeper.node.coordinator.waiting.stray_index import FirstOfValue, StrayIndex, needs_permit
 from oncekeeper.raft.ledger.commands import NoteStrays
@@ -102,7 +102,7 @@ class Strays:
     notes: Mailbox[NoteStrays] = field(factory=Mailbox, init=False)
     """Commands for the next proposal, which tell the ledger until when an order may have strays. If they are lost,
     they are made again."""
-    _orders: dict[str, Order] = field(factory=dict, init=False)  # by handler
+    _orders: dict[str, DeclaredOrder] = field(factory=dict, init=False)  # by handler
     _started_ms = 0
     """When this node first knew its handlers (wall clock); 0: not yet. Older tasks may be strays that no node has
     read and noted, so they need one search."""
@@ -171,7 +171,7 @@ class Strays:
 
     def know(self, handlers: Mapping[str, HandlerInfo], wall_ms: int) -> None:
         orders = {
-            name: Order(rule.ordered or name, info.per, info.queue)
+            name: DeclaredOrder(rule.ordered or name, info.per, info.queue)
             for name, info in handlers.items()
             if (rule := parse_rule(info.per)) is not None and rule.keeps_order
         }
@@ -218,7 +218,7 @@ class Strays:
         """Returns the orders of which this node knows strays."""
         return [*dict.fromkeys((*self._met_ms, *(self._index.strays if self._index else ())))]
 
-    def _may_have_strays(self, order: Order) -> bool:
+    def _may_have_strays(self, order: DeclaredOrder) -> bool:
         """Also True if the ledger has no note of the order, because then no search has been reported yet."""
         until_ms = self._ledger.values.strays_until_ms.get(order.name)
         if until_ms is None or until_ms > self._ledger.now_ms or order.name in self._met_ms:
