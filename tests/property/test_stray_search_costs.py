@@ -12,7 +12,7 @@ from oncekeeper.message.value_keys import value_keys
 from oncekeeper.node.coordinator.base.messages import Defer, DelaysChanged, Read
 from oncekeeper.node.coordinator.base.settings import ValueSettings
 from oncekeeper.node.coordinator.base.stray_search import DeclaredOrder, StraySearch
-from oncekeeper.node.coordinator.waiting import strays
+from oncekeeper.node.coordinator.waiting import stray_indexer, strays
 from oncekeeper.node.coordinator.waiting.stray_index import TIDY_KEPT_MAX, StrayIndex
 from oncekeeper.node.coordinator.waiting.value_loads import ValueLoads
 from oncekeeper.raft.ledger.commands import PutQueue
@@ -151,7 +151,7 @@ def test_a_large_index_is_made_anew_only_after_a_time_that_fits_its_size(monkeyp
     world = paused_with_strays(due_ms=1 << 42)
     if cause == "a reschedule":
         world.nodes["n1"].feed(DelaysChanged(frozenset({0})))
-    with patch.object(strays, "StrayIndex", side_effect=StrayIndex) as new_index:
+    with patch.object(stray_indexer, "StrayIndex", side_effect=StrayIndex) as new_index:
         for indexes in 0, 1:
             for _ in range(36):  # 18 s
                 world.work(1)

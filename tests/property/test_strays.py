@@ -15,9 +15,9 @@ from oncekeeper.message.flows import with_flows
 from oncekeeper.node.coordinator.base.messages import DelaysChanged
 from oncekeeper.node.coordinator.base.settings import ValueSettings
 from oncekeeper.node.coordinator.base.stray_search import StraySearch
-from oncekeeper.node.coordinator.waiting import strays
+from oncekeeper.node.coordinator.waiting import stray_notes, strays
 from oncekeeper.node.coordinator.waiting.admissions import Admissions
-from oncekeeper.node.coordinator.waiting.strays import NOTED_MS
+from oncekeeper.node.coordinator.waiting.stray_notes import NOTED_MS
 from oncekeeper.node.operations.reschedule import Rescheduled
 from oncekeeper.raft.ledger.commands import Cancel, PutQueue
 from tests.property.test_value_lines import ORDERED, TIGHT, ValueWorld, never_fails
@@ -194,7 +194,7 @@ def test_a_stream_of_reschedules_does_not_keep_tasks_behind_a_delayed_one(monkey
 def test_a_long_delay_keeps_its_order_although_all_nodes_restart_meanwhile(monkeypatch):
     never_fails(monkeypatch)
     world = searched_world()
-    monkeypatch.setattr(strays, "NOTED_MS", 4_000)
+    monkeypatch.setattr(stray_notes, "NOTED_MS", 4_000)
     due_ms = world.wall_ms + 15_000
     ids = put_each(world, ["", ORDERED.text] * 4, due_ms=due_ms)
     world.work(3)

@@ -21,10 +21,9 @@ this wait is not over. If the task waits for other tasks, the node lets its repl
 (``Confirm``). If it waits for their descendants, too, the node looks these up. If it waits for a time, and somebody
 has rescheduled tasks, the node makes a new index.
 
-Reading everything costs time, so the ledger says until when an order may have strays (``NoteStrays``). A node that
-knows of a stray keeps moving that time on, and until then all nodes keep an index. So a stray may wait for as long
-as it needs. A stray that no node has read yet is not noted. So nodes also search once for a new order, and once for
-the tasks from before their own start. The index stays empty until a search meets a stray.
+This file decides which lines wait, and wakes them. stray_indexer.py runs the searches, and stray_notes.py knows
+which orders may have strays. A stray that no node has read yet is not noted there. So nodes also search once for a
+new order, and once for the tasks from before their own start.
 """
 
 from __future__ import annotations
@@ -37,25 +36,19 @@ from attrs import define, field
 
 from oncekeeper.dedup.ids import TaskId, serial_of
 from oncekeeper.dedup.value_rules import parse_rule
-from oncekeeper.log.delay_port import ENQUEUE
-from oncekeeper.log.pages import Entry
 from oncekeeper.message.envelope import TaskBatch
-from oncekeeper.message.value_keys import value_keys
 from oncekeeper.node.coordinator.base.messages import Confirm, LedgerReads
 from oncekeeper.node.coordinator.base.partitions import Partitions
 from oncekeeper.node.coordinator.base.slices import Mailbox, TaskSlice
 from oncekeeper.node.coordinator.base.stray_search import DeclaredOrder, StraySearch, StraysSearched
 from oncekeeper.node.coordinator.waiting.flows import Flows
 from oncekeeper.node.coordinator.waiting.stray_index import FirstOfValue, StrayIndex, needs_permit
+from oncekeeper.node.coordinator.waiting.stray_indexer import StrayIndexer
+from oncekeeper.node.coordinator.waiting.stray_notes import StrayNotes
 from oncekeeper.raft.ledger.commands import NoteStrays
 from oncekeeper.raft.ledger.value_table import SUBMITS_SINCE
 from oncekeeper.worker.messages import HandlerInfo
 
-NOTED_MS = 120_000
-"""How long nodes go on searching after the last stray. More may come, because a client with an old rule asks for
-new ones only once a minute."""
-NOTE_AGAIN_MS = 1_000
-"""How often a node considers telling the ledger of its strays."""
 KEEP_INDEX_MS = 2_000
 """For at least so long after an index was made, neither a reschedule nor a line's long wait has it made anew.
 Otherwise the node might spend most of its time on new indexes."""
@@ -99,18 +92,15 @@ class Strays:
     _flows: Flows
     """Finds out whether a *flow*, a task with all its descendants, is over. Such a search is a *walk*."""
 
-    notes: Mailbox[NoteStrays] = field(factory=Mailbox, init=False)
-    """Commands for the next proposal, which tell the ledger until when an order may have strays. If they are lost,
-    they are made again."""
-    _orders: dict[str, DeclaredOrder] = field(factory=dict, init=False)  # by handler
+    _noted: StrayNotes = field(init=False)  # knows which orders may have strays
+    _indexer: StrayIndexer = field(
+        init=False
+    )  # has the index, and knows which tasks the searches have covered
     _started_ms = 0
     """When this node first knew its handlers (wall clock); 0: not yet. Older tasks may be strays that no node has
     read and noted, so they need one search."""
     _has_searched = False
     """Whether any search has ended since then."""
-    _met_ms: dict[str, int] = field(factory=dict, init=False)
-    """For each order whose strays this node has met within half of NOTED_MS: when it met the last one (monotonic
-    clock)."""
     _awaiting_task: OrderedDict[tuple[int, bytes], _HeldLine] = field(factory=OrderedDict, init=False)
     """The lines that wait for an earlier task of their value in another partition. Here and below, a line is named
     by its partition and the key of its value."""
@@ -132,33 +122,10 @@ class Strays:
     of the ledger may not show that this wait is over, so they wait until ours is surely up to date."""
     confirming: dict[int, dict[tuple[int, bytes], TaskId]] = field(factory=dict, init=False)
     """The same lines, once the node has begun to check its replica (``Confirm``), by the ticket of that check."""
-    _index: StrayIndex | None = None
-    """The waiting tasks of all partitions, by value; empty unless ``_has_met_stray``. None before the first
-    search, and after the index was dropped because it is outdated or no longer needed."""
-    _ends: Mapping[int, int] = field(factory=dict, init=False)
-    """For each partition of the log: the offset up to which searches have read it for this index. The next search
-    goes on there."""
-    _has_store = False  # whether a search for this index has also read the store
-    _has_met_stray = False  # whether a search for this index has met a stray, so that searches fill it
-    _covered: dict[int, int] = field(factory=dict, init=False)
-    """For each partition of this node: the tasks below this offset were in the log before the last finished search
-    began. So the index has every stray that was submitted before them. Later tasks need another search, and so do
-    all tasks of a partition without an entry."""
-    _covering: dict[int, int] | None = None
-    """What ``_covered`` becomes when the running search ends. None: no search is under way."""
-    _next_step: StraySearch | None = None
-    """The step of the search that was not given to the caller yet, if any."""
-    _wanted: dict[int, int] = field(factory=dict, init=False)
-    """For each partition: the offset that the next search must cover. A task from the store may lie beyond what
-    this node has read of the log. Any entry, even 0, makes a search begin."""
-    _is_outdated = False
-    """Whether the index must not be used any more. It is dropped when the next search begins."""
     _now_ms = 0
     """The monotonic clock at the last ``poll``."""
     _look_ms = 0
     """When ``_awaiting_task`` is next checked for lines that may go on."""
-    _note_ms = 0
-    """When ``notes`` are next made."""
     _wall_ms = 0
     """The wall clock at the last ``poll``."""
     _has_old_times = False
@@ -169,14 +136,30 @@ class Strays:
     """How long a line waits for a task that does not move before the index is made anew. It doubles with each
     such index."""
 
+    def __attrs_post_init__(self) -> None:
+        self._noted = StrayNotes(self._ledger)
+        self._indexer = StrayIndexer(self._ledger, self._partitions, self._flows)
+
+    @property
+    def notes(self) -> Mailbox[NoteStrays]:
+        """The commands for this node's next proposal to the ledger."""
+        return self._noted.commands
+
+    @property
+    def _index(self) -> StrayIndex | None:
+        return self._indexer.index
+
+    @property
+    def _orders(self) -> Mapping[str, DeclaredOrder]:
+        return self._indexer.orders
+
     def know(self, handlers: Mapping[str, HandlerInfo], wall_ms: int) -> None:
         orders = {
             name: DeclaredOrder(rule.ordered or name, info.per, info.queue)
             for name, info in handlers.items()
             if (rule := parse_rule(info.per)) is not None and rule.keeps_order
         }
-        self._is_outdated |= orders != self._orders
-        self._orders = orders
+        self._indexer.know(orders)
         self._started_ms = self._started_ms or wall_ms
 
     def meet(self, batch: TaskBatch) -> None:
@@ -184,9 +167,7 @@ class Strays:
         record strays, so there this class does nothing."""
         order = self._orders.get(batch.handler)
         if order is not None and order.is_stray(batch) and self._ledger.version >= SUBMITS_SINCE:
-            if order.name not in self._met_ms:
-                self._note_ms = 0  # the other nodes must learn it at once
-            self._met_ms[order.name] = self._now_ms
+            self._noted.meet(order.name, self._now_ms)
 
     def was_read(self, pieces: Iterable[TaskSlice]) -> None:
         """Notes strays with a delay or ``after`` as soon as they are read, and starts a search.
@@ -201,29 +182,21 @@ class Strays:
                 continue
             if order.is_stray(batch):
                 self.meet(batch)
-                self._want(piece.partition, piece.end)
+                self._indexer.want(piece.partition, piece.end)
 
     def rescheduled(self) -> None:
         """Somebody may have changed the due times of tasks, so those in the index may be wrong."""
         # Even if the index has no due times yet, the search that is under way may bring an outdated one.
         self._has_old_times |= self._index is not None and (
-            self._index.has_times or self._covering is not None
+            self._index.has_times or self._indexer.is_searching
         )
 
     @property
     def wants_search(self) -> bool:
-        return bool(self._wanted)
-
-    def _with_strays(self) -> list[str]:
-        """Returns the orders of which this node knows strays."""
-        return [*dict.fromkeys((*self._met_ms, *(self._index.strays if self._index else ())))]
+        return self._indexer.wants_search
 
     def _may_have_strays(self, order: DeclaredOrder) -> bool:
-        """Also True if the ledger has no note of the order, because then no search has been reported yet."""
-        until_ms = self._ledger.values.strays_until_ms.get(order.name)
-        if until_ms is None or until_ms > self._ledger.now_ms or order.name in self._met_ms:
-            return True
-        return self._index is not None and order.name in self._index.strays
+        return self._noted.may_have_strays(order.name) or order.name in self._indexer.with_strays()
 
     # --- lines ------------------------------------------------------------------------------------------------
 
@@ -240,16 +213,16 @@ class Strays:
         if not needs_permit(self._ledger, task_id):
             return False
         partition = piece.partition
-        is_covered = self._covered.get(partition, 0) > offset and (self._has_store or not needs_store)
-        if not is_covered or self._is_outdated or self._index is None:
-            self._want(partition, offset + 1)
+        index = self._indexer.index_for(partition, offset, needs_store)
+        if index is None:
+            self._indexer.want(partition, offset + 1)
             self._awaiting_search.setdefault(partition, {})[key] = None
             return True
         head = FirstOfValue(piece.batch.submitted_ms, serial_of(task_id), partition, offset, task_id)
-        firsts = self._index.firsts(key, wall_ms)
+        firsts = index.firsts(key, wall_ms)
         # Find out first which flows are over. Until then the index takes their dependents for waiting, so two lines
         # of the value might compare different tasks.
-        if flows := self._index.unknown_flows(key):
+        if flows := index.unknown_flows(key):
             for flow in flows:
                 self._flows.ask_for(flow)
             self._awaiting_walk[partition, key] = None
@@ -260,12 +233,12 @@ class Strays:
             if known is None or known.awaited != awaited:
                 self._awaiting_task[partition, key] = _HeldLine(awaited, self._now_ms)
             return True
-        if self._has_old_times and (timed := self._index.timed_before(key, head)):
+        if self._has_old_times and (timed := index.timed_before(key, head)):
             passing = _Passing(task_id, timed)
             if self._awaited_index.get((partition, key)) != passing:
                 self._awaiting_index[partition, key] = passing
                 return True
-        if self._index.needs_confirm(key, partition, task_id):
+        if index.needs_confirm(key, partition, task_id):
             self._awaiting_confirm[partition, key] = task_id
             return True
         return False
@@ -290,9 +263,6 @@ class Strays:
 
     # --- searches ---------------------------------------------------------------------------------------------
 
-    def _want(self, partition: int, end: int) -> None:
-        self._wanted[partition] = max(end, self._wanted.get(partition, 0))
-
     def confirms(self) -> Iterator[Confirm]:
         """Yields a Confirm, if one is needed. Only one is under way at a time."""
         if self._awaiting_confirm and not self.confirming:
@@ -303,65 +273,34 @@ class Strays:
 
     def searches(self) -> Iterator[StraySearch]:
         """Yields the next step, if one is needed. Only one is under way at a time."""
-        if self._wanted and self._covering is None:
-            if self._is_outdated:
+        if self.wants_search and not self._indexer.is_searching:
+            if self._indexer.is_outdated:
                 self._drop_index()
-            self._index = self._index or StrayIndex(self._ledger, self._flows)
-            self._covering = {
-                at: max(self._partitions.read_to(at), self._wanted.get(at, 0))
-                for at in self._partitions.all_epochs()
-            }
-            self._wanted = {}
-            with_store = not self._has_store and any(map(self._may_have_strays, self._orders.values()))
-            self._next_step = StraySearch(self._orders, self._ends, with_store, self._has_met_stray)
-        if (step := self._next_step) is not None:
-            self._next_step = None
-            yield step
+            self._indexer.begin(needs_store=any(map(self._may_have_strays, self._orders.values())))
+        yield from self._indexer.steps()
 
     def searched(self, event: StraysSearched, wake: _Wake) -> None:
-        if event.rest.reports_tasks and not self._has_met_stray:  # the search begins again
-            self._has_met_stray = True
-            self._has_store = False
-            self._covered = {}
-        for entry in event.found:
-            self._list(entry)
-        if event.rest.cursors:
-            self._next_step = event.rest
+        self._indexer.searched(event)
+        if self._indexer.is_searching:
             return
-        self._ends = event.rest.ends
-        self._has_store |= event.rest.with_store
         assert self._index is not None  # it is not dropped during a search
         self._has_old_times &= self._index.has_times  # ``rescheduled`` could not know that yet
         if event.rest.with_store:
             self._made_ms = self._now_ms
-        self._covered = self._covering or {}
-        self._covering = None
         self._has_searched = True
-        self._note_ms = 0
+        self._noted.hurry()
         for partition, keys in self._awaiting_search.items():
             for key in keys:
                 wake(partition, key)
         self._awaiting_search.clear()
 
-    def _list(self, entry: Entry) -> None:
-        batch = entry.item.batch
-        order = self._orders.get(batch.handler)
-        # A delayed task with ENQUEUE is appended to the log again when it is due. Only that copy has a place in the
-        # order, so this one is not listed.
-        if order is None or self._index is None or batch.then == ENQUEUE:
-            return
-        keys = value_keys(order.rule_of(batch), batch.handler, batch.bodies)
-        self._index.add(entry, keys, strayed_from=order.name if order.is_stray(batch) else "")
-
     def _drop_index(self) -> None:
-        self._index = None
-        self._ends = {}
-        self._covered = {}
+        self._indexer.drop()
         for partition, key in self._awaiting_index:
             self._awaiting_search.setdefault(partition, {})[key] = None
         self._awaited_index = self._awaiting_index
         self._awaiting_index = {}
-        self._has_store = self._has_met_stray = self._is_outdated = self._has_old_times = False
+        self._has_old_times = False
 
     # --- time -------------------------------------------------------------------------------------------------
 
@@ -375,22 +314,21 @@ class Strays:
     def poll(self, now_ms: int, wall_ms: int, wake: _Wake) -> None:
         self._now_ms = now_ms
         self._wall_ms = wall_ms
-        if self._has_old_times and self._covering is None and self._may_renew():
-            self._is_outdated = True
+        if self._has_old_times and not self._indexer.is_searching and self._may_renew():
+            self._indexer.is_outdated = True
             for partition, _ in self._awaiting_index:
-                self._want(partition, 0)
-        if self._orders and self._covering is None and (self._is_outdated or not self._has_store):
+                self._indexer.want(partition, 0)
+        if self._orders and not self._indexer.is_searching and not self._indexer.is_complete:
             self._search_if_noted()
-        if self._index is None and not self._met_ms and not self._awaiting_task:
+        if self._index is None and not self._noted.has_met_any and not self._awaiting_task:
             return
-        if now_ms >= self._note_ms:
-            self._note_ms = now_ms + NOTE_AGAIN_MS
-            self._tell_ledger()
+        searched = self._orders.values() if self._indexer.is_complete else ()
+        self._noted.poll(now_ms, self._indexer.with_strays(), (order.name for order in searched))
         if now_ms < self._look_ms:
             return
         self._look_ms = now_ms + LOOK_MS
         self._look_at_held(wake)
-        if self._index is None or self._covering is not None:
+        if self._index is None or self._indexer.is_searching:
             return
         if (
             self._awaiting_task
@@ -413,21 +351,9 @@ class Strays:
     def _search_if_noted(self) -> None:
         """Starts a search if the ledger says that an order may have strays. The node that has noted them may die.
         Then this one must know them, too, to keep moving the ledger's time on."""
-        until_ms = self._ledger.values.strays_until_ms
-        if any(until_ms.get(order.name, 0) > self._ledger.now_ms for order in self._orders.values()):
+        if any(self._noted.is_noted(order.name) for order in self._orders.values()):
             for partition in self._partitions.all_epochs():
-                self._want(partition, 0)
-
-    def _tell_ledger(self) -> None:
-        self._met_ms = {name: ms for name, ms in self._met_ms.items() if ms + NOTED_MS // 2 > self._now_ms}
-        until_ms = self._ledger.values.strays_until_ms
-        soon_ms = self._ledger.now_ms + NOTED_MS // 2
-        notes = {name: NOTED_MS for name in self._with_strays() if until_ms.get(name, 0) < soon_ms}
-        if self._has_store and not self._is_outdated:
-            # All was searched. For an order of which the ledger has no note yet, 0 says "searched, and no
-            # stray found".
-            notes = {order.name: 0 for order in self._orders.values() if order.name not in until_ms} | notes
-        self.notes[:] = [NoteStrays(name, ms) for name, ms in notes.items()]
+                self._indexer.want(partition, 0)
 
     def _look_at_held(self, wake: _Wake) -> None:
         for _ in range(min(LOOK_VALUES, len(self._awaiting_task))):
@@ -439,10 +365,10 @@ class Strays:
             elif held.since_ms + self._renew_ms > self._now_ms:
                 self._awaiting_task[line] = held
             else:
-                # Without ``_has_store``, a new index is being made already.
-                if self._has_store and not self._is_outdated and self._may_renew():
+                # If the index is not complete, a new one is being made already.
+                if self._indexer.is_complete and self._may_renew():
                     self._renew_ms = min(2 * self._renew_ms, RENEW_MS_MAX)
-                    self._is_outdated = True
+                    self._indexer.is_outdated = True
                 wake(*line)
 
 

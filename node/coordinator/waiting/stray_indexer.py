@@ -1,0 +1,136 @@
+"""Fills the index of ordered tasks by searches, and knows for which tasks it can be used (strays.py; pure).
+
+An *order* is a rule under which the tasks of a *value*, such as one customer, start as they were submitted. A
+*stray* is a task whose submitter lacked that rule, so it may stand in any partition. The *index* (stray_index.py)
+lists the waiting tasks of all partitions by value. It stays empty until a search meets a stray.
+
+A *search* (stray_search.py) reads, in several *steps*, what the partitions have gained since the last one. Once
+for each index it may also read the *store*, a table beside the log for tasks that wait for long. A search *covers*
+the tasks that were in the log before it began: when it ends, the index has every stray that came before them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Mapping
+
+from attrs import define, field
+
+from oncekeeper.log.delay_port import ENQUEUE
+from oncekeeper.log.pages import Entry
+from oncekeeper.message.value_keys import value_keys
+from oncekeeper.node.coordinator.base.messages import LedgerReads
+from oncekeeper.node.coordinator.base.partitions import Partitions
+from oncekeeper.node.coordinator.base.stray_search import DeclaredOrder, StraySearch, StraysSearched
+from oncekeeper.node.coordinator.waiting.flows import Flows
+from oncekeeper.node.coordinator.waiting.stray_index import StrayIndex
+
+
+@define(eq=False, slots=False)
+class StrayIndexer:
+    _ledger: LedgerReads  # tells the index which tasks still wait
+    _partitions: Partitions  # the partitions that this node owns, and how far it has read each
+    _flows: Flows  # tells the index whether a task has ended with all its descendants
+
+    orders: Mapping[str, DeclaredOrder] = field(factory=dict, init=False)  # by handler
+    index: StrayIndex | None = None
+    """The waiting tasks of all partitions, by value; empty unless ``_has_met_stray``. None before the first
+    search, and after the index was dropped because it is outdated or no longer needed."""
+    _ends: Mapping[int, int] = field(factory=dict, init=False)
+    """For each partition of the log: the offset up to which searches have read it for this index. The next search
+    goes on there."""
+    _has_store = False  # whether a search for this index has also read the store
+    _has_met_stray = False  # whether a search for this index has met a stray, so that searches fill it
+    _covered: dict[int, int] = field(factory=dict, init=False)
+    """For each partition of this node: the tasks below this offset were in the log before the last finished search
+    began. So the index has every stray that was submitted before them. Later tasks need another search, and so do
+    all tasks of a partition without an entry."""
+    _covering: dict[int, int] | None = None
+    """What ``_covered`` becomes when the running search ends. None: no search is under way."""
+    _next_step: StraySearch | None = None
+    """The step of the search that was not given to the caller yet, if any."""
+    _wanted: dict[int, int] = field(factory=dict, init=False)
+    """For each partition: the offset that the next search must cover. A task from the store may lie beyond what
+    this node has read of the log. Any entry, even 0, makes a search begin."""
+    is_outdated = False
+    """Whether the index must not be used any more. The caller drops it before the next search begins."""
+
+    def know(self, orders: Mapping[str, DeclaredOrder]) -> None:
+        self.is_outdated |= orders != self.orders
+        self.orders = orders
+
+    @property
+    def wants_search(self) -> bool:
+        return bool(self._wanted)
+
+    @property
+    def is_searching(self) -> bool:
+        return self._covering is not None
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether the log and the store were both searched for an index that may still be used."""
+        return self._has_store and not self.is_outdated
+
+    def with_strays(self) -> Collection[str]:
+        """Returns the names of the orders of which the index has strays."""
+        return () if self.index is None else self.index.strays
+
+    def index_for(self, partition: int, offset: int, needs_store: bool) -> StrayIndex | None:
+        """Returns the index if a search has covered this task. ``needs_store``: the store may have strays."""
+        is_covered = self._covered.get(partition, 0) > offset and (self._has_store or not needs_store)
+        return self.index if is_covered and not self.is_outdated else None
+
+    def want(self, partition: int, end: int) -> None:
+        """Asks for a search that covers the partition's tasks below ``end``."""
+        self._wanted[partition] = max(end, self._wanted.get(partition, 0))
+
+    def begin(self, needs_store: bool) -> None:
+        """Begins a search. No other may be under way."""
+        self.index = self.index or StrayIndex(self._ledger, self._flows)
+        self._covering = {
+            at: max(self._partitions.read_to(at), self._wanted.get(at, 0))
+            for at in self._partitions.all_epochs()
+        }
+        self._wanted = {}
+        with_store = needs_store and not self._has_store
+        self._next_step = StraySearch(self.orders, self._ends, with_store, self._has_met_stray)
+
+    def steps(self) -> Iterator[StraySearch]:
+        """Yields the search's next step, once the one before it was answered."""
+        if (step := self._next_step) is not None:
+            self._next_step = None
+            yield step
+
+    def searched(self, event: StraysSearched) -> None:
+        if event.rest.reports_tasks and not self._has_met_stray:  # the search begins again
+            self._has_met_stray = True
+            self._has_store = False
+            self._covered = {}
+        for entry in event.found:
+            self._list(entry)
+        if event.rest.cursors:
+            self._next_step = event.rest
+            return
+        self._ends = event.rest.ends
+        self._has_store |= event.rest.with_store
+        self._covered = self._covering or {}
+        self._covering = None
+
+    def _list(self, entry: Entry) -> None:
+        batch = entry.item.batch
+        order = self.orders.get(batch.handler)
+        # A delayed task with ENQUEUE is appended to the log again when it is due. Only that copy has a place in the
+        # order, so this one is not listed.
+        if order is None or self.index is None or batch.then == ENQUEUE:
+            return
+        keys = value_keys(order.rule_of(batch), batch.handler, batch.bodies)
+        self.index.add(entry, keys, strayed_from=order.name if order.is_stray(batch) else "")
+
+    def drop(self) -> None:
+        """Forgets the index, so that the next search reads everything. No search may be under way."""
+        self.index = None
+        self._ends = {}
+        self._covered = {}
+        self._has_store = False
+        self._has_met_stray = False
+        self.is_outdated = False

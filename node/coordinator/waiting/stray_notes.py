@@ -1,0 +1,77 @@
+"""Knows which orders may have strays, and tells the other nodes (strays.py; pure).
+
+An *order* is a rule under which the tasks of one customer, for example, start as they were submitted. Here it is
+given by its name. A *stray* is a task whose submitter lacked that rule, so it may stand in any partition. While an
+order has strays, every node must *search* all partitions for its tasks.
+
+That costs time, so the *ledger* (the cluster's replicated record of tasks) has a *note* for each order: until when
+it may have strays. A node that knows of a stray keeps moving that time on. So a stray may wait for as long as it
+needs.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from attrs import define, field
+
+from oncekeeper.node.coordinator.base.messages import LedgerReads
+from oncekeeper.node.coordinator.base.slices import Mailbox
+from oncekeeper.raft.ledger.commands import NoteStrays
+
+NOTED_MS = 120_000
+"""How long nodes go on searching after the last stray. More may come, because a client with an old rule asks for
+new ones only once a minute."""
+NOTE_AGAIN_MS = 1_000
+"""How often a node considers telling the ledger of its strays."""
+
+
+@define(eq=False, slots=False)
+class StrayNotes:
+    _ledger: LedgerReads
+
+    commands: Mailbox[NoteStrays] = field(factory=Mailbox, init=False)
+    """Commands for the next proposal, which tell the ledger until when an order may have strays. If they are lost,
+    they are made again."""
+    _met_ms: dict[str, int] = field(factory=dict, init=False)
+    """For each order whose strays this node has met within half of NOTED_MS: when it met the last one (monotonic
+    clock)."""
+    _note_ms = 0
+    """When ``commands`` are next made (monotonic clock)."""
+
+    def meet(self, order: str, now_ms: int) -> None:
+        """This node has read a stray of the order in one of its own partitions."""
+        if order not in self._met_ms:
+            self.hurry()  # the other nodes must learn it at once
+        self._met_ms[order] = now_ms
+
+    def hurry(self) -> None:
+        """Lets the next ``poll`` make the commands."""
+        self._note_ms = 0
+
+    @property
+    def has_met_any(self) -> bool:
+        return bool(self._met_ms)
+
+    def is_noted(self, order: str) -> bool:
+        """Whether the ledger says that the order may have strays now."""
+        return self._ledger.values.strays_until_ms.get(order, 0) > self._ledger.now_ms
+
+    def may_have_strays(self, order: str) -> bool:
+        """Also True if the ledger has no note of the order, because then no search has been reported yet."""
+        until_ms = self._ledger.values.strays_until_ms.get(order)
+        return until_ms is None or until_ms > self._ledger.now_ms or order in self._met_ms
+
+    def poll(self, now_ms: int, found: Iterable[str], searched: Iterable[str]) -> None:
+        """Makes the commands, if it is time. ``found``: the orders of which searches have found strays that still
+        wait. ``searched``: the orders of which searches have read all waiting tasks."""
+        if now_ms < self._note_ms:
+            return
+        self._note_ms = now_ms + NOTE_AGAIN_MS
+        self._met_ms = {name: ms for name, ms in self._met_ms.items() if ms + NOTED_MS // 2 > now_ms}
+        until_ms = self._ledger.values.strays_until_ms
+        soon_ms = self._ledger.now_ms + NOTED_MS // 2
+        # For an order of which the ledger has no note yet, 0 says "searched, and no stray found".
+        notes = {name: 0 for name in searched if name not in until_ms}
+        notes |= {name: NOTED_MS for name in (*self._met_ms, *found) if until_ms.get(name, 0) < soon_ms}
+        self.commands[:] = [NoteStrays(name, ms) for name, ms in notes.items()]
