@@ -121,7 +121,8 @@ class DelayCleaner:
         """Makes one pass. Returns False if it was given up: another node leads, or the store cannot be read."""
         try:
             partitions = await self._ask(lambda log: sorted(log.delays.counts()))
-            async for found in pages(self._ask, *(StoreCursor(STEP_ROWS, [each]) for each in partitions)):
+            cursors = (StoreCursor(STEP_ROWS, [each], any_order_from_ms=0) for each in partitions)
+            async for found in pages(self._ask, *cursors):
                 if not self._is_leader():
                     return False
                 await self._step(found)

@@ -123,7 +123,8 @@ class MemoryRenewer:
 
     async def _in_store(self) -> AsyncIterator[tuple[list[TaskBatch], bool]]:
         partitions = await self._log.query(lambda log: sorted(log.delays.counts()))
-        async for entries in pages(self._log.query, *(StoreCursor(PAGE_ROWS, [each]) for each in partitions)):
+        cursors = (StoreCursor(PAGE_ROWS, [each], any_order_from_ms=0) for each in partitions)
+        async for entries in pages(self._log.query, *cursors):
             yield [item.batch for item, _ in entries], False
 
     async def _in_log(self) -> AsyncIterator[tuple[list[TaskBatch], bool]]:

@@ -177,7 +177,7 @@ class LostMerges:
     async def _waiting(self, committed: Mapping[int, int]) -> AsyncIterator[TaskBatch]:
         partitions = (PartitionCursor(*start, 10 * PAGE, PAGE_BYTES) for start in committed.items())
         async for entries in pages(
-            self._log.run, *partitions, StoreCursor(PAGE, committed, with_bodies=True)
+            self._log.run, *partitions, StoreCursor(PAGE, committed, with_bodies=True, any_order_from_ms=0)
         ):
             for item, row in entries:
                 for batch in self._unended(_as_due(row, item.batch)):

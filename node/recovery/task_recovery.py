@@ -244,7 +244,7 @@ class TaskRecovery:
         # If a row was due, ignore the ledger's due time for the retry: somebody may have rescheduled the retry.
         by_rows = UnrecordedTime(lost.until_ms, lost.due_ms, lost.reach, former=lost.former)
         due = StoreCursor(PAGE, partitions, until_ms=lost.due_ms)
-        untimed = StoreCursor(PAGE, partitions, after=WaitRow(WHEN_RESUMED_MS, 0, 0))
+        untimed = StoreCursor(PAGE, partitions, after=WaitRow(WHEN_RESUMED_MS, 0, 0), any_order_from_ms=0)
         for cursor, period in (due, by_rows), (untimed, lost):
             async for items in self._read(cursor):
                 await self._doubt_begun(((item, period.reached(item)) for item in items), period)

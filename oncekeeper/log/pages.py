@@ -12,7 +12,7 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Iterator, Sequence
-from itertools import accumulate
+from itertools import accumulate, takewhile
 from typing import Any, NamedTuple, Protocol, TypeVar, cast
 
 from oncekeeper.encryption.keyring import KeyMissing
@@ -21,6 +21,7 @@ from oncekeeper.log.delay_port import (
     LogPosition,
     RowsByPlace,
     WaitRow,
+    after_in,
     fetch_heads,
     fetch_page,
     fetched_up_to,
@@ -54,24 +55,58 @@ class StoreCursor(NamedTuple):
     after: WaitRow | None = None
     until_ms: int = EVER_MS
     with_bodies: bool = False  # then a page also ends at PAGE_BYTES
+    any_order_from_ms: int = EVER_MS
+    """Rows from this due time on may come in any order. If the store's rows share batches, they are then read by
+    offset. By due time each row may need another batch to be decoded, because a line's due time is a hash.
+
+    Reading by offset lists all rows of the partitions, and ``after`` no longer says how far the cursor has come."""
+    place: LogPosition | None = None  # where the next page begins, once the cursor reads by offset
 
     def read(self, log: TaskLog) -> tuple[list[Entry], StoreCursor | None]:
         store = log.delays
         partitions = store.counts() if self.partitions is None else self.partitions
+        if self.place is not None:
+            return self._read_by_offset(log, partitions, self.place)
         rows = store.due(partitions, self.until_ms, self.after, self.rows_max) if partitions else []
         if not rows:
             return [], None
-        found, count = fetch_page(store, rows) if self.with_bodies else (fetch_heads(store, rows), len(rows))
+        in_order = rows
+        if getattr(store, "rows_share_batches", False):
+            in_order = [row for row in rows if row.due_ms < self.any_order_from_ms]
+        if not in_order:
+            return self._read_by_offset(log, partitions, LogPosition(min(partitions), 0))
+        found, count = self._fetch(log, in_order)
         is_last = count == len(rows) < self.rows_max
         return decoded(found), None if is_last else self._replace(after=rows[count - 1])
+
+    def _read_by_offset(
+        self, log: TaskLog, partitions: Collection[int], place: LogPosition
+    ) -> tuple[list[Entry], StoreCursor | None]:
+        listed = cast(RowsByPlace, log.delays).rows_from(place.partition, place.offset, self.rows_max)
+        after = after_in(place.partition, self.after)
+        rows = [row for row in listed if (row.due_ms, row.offset) > after and row.due_ms <= self.until_ms]
+        found = dict(self._fetch(log, rows)[0])
+        unchanged = [(row, found[row]) for row in takewhile(found.__contains__, rows)]
+        if len(unchanged) < len(rows):  # the next row is beyond PAGE_BYTES, or has changed since the listing
+            place = LogPosition(place.partition, rows[len(unchanged)].offset)
+        elif len(listed) == self.rows_max:
+            place = LogPosition(place.partition, listed[-1].end)
+        elif later := [each for each in partitions if each > place.partition]:
+            place = LogPosition(min(later), 0)
+        else:
+            return decoded(unchanged), None
+        return decoded(unchanged), self._replace(partitions=partitions, place=place)
+
+    def _fetch(self, log: TaskLog, rows: Sequence[WaitRow]) -> tuple[FetchedRows, int]:
+        store = log.delays
+        return fetch_page(store, rows) if self.with_bodies else (fetch_heads(store, rows), len(rows))
 
 
 class StoredPartitionCursor(NamedTuple):
     """The rows that the store has of one partition from ``offset`` on, in the order of their offsets.
 
-    Use it to read all rows. It decodes a batch once for all its rows, while ``StoreCursor`` may do so for each. And
-    it misses no task whose due time changes meanwhile, because a task keeps its offset. It leaves out the rows
-    whose encryption key is missing."""
+    It decodes a batch once for all its rows. And it misses no task whose due time changes meanwhile, because a task
+    keeps its offset. It leaves out the rows whose encryption key is missing, while ``StoreCursor`` raises."""
 
     partition: int
     tasks_max: int  # a page ends with the row that reaches this, or PAGE_BYTES

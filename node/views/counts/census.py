@@ -21,6 +21,7 @@ from oncekeeper.dedup.claims import cut
 from oncekeeper.dedup.ids import Ids, united
 from oncekeeper.dedup.runmap import RunMap
 from oncekeeper.log.delay_port import (
+    WHEN_ADMITTED_MS,
     WHEN_RESUMED_MS,
     WaitRow,
     WaitsFor,
@@ -99,10 +100,12 @@ async def take_census(
     dependencies = Dependencies(node)
     store = StoreCursor(ROWS_AT_ONCE, with_bodies=True)
     due = store._replace(until_ms=wall_ms()), store._replace(after=WaitRow(WHEN_RESUMED_MS - 1, 0, 0))
+    # Rows outside of lines keep their order, because the earliest row of a task says what its state is.
+    whole = store._replace(any_order_from_ms=WHEN_ADMITTED_MS)
     last: list[tuple[_Alike, Ids]] = []
     size = 0
     until_s = time.monotonic() + budget.seconds
-    async for page in _pages(node, due if only_due else [rows or store], starts, census.ends, with_times):
+    async for page in _pages(node, due if only_due else [rows or whole], starts, census.ends, with_times):
         if not page.entries:
             continue
         if census.entries >= budget.entries or size >= budget.bytes or time.monotonic() > until_s:

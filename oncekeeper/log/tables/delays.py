@@ -106,6 +106,9 @@ class _BatchReader:
 class TableDelays:
     """The WaitStore in the tables of a log."""
 
+    rows_share_batches = True
+    """A row points into a batch of the log, which ``fetch`` must decode whole. See ``StoreCursor``."""
+
     def __init__(self, log: LogTables, clock_ms: Callable[[], int]) -> None:
         self._log = log
         self._clock_ms = clock_ms
