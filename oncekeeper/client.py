@@ -12,6 +12,7 @@ import socket
 import time
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
+from copy import copy
 from functools import partial
 from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple, TypeVar, Unpack, cast
 from urllib.parse import urlencode
@@ -309,7 +310,20 @@ class Client(TaskQueries):
         """
         fork_safety.check()
         check_options(handler, "default", 0, None)
-        return self._known.queue_of(handler, partial(self.request, "GET", "/v1/handlers"), self._timeout_s)
+        return self._known.queue_of(handler, partial(self._ask_for_queue, handler), self._timeout_s)
+
+    def _ask_for_queue(self, handler: str) -> Any:
+        try:
+            return self.request("GET", "/v1/handlers")
+        except ClusterUnreachable as error:
+            if self._plugin is None:  # this client submits through a node, so naming the queue would not help
+                raise
+            advised = copy(error)  # keeps its class and fields
+            advised.args = (
+                f"{str(error).rstrip('.')}. Only the nodes know the queue of {handler}: to submit while they "
+                "are down, name it with queue=",
+            )
+            raise advised from error.__cause__
 
     def send(self, handler: str, bodies: Sequence[bytes], **options: Any) -> Ids:
         """Like ``store``, but returns only the ids."""
