@@ -8,6 +8,7 @@ from contextlib import suppress
 from typing import Any
 
 from oncekeeper.check_strategy import CheckStrategy
+from oncekeeper.conversion.flags import as_flag
 from oncekeeper.conversion.parameters import called
 from oncekeeper.declarations.limits import COUNT_MAX, parse_rate, whole
 from oncekeeper.declarations.per_value import declared_rule, rule_for_bodies
@@ -143,8 +144,8 @@ class CheckedOptions:
             # A type hint may name a class that is defined later. Then ``Handler.per`` checks the rule.
             with suppress(InvalidHandler):
                 rule_for_bodies(self.declared_rule, name, function)
-        self.keep_result = keep_result
-        self.keep_types = keep_types
+        self.keep_result = as_flag("keep_result", keep_result, strict=strict)
+        self.keep_types = as_flag("keep_types", keep_types, strict=strict)
         """Whether arguments and results keep types that JSON lacks, such as sets, also where no hint names them."""
         self.strategy: CheckStrategy | None = None
         """The ready-made check that was given as ``on_doubt``, such as ``checks.sql``."""

@@ -9,6 +9,7 @@ from typing import Any, Literal, TypedDict
 
 import msgspec
 
+from oncekeeper.conversion.flags import as_flag
 from oncekeeper.conversion.signature import users_level
 from oncekeeper.dedup.ids import NO_IDS, Ids
 from oncekeeper.dedup.value_rules import ValueRule
@@ -125,7 +126,7 @@ def checked(
         then or "",
         before,
         if_fails or "" if before else "",
-        submit_now,
+        as_flag("submit_now", submit_now),
         check_priority(priority),
     )
 

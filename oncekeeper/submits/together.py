@@ -27,6 +27,7 @@ from contextvars import Token
 from typing import Protocol
 
 from oncekeeper.context import running_task
+from oncekeeper.conversion.flags import as_flag
 from oncekeeper.errors import InvalidTask
 from oncekeeper.host import fork_safety
 from oncekeeper.host.own_threads import in_thread
@@ -51,7 +52,8 @@ class Together:
 
     def __init__(self, client: Storing, once: bool = False, submit_now: bool = False) -> None:
         self.client = client
-        self.submit_now = submit_now
+        once = as_flag("once", once)
+        self.submit_now = as_flag("submit_now", submit_now)
         self.route = SubmitRoute() if submit_now else route_here(client)
         if once:
             if (task := running_task()) is None:
