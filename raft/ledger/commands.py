@@ -6,6 +6,9 @@ turns it into versioned bytes. Each command gets one answer, in the same order. 
 of ``Span``s: each gives one outcome for a number of neighbouring ids (dedup/ids.py), so that a large batch costs
 few operations.
 
+The commands about sessions, schedules and values are defined in session_commands.py, schedule_commands.py and
+value_commands.py. ``Command`` below lists all of them, and callers import them from here.
+
 These fields mean the same wherever they occur:
 
     ids          the tasks that it is about
@@ -22,8 +25,7 @@ A holder *lapses* if it goes silent. While its tasks may still run it is only *a
 handler's option ``per`` names some arguments, a task's *value*, such as one customer. Such a task needs a *permit*
 under the value's limits or order. With ``unique`` or ``debounce``, tasks of a value are *merged*: one runs, and
 *stands for* the others. A *parked* message is stored apart, for a person's retry. A *range id* is a number; other
-ids are hashes of idempotency keys. A *firing* is one time at which a schedule submits its task. A *recovery*
-rebuilds the ledger after its last changes were lost.
+ids are hashes of idempotency keys. A *recovery* rebuilds the ledger after its last changes were lost.
 
 "Version N" says from which version of the ledger's rules on a command or field counts.
 """
@@ -35,10 +37,26 @@ from enum import IntEnum
 import msgspec
 
 from oncekeeper.dedup.ids import Ids, TaskId
-from oncekeeper.dedup.submits import SubmitTimes
-from oncekeeper.dedup.value_rules import ValueRule
 from oncekeeper.raft.ledger.limits import Limit
-from oncekeeper.raft.ledger.lost_leads import LostMerge
+from oncekeeper.raft.ledger.schedule_commands import DeleteSchedule as DeleteSchedule
+from oncekeeper.raft.ledger.schedule_commands import Fire as Fire
+from oncekeeper.raft.ledger.schedule_commands import Launched as Launched
+from oncekeeper.raft.ledger.schedule_commands import MoveSchedule as MoveSchedule
+from oncekeeper.raft.ledger.schedule_commands import PauseSchedule as PauseSchedule
+from oncekeeper.raft.ledger.schedule_commands import PutSchedule as PutSchedule
+from oncekeeper.raft.ledger.schedule_commands import Timetable as Timetable
+from oncekeeper.raft.ledger.session_commands import Abandon as Abandon
+from oncekeeper.raft.ledger.session_commands import Enlist as Enlist
+from oncekeeper.raft.ledger.session_commands import Heartbeat as Heartbeat
+from oncekeeper.raft.ledger.session_commands import Join as Join
+from oncekeeper.raft.ledger.session_commands import Keep as Keep
+from oncekeeper.raft.ledger.session_commands import Lapse as Lapse
+from oncekeeper.raft.ledger.session_commands import Leave as Leave
+from oncekeeper.raft.ledger.value_commands import Admit as Admit
+from oncekeeper.raft.ledger.value_commands import ChangeRule as ChangeRule
+from oncekeeper.raft.ledger.value_commands import ForgetLeads as ForgetLeads
+from oncekeeper.raft.ledger.value_commands import NoteLostMerges as NoteLostMerges
+from oncekeeper.raft.ledger.value_commands import NoteStrays as NoteStrays
 
 TESTIMONY = "testimony"  # the value of ``Resolved.by`` when testimony closed the suspect
 
@@ -126,88 +144,6 @@ class Span(msgspec.Struct, frozen=True, array_like=True):
 # --- commands -------------------------------------------------------------------------------------------------
 
 
-class Join(msgspec.Struct, frozen=True, array_like=True, tag="J"):
-    """Opens a session for this incarnation of a node, and closes the session of an older incarnation. If this
-    incarnation has a live or absent session, that one is renewed instead."""
-
-    node: str
-    incarnation: int  # grows with each start of the node, and when it joins anew after losing its session
-    timeout_ms: int  # the session lapses after so long without a heartbeat, by ``Lapse`` or by ledger time
-    consumes: bool = True  # whether the node takes part in the ownership of partitions
-    http: str = ""  # the address of its HTTP API, for the other nodes
-    speaks: int = 1
-    """The highest version of the ledger's rules that the node's program knows."""
-    queues: tuple[str, ...] = ()  # whose tasks the node takes; empty: those of all queues
-
-
-class Heartbeat(msgspec.Struct, frozen=True, array_like=True, tag="H"):
-    """Renews a session. An absent one becomes live again."""
-
-    session: int
-    speaks: int = 1
-    """As in Join. It is repeated here, because a replica that starts from a snapshot does not have the Join."""
-    checked: int = 0  # the index of its ledger when the node computed ``checksum``; 0: none computed yet
-    checksum: bytes = b""
-    """A digest of that ledger, by which the nodes notice if their ledgers differ."""
-    queues: tuple[str, ...] = ()  # as in Join
-    offers: bytes = b""
-    """The node's ready tasks that other nodes may run for it, encoded. The ledger only passes this on."""
-
-
-class Leave(msgspec.Struct, frozen=True, array_like=True, tag="L"):
-    """Closes a session or lease. Its open claims become suspects."""
-
-    session: int  # or a lease
-
-
-class Enlist(msgspec.Struct, frozen=True, array_like=True, tag="EN"):
-    """Gives a remote worker a lease, or renews the one that it ``continues``. Version 6."""
-
-    name: str  # no other worker or node ever has it
-    incarnation: int  # grows with each lease that the worker loses
-    timeout_ms: int  # the lease lapses after this much ledger time without a renewal
-    continues: int = 0
-    """The lease that the worker has; 0: it asks for a new one."""
-    queues: tuple[str, ...] = ()  # whose tasks the worker takes; empty: those of all queues
-    code: bytes = b""  # a digest of ``handlers`` and ``scope``
-    handlers: bytes = b""
-    """The encoded list of the worker's handlers. The ledger only stores it for the nodes. It may be empty if the
-    ledger has this ``code`` already."""
-    scope: tuple[str, ...] = ()
-    """The queues whose handlers the worker may declare, by the access key with which it has signed in. Empty:
-    all."""
-    host: str = ""
-    """With ``release``: its machine's name and its release of Oncekeeper, for people."""
-    release: str = ""
-    source: str = ""  # a digest of its application's source; with ``code`` it names the application's version
-    resumes: bool = False
-    """Whether the worker's program is able to go on under a lease that has become absent. The present program
-    always says so. An older one has killed its tasks by then, so its absent lease is closed. Version 7."""
-
-
-class Keep(msgspec.Struct, frozen=True, array_like=True, tag="KP"):
-    """Renews those of the leases that are live. Version 6."""
-
-    leases: tuple[int, ...]
-
-
-class Lapse(msgspec.Struct, frozen=True, array_like=True, tag="Z"):
-    """The leader has found a node silent for its timeout. Its session becomes absent, or closes if none of its
-    tasks may still run. Version 5.
-
-    ``expires_ms`` is what the node's last heartbeat has set, as far as the proposer knows. If the ledger has taken
-    another heartbeat since, the session goes on."""
-
-    session: int
-    expires_ms: int
-
-
-class Abandon(msgspec.Struct, frozen=True, array_like=True, tag="AB"):
-    """Closes an absent session or lease, because a person knows that it runs nothing any more. Version 7."""
-
-    session: int
-
-
 class Advance(msgspec.Struct, frozen=True, array_like=True, tag="A"):
     """Moves ledger time forward by the monotonic time that the leader has measured. Nothing else moves it.
 
@@ -284,59 +220,11 @@ class Claim(msgspec.Struct, frozen=True, array_like=True, tag="C"):
     the task log has only one submit of each of these ids, so nothing is compared. Version 8."""
 
 
-class Admit(msgspec.Struct, frozen=True, array_like=True, tag="AD"):
-    """Asks for a permit for each task, under the rule for its value (raft/ledger/values.py). Version 6.
-
-    SETTLED means that the task has a permit, now or from before. LIMITED: its value has none free. MERGED: another
-    task stands for it."""
-
-    ids: Ids
-    handler: str
-    rule: ValueRule  # the handler's options that hold for each value: limits, order, unique, debounce
-    keys: bytes
-    """The *key* of each task's value: a hash of 16 bytes. They follow each other without a gap."""
-    partition: int
-    offsets: tuple[int, ...]
-    """With ``partition``: where each task stands in the task log."""
-    times_ms: tuple[int, ...] = ()
-    """Only with debounce: when each task was submitted, or became ready if that was later (wall clock)."""
-    parents: tuple[TaskId, ...] = ()
-    """For each task, the task whose handler has submitted it, or 0. Empty if none has a parent, or the rule is not
-    ``unique="unfinished"``. A task is not merged into its own parent. Version 7."""
-    queue: str = ""
-    """The tasks' queue. With ``unique="waiting"``, they are not merged into a task that waits in a paused queue,
-    unless theirs is paused, too. Version 7 has it only with that rule. From version 8 on, the ledger also counts
-    the permits of each queue."""
-    submits: tuple[SubmitTimes, ...] = ()
-    """For each task, when it was submitted and whether it has waited; only if the rule merges. Version 8."""
-    expires_ms: int = 0
-    """The handler's ``expires``: after how long a task that has not started is cancelled; 0: never. Only if the
-    rule merges. Version 8."""
-    fingerprints: tuple[bytes, ...] | None = None  # as in Claim. Version 8
-
-
 class Expire(msgspec.Struct, frozen=True, array_like=True, tag="EX"):
     """Cancels tasks that have expired, except those that stand for a task which has not. Version 8."""
 
     ids: Ids
     before_ms: int  # a task has expired if its ``expires`` counts from before this time (wall clock)
-
-
-class NoteStrays(msgspec.Struct, frozen=True, array_like=True, tag="NS"):
-    """Tells all nodes to search for *strays* of this order, for ``ms`` from now on. Those are ordered tasks whose
-    submitter did not know their rule, so they may stand in any partition. ``ms`` 0 only records that a search was
-    made, and has found none. Version 8."""
-
-    order: str
-    """The name of the order (``ValueRule.ordered``); for a debounce without one, the handler's name."""
-    ms: int
-
-
-class NoteLostMerges(msgspec.Struct, frozen=True, array_like=True, tag="LM"):
-    """A recovery may not know into which task another was merged. This command names all possible ones, so that
-    tasks which wait for the merged one wait for those, too (raft/ledger/lost_leads.py). Version 8."""
-
-    merges: tuple[LostMerge, ...]
 
 
 class DoubtRuns(msgspec.Struct, frozen=True, array_like=True, tag="DR"):
@@ -348,14 +236,6 @@ class DoubtRuns(msgspec.Struct, frozen=True, array_like=True, tag="DR"):
 
 class TrustRuns(msgspec.Struct, frozen=True, array_like=True, tag="TR"):
     """A person ends what ``DoubtRuns`` has begun. Steps that are in doubt already stay so. Version 8."""
-
-
-class ChangeRule(msgspec.Struct, frozen=True, array_like=True, tag="CU"):
-    """After a deploy: the permits of these tasks get this rule, if the tasks do not run, and their rule differs
-    only in numbers, or in whether later tasks wait for a dead letter (``if_dead``). Version 7."""
-
-    ids: Ids
-    rule: ValueRule
 
 
 class Settlement(msgspec.Struct, frozen=True, array_like=True):
@@ -526,13 +406,6 @@ class KeepKeys(msgspec.Struct, frozen=True, array_like=True, tag="KK"):
     nodes: tuple[str, ...]  # all nodes of the cluster; the times of nodes that are not listed are dropped
 
 
-class ForgetLeads(msgspec.Struct, frozen=True, array_like=True, tag="FL"):
-    """Lets the ledger forget into which tasks (their *leads*) these ended tasks were merged, because the task log
-    has that now. Version 6."""
-
-    ids: Ids
-
-
 class PutQueue(msgspec.Struct, frozen=True, array_like=True, tag="Q"):
     """Pauses or resumes a queue."""
 
@@ -574,53 +447,6 @@ class PutAccess(msgspec.Struct, frozen=True, array_like=True, tag="E"):
     by: str = ""
 
 
-class Timetable(msgspec.Struct, frozen=True, array_like=True):
-    """When a schedule fires, and the task that each firing submits.
-
-    The ledger only checks the sizes and names, and does not interpret the rest."""
-
-    when: str  # a cron line, or "every 10s" (oncekeeper/schedules.py)
-    zone: str  # the IANA name of the time zone; "" for an interval, which needs none
-    handler: str
-    queue: str
-    body: bytes  # a JSON text
-    ttr_ms: int = 0  # the task's time limit; 0: the handler's own
-    catch_up: str = "latest"  # which missed firings happen later: "none", "latest", "all"
-
-
-class PutSchedule(msgspec.Struct, frozen=True, array_like=True, tag="P"):
-    """Creates a schedule, or changes it. Rejected if the schedule has another ``owner``.
-
-    After a change of ``when`` or ``zone``, the schedule does not fire for times up to ``now_ms``.
-    """
-
-    name: str
-    timetable: Timetable
-    owner: str  # "code": the application's code declares it; "hand": people made it
-    by: str
-    now_ms: int  # by the wall clock of the node that proposes it
-    overlap: str = "allow"
-    """"skip": a firing is left out while the task of the last one has not ended. Version 6."""
-    seen_index: int = 0
-    """The last entry that the proposing leader has applied. The answer is Stale if the application's schedules were
-    changed after it; 0: no such condition. Version 8."""
-    sets_aside: bool = False
-    """Whether the ledger keeps the former schedule for a day if it gets other times or is deleted, because the code
-    that declared it may come back, as in a rollback. The schedule then goes on where it was. Version 8."""
-
-
-class DeleteSchedule(msgspec.Struct, frozen=True, array_like=True, tag="D"):
-    """Deletes a schedule. Rejected if it has another ``owner``; Done if there is no such schedule.
-
-    Tasks of firings that are in the task log already still run."""
-
-    name: str
-    owner: str
-    by: str = ""
-    seen_index: int = 0  # as in PutSchedule
-    sets_aside: bool = False  # as in PutSchedule
-
-
 class Declare(msgspec.Struct, frozen=True, array_like=True, tag="DC"):
     """Says which version of which application a node runs (raft/ledger/code_versions.py). Version 8."""
 
@@ -628,60 +454,6 @@ class Declare(msgspec.Struct, frozen=True, array_like=True, tag="DC"):
     app: str  # a digest of the names of its applications
     code: bytes  # a digest of the version; empty: the node has no application
     handlers: bytes  # the encoded list of its handlers; the ledger only stores it
-
-
-class MoveSchedule(msgspec.Struct, frozen=True, array_like=True, tag="MS"):
-    """Lets a schedule go on with the times after ``to_ms``, because the wall clock has jumped
-    (raft/ledger/leaps.py). Version 8."""
-
-    name: str
-    revision: int  # as in Fire
-    from_ms: int  # Stale unless the schedule has fired or left out its times exactly up to here
-    to_ms: int
-
-
-class PauseSchedule(msgspec.Struct, frozen=True, array_like=True, tag="U"):
-    """Pauses a schedule, or resumes it from ``now_ms`` on.
-
-    Firings that were due during the pause do not count as missed, so ``catch_up`` does not bring them back."""
-
-    name: str
-    paused: bool
-    by: str
-    now_ms: int  # by the wall clock of the node that proposes it
-
-
-class Fire(msgspec.Struct, frozen=True, array_like=True, tag="F"):
-    """Decides that a schedule fires for the time ``at_ms`` (wall clock). Done the first time, Stale if it is
-    repeated.
-
-    The ledger keeps the firing with its task until ``Launched`` reports that the task is in the task log. So if the
-    leader dies in between, the next leader appends the task as it was decided, even if the schedule has changed.
-    The answer is also Done if the ledger leaves the firing out because of ``overlap``.
-    """
-
-    name: str
-    revision: int
-    """The schedule's revision (the entry that last changed it), as the leader knew it. Stale if there is a newer
-    one."""
-    at_ms: int
-    runs: bool = True  # False: this time is left out because of ``catch_up``, and no task is made
-    missed: int = 0  # how many earlier firings ``catch_up`` leaves out
-    after_ms: int = 0
-    """Up to where the schedule had come, as the leader knew it: the last time that has fired or was left out, or a
-    later one at which the schedule got its times, was resumed, or to which it was moved. Stale if the ledger has
-    another one by now; 0: no such condition. Version 7."""
-
-
-class Launched(msgspec.Struct, frozen=True, array_like=True, tag="N"):
-    """Reports that the task of a firing is durably in the task log, so that the ledger can forget the firing."""
-
-    name: str
-    at_ms: int
-    """With ``name``: the time for which the schedule has fired (wall clock)."""
-    era: int = 0
-    """How often the schedule had followed a clock that was set back, when the task got its id. This number is a
-    part of the id. The report is ignored if the schedule has gone back again since. Version 8."""
 
 
 Command = (

@@ -1,0 +1,117 @@
+"""The commands that change the ledger's schedules, and let them fire.
+
+The *ledger* is the replicated record of who may run which task, and how tasks have ended. It also has the
+schedules. A *firing* is one time at which a schedule submits its task. An *entry* is one batch of commands in the
+Raft log. ``name`` is always the schedule's name, and ``by`` says for people who has asked.
+
+The answer is Done, Rejected if the command breaks a rule, or Stale if the proposer's view of the schedule is
+outdated. raft/ledger/schedules.py applies these commands.
+
+raft/ledger/commands.py lists all commands. "Version N" says from which version of the ledger's rules on a command
+or field counts.
+"""
+
+from __future__ import annotations
+
+import msgspec
+
+
+class Timetable(msgspec.Struct, frozen=True, array_like=True):
+    """When a schedule fires, and the task that each firing submits.
+
+    The ledger only checks the sizes and names, and does not interpret the rest."""
+
+    when: str  # a cron line, or "every 10s" (oncekeeper/schedules.py)
+    zone: str  # the IANA name of the time zone; "" for an interval, which needs none
+    handler: str
+    queue: str
+    body: bytes  # a JSON text
+    ttr_ms: int = 0  # the task's time limit; 0: the handler's own
+    catch_up: str = "latest"  # which missed firings happen later: "none", "latest", "all"
+
+
+class PutSchedule(msgspec.Struct, frozen=True, array_like=True, tag="P"):
+    """Creates a schedule, or changes it. Rejected if the schedule has another ``owner``.
+
+    After a change of ``when`` or ``zone``, the schedule does not fire for times up to ``now_ms``.
+    """
+
+    name: str
+    timetable: Timetable
+    owner: str  # "code": the application's code declares it; "hand": people made it
+    by: str
+    now_ms: int  # by the wall clock of the node that proposes it
+    overlap: str = "allow"
+    """"skip": a firing is left out while the task of the last one has not ended. Version 6."""
+    seen_index: int = 0
+    """The last entry that the proposing leader has applied. The answer is Stale if the application's schedules were
+    changed after it; 0: no such condition. Version 8."""
+    sets_aside: bool = False
+    """Whether the ledger keeps the former schedule for a day if it gets other times or is deleted, because the code
+    that declared it may come back, as in a rollback. The schedule then goes on where it was. Version 8."""
+
+
+class DeleteSchedule(msgspec.Struct, frozen=True, array_like=True, tag="D"):
+    """Deletes a schedule. Rejected if it has another ``owner``; Done if there is no such schedule.
+
+    Tasks of firings that are in the task log already still run."""
+
+    name: str
+    owner: str
+    by: str = ""
+    seen_index: int = 0  # as in PutSchedule
+    sets_aside: bool = False  # as in PutSchedule
+
+
+class MoveSchedule(msgspec.Struct, frozen=True, array_like=True, tag="MS"):
+    """Lets a schedule go on with the times after ``to_ms``, because the wall clock has jumped
+    (raft/ledger/leaps.py). Version 8."""
+
+    name: str
+    revision: int  # as in Fire
+    from_ms: int  # Stale unless the schedule has fired or left out its times exactly up to here
+    to_ms: int
+
+
+class PauseSchedule(msgspec.Struct, frozen=True, array_like=True, tag="U"):
+    """Pauses a schedule, or resumes it from ``now_ms`` on.
+
+    Firings that were due during the pause do not count as missed, so ``catch_up`` does not bring them back."""
+
+    name: str
+    paused: bool
+    by: str
+    now_ms: int  # by the wall clock of the node that proposes it
+
+
+class Fire(msgspec.Struct, frozen=True, array_like=True, tag="F"):
+    """Decides that a schedule fires for the time ``at_ms`` (wall clock). Done the first time, Stale if it is
+    repeated.
+
+    The ledger keeps the firing with its task until ``Launched`` reports that the task is in the task log. So if the
+    leader dies in between, the next leader appends the task as it was decided, even if the schedule has changed.
+    The answer is also Done if the ledger leaves the firing out because of ``overlap``.
+    """
+
+    name: str
+    revision: int
+    """The schedule's revision (the entry that last changed it), as the leader knew it. Stale if there is a newer
+    one."""
+    at_ms: int
+    runs: bool = True  # False: this time is left out because of ``catch_up``, and no task is made
+    missed: int = 0  # how many earlier firings ``catch_up`` leaves out
+    after_ms: int = 0
+    """Up to where the schedule had come, as the leader knew it: the last time that has fired or was left out, or a
+    later one at which the schedule got its times, was resumed, or to which it was moved. Stale if the ledger has
+    another one by now; 0: no such condition. Version 7."""
+
+
+class Launched(msgspec.Struct, frozen=True, array_like=True, tag="N"):
+    """Reports that the task of a firing is durably in the task log, so that the ledger can forget the firing."""
+
+    name: str
+    at_ms: int
+    """With ``name``: the time for which the schedule has fired (wall clock)."""
+    era: int = 0
+    """How often the schedule had followed a clock that was set back, when the task got its id. This number is a
+    part of the id. The report is ignored if the schedule has gone back again since. Version 8."""

@@ -1,0 +1,99 @@
+"""The commands with which nodes and remote workers register in the ledger, stay there, and leave.
+
+The *ledger* is the replicated record of who may run which task, and how tasks have ended. A node's registration is
+its *session*, and a remote worker's is its *lease*. The field ``session`` has the number of either, and ``node`` is
+a node's name. Both hold *claims*, the rights to run tasks.
+
+A session or lease is *live* while it is renewed in time, and *lapses* if it goes silent. While its tasks may still
+run it is only *absent*, and can come back. When it closes, its claimed tasks become *suspects*: nobody knows
+whether they took effect. *Ledger time* is the ledger's own clock, which the leader moves.
+
+raft/ledger/commands.py lists all commands. "Version N" says from which version of the ledger's rules on a command
+or field counts.
+"""
+
+from __future__ import annotations
+
+import msgspec
+
+
+class Join(msgspec.Struct, frozen=True, array_like=True, tag="J"):
+    """Opens a session for this incarnation of a node, and closes the session of an older incarnation. If this
+    incarnation has a live or absent session, that one is renewed instead."""
+
+    node: str
+    incarnation: int  # grows with each start of the node, and when it joins anew after losing its session
+    timeout_ms: int  # the session lapses after so long without a heartbeat, by ``Lapse`` or by ledger time
+    consumes: bool = True  # whether the node takes part in the ownership of partitions
+    http: str = ""  # the address of its HTTP API, for the other nodes
+    speaks: int = 1
+    """The highest version of the ledger's rules that the node's program knows."""
+    queues: tuple[str, ...] = ()  # whose tasks the node takes; empty: those of all queues
+
+
+class Heartbeat(msgspec.Struct, frozen=True, array_like=True, tag="H"):
+    """Renews a session. An absent one becomes live again."""
+
+    session: int
+    speaks: int = 1
+    """As in Join. It is repeated here, because a replica that starts from a snapshot does not have the Join."""
+    checked: int = 0  # the index of its ledger when the node computed ``checksum``; 0: none computed yet
+    checksum: bytes = b""
+    """A digest of that ledger, by which the nodes notice if their ledgers differ."""
+    queues: tuple[str, ...] = ()  # as in Join
+    offers: bytes = b""
+    """The node's ready tasks that other nodes may run for it, encoded. The ledger only passes this on."""
+
+
+class Leave(msgspec.Struct, frozen=True, array_like=True, tag="L"):
+    """Closes a session or lease. Its open claims become suspects."""
+
+    session: int  # or a lease
+
+
+class Enlist(msgspec.Struct, frozen=True, array_like=True, tag="EN"):
+    """Gives a remote worker a lease, or renews the one that it ``continues``. Version 6."""
+
+    name: str  # no other worker or node ever has it
+    incarnation: int  # grows with each lease that the worker loses
+    timeout_ms: int  # the lease lapses after this much ledger time without a renewal
+    continues: int = 0
+    """The lease that the worker has; 0: it asks for a new one."""
+    queues: tuple[str, ...] = ()  # whose tasks the worker takes; empty: those of all queues
+    code: bytes = b""  # a digest of ``handlers`` and ``scope``
+    handlers: bytes = b""
+    """The encoded list of the worker's handlers. The ledger only stores it for the nodes. It may be empty if the
+    ledger has this ``code`` already."""
+    scope: tuple[str, ...] = ()
+    """The queues whose handlers the worker may declare, by the access key with which it has signed in. Empty:
+    all."""
+    host: str = ""
+    """With ``release``: its machine's name and its release of Oncekeeper, for people."""
+    release: str = ""
+    source: str = ""  # a digest of its application's source; with ``code`` it names the application's version
+    resumes: bool = False
+    """Whether the worker's program is able to go on under a lease that has become absent. The present program
+    always says so. An older one has killed its tasks by then, so its absent lease is closed. Version 7."""
+
+
+class Keep(msgspec.Struct, frozen=True, array_like=True, tag="KP"):
+    """Renews those of the leases that are live. Version 6."""
+
+    leases: tuple[int, ...]
+
+
+class Lapse(msgspec.Struct, frozen=True, array_like=True, tag="Z"):
+    """The leader has found a node silent for its timeout. Its session becomes absent, or closes if none of its
+    tasks may still run. Version 5.
+
+    ``expires_ms`` is what the node's last heartbeat has set, as far as the proposer knows. If the ledger has taken
+    another heartbeat since, the session goes on."""
+
+    session: int
+    expires_ms: int
+
+
+class Abandon(msgspec.Struct, frozen=True, array_like=True, tag="AB"):
+    """Closes an absent session or lease, because a person knows that it runs nothing any more. Version 7."""
+
+    session: int

@@ -1,0 +1,85 @@
+"""The ledger's commands for tasks that are limited, ordered or merged by their value.
+
+The *ledger* is the replicated record of who may run which task, and how tasks have ended. A handler's option
+``per`` names some arguments, a task's *value*, such as one customer. Such a task needs a *permit* under the value's
+limits or order. With ``unique`` or ``debounce``, tasks of a value are *merged*: one runs, and *stands for* the
+others. A *recovery* rebuilds the ledger after its last changes were lost.
+
+``ids`` are the tasks that a command is about. Words in capitals are the ``Outcome`` that the ledger answers for a
+task.
+
+raft/ledger/commands.py lists all commands. "Version N" says from which version of the ledger's rules on a command
+or field counts.
+"""
+
+from __future__ import annotations
+
+import msgspec
+
+from oncekeeper.dedup.ids import Ids, TaskId
+from oncekeeper.dedup.submits import SubmitTimes
+from oncekeeper.dedup.value_rules import ValueRule
+from oncekeeper.raft.ledger.lost_leads import LostMerge
+
+
+class Admit(msgspec.Struct, frozen=True, array_like=True, tag="AD"):
+    """Asks for a permit for each task, under the rule for its value (raft/ledger/values.py). Version 6.
+
+    SETTLED means that the task has a permit, now or from before. LIMITED: its value has none free. MERGED: another
+    task stands for it."""
+
+    ids: Ids
+    handler: str
+    rule: ValueRule  # the handler's options that hold for each value: limits, order, unique, debounce
+    keys: bytes
+    """The *key* of each task's value: a hash of 16 bytes. They follow each other without a gap."""
+    partition: int
+    offsets: tuple[int, ...]
+    """With ``partition``: where each task stands in the task log."""
+    times_ms: tuple[int, ...] = ()
+    """Only with debounce: when each task was submitted, or became ready if that was later (wall clock)."""
+    parents: tuple[TaskId, ...] = ()
+    """For each task, the task whose handler has submitted it, or 0. Empty if none has a parent, or the rule is not
+    ``unique="unfinished"``. A task is not merged into its own parent. Version 7."""
+    queue: str = ""
+    """The tasks' queue. With ``unique="waiting"``, they are not merged into a task that waits in a paused queue,
+    unless theirs is paused, too. Version 7 has it only with that rule. From version 8 on, the ledger also counts
+    the permits of each queue."""
+    submits: tuple[SubmitTimes, ...] = ()
+    """For each task, when it was submitted and whether it has waited; only if the rule merges. Version 8."""
+    expires_ms: int = 0
+    """The handler's ``expires``: after how long a task that has not started is cancelled; 0: never. Only if the
+    rule merges. Version 8."""
+    fingerprints: tuple[bytes, ...] | None = None  # as in Claim. Version 8
+
+
+class ChangeRule(msgspec.Struct, frozen=True, array_like=True, tag="CU"):
+    """After a deploy: the permits of these tasks get this rule, if the tasks do not run, and their rule differs
+    only in numbers, or in whether later tasks wait for a dead letter (``if_dead``). Version 7."""
+
+    ids: Ids
+    rule: ValueRule
+
+
+class NoteStrays(msgspec.Struct, frozen=True, array_like=True, tag="NS"):
+    """Tells all nodes to search for *strays* of this order, for ``ms`` from now on. Those are ordered tasks whose
+    submitter did not know their rule, so they may stand in any partition. ``ms`` 0 only records that a search was
+    made, and has found none. Version 8."""
+
+    order: str
+    """The name of the order (``ValueRule.ordered``); for a debounce without one, the handler's name."""
+    ms: int
+
+
+class NoteLostMerges(msgspec.Struct, frozen=True, array_like=True, tag="LM"):
+    """A recovery may not know into which task another was merged. This command names all possible ones, so that
+    tasks which wait for the merged one wait for those, too (raft/ledger/lost_leads.py). Version 8."""
+
+    merges: tuple[LostMerge, ...]
+
+
+class ForgetLeads(msgspec.Struct, frozen=True, array_like=True, tag="FL"):
+    """Lets the ledger forget into which tasks (their *leads*) these ended tasks were merged, because the task log
+    has that now. Version 6."""
+
+    ids: Ids
