@@ -14,6 +14,7 @@ from oncekeeper.chaos.local_kafka.broker import Kafka
 from oncekeeper.errors import LogUnusable
 from oncekeeper.log.kafka import buffers as kafka_buffers
 from oncekeeper.log.kafka import group as kafka_group
+from oncekeeper.log.kafka.assigned_partitions import AssignedPartitions
 from oncekeeper.log.kafka.consumer import CLASSIC, NEW, member_settings
 from oncekeeper.log.kafka.names import Names
 from oncekeeper.log.kafka.plugin import PLUGIN
@@ -327,7 +328,7 @@ def refused_twice(consume, before_offset, delivered):
     def consume_late(group, count, timeout_s):
         records = consume(group, count, timeout_s)
         if refusals(records) and not held:
-            group._read_again([])
+            group._assigned.read_again([])
             held.append(eventually("the second refusal", lambda: refusals(consume(group, 1, 0.1))))
         elif held and any(not each.error() and each.offset() == before_offset for each in records):
             records = held[0] + records
@@ -345,10 +346,10 @@ async def test_retention_that_deletes_up_to_the_position_while_a_partition_is_ta
     topic = f"{prefix}.q.default"
     create_topic(kafka.bootstrap(), topic, 1)
     produce(kafka.bootstrap(), topic, task_values(range(1, 11)), 0)
-    low = kafka_group.Group._low
+    low = AssignedPartitions._low
 
-    def is_overtaken(group: kafka_group.Group, number: int) -> int:
-        found = low(group, number)
+    def is_overtaken(assigned: AssignedPartitions, number: int) -> int:
+        found = low(assigned, number)
         client = admin(kafka.bootstrap())
         for deleted in client.delete_records([TopicPartition(topic, 0, 10)]).values():
             deleted.result(ANSWER_S)
@@ -357,7 +358,7 @@ async def test_retention_that_deletes_up_to_the_position_while_a_partition_is_ta
     async with member(kafka.bootstrap(), prefix) as one:
         await one.until(lambda: len(one.seen) == 10, "all is read")
         one.group.commit({0: 10})
-    monkeypatch.setattr(kafka_group.Group, "_low", is_overtaken)
+    monkeypatch.setattr(AssignedPartitions, "_low", is_overtaken)
     delivered = []
     if refusal_before:
         monkeypatch.setattr(
@@ -437,15 +438,14 @@ async def test_a_failure_while_partitions_are_taken_over_begins_a_new_membership
     create_topic(kafka.bootstrap(), topic, 2)
     produce(kafka.bootstrap(), topic, task_values(range(1, 11)), 0)
     failures = iter(range(2))
-    low = kafka_group.Group._low
+    low = AssignedPartitions._low
 
-    def fails_twice(group: kafka_group.Group, number: int) -> int:
+    def fails_twice(assigned: AssignedPartitions, number: int) -> int:
         if next(failures, None) is not None:
-            assert group._consumer is not None
-            group._consumer.get_watermark_offsets(TopicPartition(topic, 99), timeout=0.01, cached=False)
-        return low(group, number)
+            assigned._client().get_watermark_offsets(TopicPartition(topic, 99), timeout=0.01, cached=False)
+        return low(assigned, number)
 
-    monkeypatch.setattr(kafka_group.Group, "_low", fails_twice)
+    monkeypatch.setattr(AssignedPartitions, "_low", fails_twice)
 
     async with member(kafka.bootstrap(), prefix) as one:
         await one.until(lambda: len(one.seen) == 10, "all is read")

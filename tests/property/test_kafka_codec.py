@@ -16,9 +16,7 @@ from oncekeeper.encryption.aes_gcm import AesGcmRing
 from oncekeeper.encryption.key_source import Source
 from oncekeeper.encryption.keyring import NO_KEYS, KeyMissing, readable_part
 from oncekeeper.errors import InvalidTask
-from oncekeeper.log.kafka.group import Group
-from oncekeeper.log.kafka.names import Names
-from oncekeeper.log.kafka.records import TIMED_FROM_MS, items, messages
+from oncekeeper.log.kafka.records import TIMED_FROM_MS, items, messages, unlocked
 from oncekeeper.log.port import Fetched, Gap, Item, Undecodable
 from oncekeeper.message.envelope import TaskBatch, header_of
 from oncekeeper.message.wire import encode_task, validate_message
@@ -166,18 +164,17 @@ def test_an_encrypted_record_shows_its_id_and_neither_key_nor_body(batch: TaskBa
 
 def test_records_whose_key_is_missing_are_decoded_when_it_comes(tmp_path: Path) -> None:
     ring = PromptRing(write_keys(tmp_path / "keys", TWO))
-    group = Group({}, Names("tasks"), ring=ring)
     values = [
         value for start in (1, 3) for _, value in messages(run(start, 1), RING if start == 3 else NO_KEYS)
     ]
     records = [Record(at, value) for at, value in enumerate(values)]
     fetched = items(0, "t", 0, records, ring=ring, keep_locked=True)
-    assert ids_in(group._unlocked(list(fetched))) == [1]
+    assert ids_in(unlocked(list(fetched), ring)) == [1]
     with pytest.raises(KeyMissing):
-        group._unlocked(fetched[1:])
+        unlocked(fetched[1:], ring)
     write_keys(tmp_path / "keys", TWO, ONE)
     ring.now_s += 1
-    assert ids_in(group._unlocked(fetched)) == [1, 3]
+    assert ids_in(unlocked(fetched, ring)) == [1, 3]
 
 
 def test_a_submit_of_many_is_read_as_few_batches() -> None:

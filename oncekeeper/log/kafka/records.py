@@ -143,6 +143,21 @@ def items(
     return _Reading(number, topic, kafka_partition, queue, ring, keep_locked).read(records)
 
 
+def unlocked(found: list[Item], ring: KeyRing) -> list[Item]:
+    """Decodes the records whose key was missing when they were fetched. Returns the items before the first one
+    whose key is missing still."""
+    for at, item in enumerate(found):
+        if isinstance(item, LockedRecord):
+            try:
+                again = items(item.partition, "", 0, [StoredRecord(item.base, item.raw)], ring=ring)
+            except KeyMissing:
+                if at == 0:
+                    raise
+                return found[:at]
+            found[at] = again[0]
+    return found
+
+
 class _Reading:
     def __init__(
         self, number: int, topic: str, kafka_partition: int, queue: str, ring: KeyRing, keep_locked: bool
