@@ -4,6 +4,9 @@
 A decorated function can still be called directly. It also has ``submit`` (oncekeeper/submitter.py), which takes
 the same arguments. Options are passed to ``options(...)``, so that their names cannot collide with the function's
 own arguments.
+
+``Task`` and ``App`` share this file because each names the other in its public types. A declaration is checked in
+oncekeeper/declarations/new_handlers.py.
 """
 
 from __future__ import annotations
@@ -22,12 +25,11 @@ from oncekeeper.check_strategy import Answer
 from oncekeeper.client import Client
 from oncekeeper.connection.dev_follower import DevFollower
 from oncekeeper.context import workers
-from oncekeeper.conversion.parameters import called, is_method
 from oncekeeper.declarations.checked_options import is_async
 from oncekeeper.declarations.hooks import FailureHook, Hook, Middleware, check_middleware, failure_middleware
 from oncekeeper.declarations.includes import check_include, import_included
 from oncekeeper.declarations.limits import PROCESSES_MAX, QueueLimit, queue_limit, threads_of, whole
-from oncekeeper.declarations.per_value import OrderMember, check_same_order
+from oncekeeper.declarations.new_handlers import check_fits, function_place, make_handler, short_name
 from oncekeeper.declarations.task_options import Defaults, TaskOptions, WorkflowOptions
 from oncekeeper.dedup.ids import TaskId, keyed_id, parse_id
 from oncekeeper.errors import (
@@ -371,7 +373,7 @@ class App:
             first = given if isinstance(given, Task) else None
             if first is not None:
                 function = first.handler.function
-            short = _name_of(function, name)
+            short = short_name(function, name)
             handler = self._make(
                 f"{self.name}.{name or self.default_name(function, short)}", function, options
             )
@@ -404,7 +406,7 @@ class App:
 
         def decorate(function: Callable[..., Any]) -> Any:
             given = {option: value for option, value in options.items() if value is not None}
-            short = _name_of(function, given.get("name"))
+            short = short_name(function, given.get("name"))
             name = f"{self.name}.{given.pop('name', None) or self.default_name(function, short)}"
             for option in sorted(given.keys() - WorkflowOptions.__optional_keys__):
                 known = ", ".join(sorted(WorkflowOptions.__optional_keys__))
@@ -458,28 +460,11 @@ class App:
         return name
 
     def _make(self, name: str, function: Callable[..., Any], options: Mapping[str, Any]) -> Handler:
-        named = [option for option, value in options.items() if value is not None]
-        hints.check_option_names(name, named, TaskOptions.__optional_keys__, hints.HANDLER_OPTIONS)
-        given: dict[str, Any] = {**self._defaults}
-        if "time_limit" in named or "ttr" in named:  # either name replaces the default under the other, too
-            given.update(time_limit=None, ttr=None)
-        given.update((option, options[option]) for option in named)
-        try:
-            handler = Handler(
-                name, function, **{option: value for option, value in given.items() if value is not None}
-            )
-            check_options(name, handler.queue, 0, None)
-        except ValueError as error:
-            raise InvalidHandler(f"{name}: {error}") from None
-        return handler
+        """Django's application overrides this, to apply its settings (oncekeeper/django/project.py)."""
+        return make_handler(name, function, options, self._defaults)
 
     def _register(self, handler: Handler) -> None:
-        if (standing := self.handlers.get(handler.name)) is not None:
-            raise InvalidHandler(
-                f"two tasks of one name: {handler.name} is {_place(standing.function)} and "
-                f"{_place(handler.function)}; give one of them another with name=..."
-            )
-        self._check_order(handler)
+        check_fits(handler, self.handlers)
         handler.middleware = self._middleware
         handler.owns_tasks = not self.submit_now
         strategy: Any = handler.strategy
@@ -487,17 +472,6 @@ class App:
         if put_owned is not None and handler.owns_tasks and hasattr(strategy, "put_owned"):
             strategy.put_owned = partial(put_owned, lambda: self.client)
         self.handlers[handler.name] = handler
-
-    def _check_order(self, handler: Handler) -> None:
-        if handler.declared_rule is None:
-            return
-        new = OrderMember(handler.name, handler.queue, handler.declared_rule)
-        try:
-            for other in self.handlers.values():
-                if other.declared_rule is not None:
-                    check_same_order(new, OrderMember(other.name, other.queue, other.declared_rule))
-        except ValueError as error:
-            raise InvalidHandler(f"{handler.name}: {error}") from None
 
     def on_dead(self, function: Callable[[Letter], Any]) -> Callable[[Letter], Any]:
         """Decorator: the cluster submits a task that calls ``function`` for each task of this application that
@@ -575,7 +549,9 @@ class App:
         """Decorator: calls ``function`` on a thread for handlers, before the thread ends because it is not
         needed. It can close what the thread has opened for itself, such as a connection to a database."""
         if is_async(function):
-            raise InvalidHandler(f"thread_stop: {_place(function)} must not be async: nothing would await it")
+            raise InvalidHandler(
+                f"thread_stop: {function_place(function)} must not be async: nothing would await it"
+            )
         self.thread_stop_hooks.append(function)
         return function
 
@@ -702,29 +678,6 @@ def _before_the_effect() -> Iterator[None]:
         raise
     except OncekeeperError as error:
         raise Retry(str(error)) from error
-
-
-def _name_of(function: Callable[..., Any], name: str | None) -> str:
-    """Returns the second part of a handler's name. Raises InvalidHandler if no task could call ``function``."""
-    if is_method(function):
-        raise InvalidHandler(
-            f"{function.__qualname__} is a method, and a task has no object to call it on: make it a function or a "
-            "staticmethod, or declare the method of one object, as in app.task(mailer.send)"
-        )
-    if not callable(function):
-        raise InvalidHandler(
-            f"app.task takes a function, not {function!r}: give options by name, as in name=..."
-        )
-    name = name or getattr(function, "__name__", None) or getattr(called(function), "__name__", "__call__")
-    if name == "__call__":
-        raise InvalidHandler(f"{function!r} has no name: give it one, as in app.task(name=...)(handler)")
-    return str(name)
-
-
-def _place(function: Callable[..., Any]) -> str:
-    code = getattr(function, "__code__", None)
-    place = f" ({code.co_filename}:{code.co_firstlineno})" if code else ""
-    return f"{getattr(function, '__module__', '?')}.{getattr(function, '__qualname__', '?')}{place}"
 
 
 if not TYPE_CHECKING:  # a type checker that saw __getattr__ would accept any name
