@@ -51,6 +51,7 @@ import msgspec
 from oncekeeper.dedup.ids import Ids, TaskId
 from oncekeeper.log.delay_port import LogPosition
 from oncekeeper.node.coordinator.base import messages as m
+from oncekeeper.node.coordinator.base.fleet_messages import NodeLoad
 from oncekeeper.node.coordinator.base.loans import Loan, Offers, Wish
 from oncekeeper.node.coordinator.base.messages import LedgerReads, PartitionView
 from oncekeeper.node.coordinator.base.settings import CoordinatorSettings
@@ -193,7 +194,7 @@ class Coordinator:
             case m.Forwarded(ticket):
                 intake.forwarded(ticket)
             case m.TasksCancelled(ids):
-                state.lanes.cancelled(ids)
+                state.lanes.cancelled.note(ids)
                 state.dependents.ended(ids)
                 if ids is None:
                     state.lines.freed(None)
@@ -257,7 +258,7 @@ class Coordinator:
             self._tells_load = True
             state.effects.append(m.TellLoad())
 
-    def take_load(self) -> m.NodeLoad:
+    def take_load(self) -> NodeLoad:
         """Returns what this node uses of the remote workers. The next change causes another ``TellLoad``."""
         self._tells_load = self._state.fleet.has_news = False
         return self._state.fleet.load()
@@ -283,7 +284,7 @@ class Coordinator:
     def next_look_ms(self) -> int | None:
         """Returns when the next Tick is needed (monotonic clock), or None if nothing waits for a time."""
         state = self._state
-        times = [state.partitions.next_due_ms(), state.lanes.next_look_ms(), state.bodies.look_ms]
+        times = [state.partitions.next_due_ms(), state.lanes.cancelled.next_look_ms(), state.bodies.look_ms]
         # Leave out times for work that is impossible now. Such a time would stay due, and cause endless Ticks.
         times += self._claimer.looks_ms()
         if state.session:

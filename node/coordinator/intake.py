@@ -88,7 +88,7 @@ class Intake:
         """Sorts pieces again if their time has come, if they were cancelled, or if they have waited in a lane for
         so long (a day at most) that they must go to the store."""
         now_ms = self._state.now_ms
-        for piece in (*self._partitions.due(now_ms), *self._lanes.drop_cancelled(now_ms)):
+        for piece in (*self._partitions.due(now_ms), *self._lanes.cancelled.take_due(now_ms)):
             self.back(piece)
         for piece in self._backlog.take_old(now_ms, self._state.wall_ms):
             self.line_up.add(piece)

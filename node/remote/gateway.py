@@ -15,7 +15,7 @@ from oncekeeper.dedup.ids import TaskId
 from oncekeeper.log.port import MARKS_SINCE
 from oncekeeper.node.api import Unavailable
 from oncekeeper.node.cluster.config import NodeConfig
-from oncekeeper.node.coordinator.base.messages import NodeLoad
+from oncekeeper.node.coordinator.base.fleet_messages import NodeLoad
 from oncekeeper.node.links import Link, LinkBroken, LinkChannel
 from oncekeeper.node.remote import relay_messages as relay
 from oncekeeper.node.remote.admission import Unwelcome, enlisting, name_of, read_hello

@@ -10,7 +10,7 @@ from typing import Final
 
 import msgspec
 
-from oncekeeper.node.coordinator.base.messages import NodeLoad
+from oncekeeper.node.coordinator.base.fleet_messages import NodeLoad
 
 RELAY_PATH: Final = "/v1/workers/relay"
 DRIFT: Final = 1 / 1000

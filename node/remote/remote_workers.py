@@ -21,6 +21,7 @@ from oncekeeper.dedup.ids import TaskId
 from oncekeeper.message.decoding_errors import UNDECODABLE
 from oncekeeper.node.cluster.config import NodeConfig
 from oncekeeper.node.coordinator.base import messages as m
+from oncekeeper.node.coordinator.base.fleet_messages import NodeLoad, RemoteWorker
 from oncekeeper.node.coordinator.base.slices import Seat
 from oncekeeper.node.links import Link
 from oncekeeper.node.pools.events import HandlerStats
@@ -64,7 +65,7 @@ class RemoteWorkers:
         peers: Collection[str],
         connect: Callable[[str], Awaitable[Link]] | None,
         feed: Callable[..., None],
-        take_load: Callable[[], m.NodeLoad],
+        take_load: Callable[[], NodeLoad],
         on_line: Callable[[PrintedLine], None],
         stats: dict[str, HandlerStats],
     ) -> None:
@@ -82,15 +83,15 @@ class RemoteWorkers:
         self.questions = Questions(self.submit_anywhere)
         self.outbox = OutboxQuestions(self._outbox_worker, self._ask_outbox)
         self._outbox_number = -1  # of the last question
-        self.workers: dict[int, m.RemoteWorker] = {}
+        self.workers: dict[int, RemoteWorker] = {}
         """Those that this node reaches, and whose leases its ledger has."""
         self.sent = SentWorks()
         self.watch = WorkerWatch(ledger, self.sent, self.routes.send, clock_ms)
         self._session = 0
         self.resumed_at = 0
         """The ledger's last entry when this node last went on with its session after a gap in its lease."""
-        self._load = m.NodeLoad()
-        self._others: dict[str, m.NodeLoad] = {}
+        self._load = NodeLoad()
+        self._others: dict[str, NodeLoad] = {}
         self._turns = itertools.count()
         self._progress_requests: dict[tuple[int, int], asyncio.Future[r.ToldProgress]] = {}
         self._events: list[m.Event] = []
@@ -140,7 +141,7 @@ class RemoteWorkers:
         if route is not None and lease is not None and (takes := self._catalog.takes(lease.code)) is not None:
             queues = frozenset(lease.queues)
             is_near = route.gateway == self._config.node_id
-            worker = m.RemoteWorker(number, lease.node, queues, lease.code, takes, route.rooms, is_near)
+            worker = RemoteWorker(number, lease.node, queues, lease.code, takes, route.rooms, is_near)
         if worker != self.workers.get(number):
             if worker is None:
                 del self.workers[number]
@@ -155,19 +156,19 @@ class RemoteWorkers:
             else:
                 self._ask(number, sent.work)
 
-    def others_use(self, node: str, load: m.NodeLoad | None) -> None:
+    def others_use(self, node: str, load: NodeLoad | None) -> None:
         """``load``: None if the connection of that node has ended."""
         if load is None:
             # Its tasks run on, and nobody counts them until its session has lapsed and others have asked for them.
-            load = m.NodeLoad(self._others.get(node, m.NodeLoad()).parts)
+            load = NodeLoad(self._others.get(node, NodeLoad()).parts)
             after_s = 1.5 * self._config.session_timeout_ms / 1000
             asyncio.get_running_loop().call_later(after_s, self._forget_load, node, load)
         self._others[node] = load
         self._tell(m.OthersUse(node, load))
 
-    def _forget_load(self, node: str, last: m.NodeLoad) -> None:
+    def _forget_load(self, node: str, last: NodeLoad) -> None:
         if self._others.get(node) is last:
-            self.others_use(node, m.NodeLoad())
+            self.others_use(node, NodeLoad())
 
     def tell_load_soon(self) -> None:
         asyncio.get_running_loop().call_later(LOAD_S + LOAD_S_EACH * len(self._load.parts), self._tell_load)
@@ -197,7 +198,7 @@ class RemoteWorkers:
                 seat.lease, r.RunWork(self._session, seat.lane, replace(work, start_by_ms=start_by_ms))
             )
 
-    def able(self, handler: str, queue: str) -> list[m.RemoteWorker]:
+    def able(self, handler: str, queue: str) -> list[RemoteWorker]:
         """Returns the workers that may get such tasks now: those with the newest code, if there are any.
 
         A node without links may own a task in doubt of any queue, and can ask only its own worker for the check."""

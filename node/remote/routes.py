@@ -10,7 +10,7 @@ from typing import Final
 import msgspec
 from attrs import define, field
 
-from oncekeeper.node.coordinator.base.messages import NodeLoad
+from oncekeeper.node.coordinator.base.fleet_messages import NodeLoad
 from oncekeeper.node.links import Link, LinkBroken, LinkChannel, packed
 from oncekeeper.node.remote import relay_messages as relay
 from oncekeeper.node.remote.gateway import Gateway

@@ -14,6 +14,7 @@ from oncekeeper.dedup.value_rules import ValueRule
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.message.flows import with_flows
 from oncekeeper.node.coordinator.base import messages as m
+from oncekeeper.node.coordinator.base.fleet_messages import RemoteWorker
 from oncekeeper.node.coordinator.base.loans import LentTasks
 from oncekeeper.node.coordinator.base.slices import TaskSlice
 from oncekeeper.node.coordinator.lender import Lender
@@ -241,7 +242,7 @@ def test_a_node_borrows_no_task_of_another_queue_or_of_a_handler_with_other_argu
 def test_a_node_gives_its_share_of_a_remote_worker_to_the_urgent_tasks_of_another():
     world = cluster(0, 0)
     joined = world.propose((Enlist("w", 1, 600_000, code=bytes(16), handlers=b"."),))[0]
-    worker = m.RemoteWorker(joined.session, "w", frozenset(), bytes(16), {"work": ""}, {"io": 2})
+    worker = RemoteWorker(joined.session, "w", frozenset(), bytes(16), {"work": ""}, {"io": 2})
     owner, other = world.nodes.values()
     for node in (owner, other):
         node.threads = 2  # stands for the worker

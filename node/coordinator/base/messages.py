@@ -6,13 +6,15 @@ which the caller performs. For people it shows a view of each partition. The *le
 record of tasks) grants a *claim*, the right to run a task, to a node's *session* (its registration there) or to a
 remote worker. To *settle* a claim is to tell the ledger how the attempt has ended.
 
+The messages about the store, remote workers and the search for misplaced ordered tasks are defined in
+store_requests.py, fleet_messages.py and stray_search.py. ``Event`` and ``Effect`` below list all messages.
+
 These fields and words mean the same wherever they occur:
 
     ticket   a number that the coordinator gives to an effect. The event that answers the effect repeats it
     epoch    changes whenever this node gets ``partition`` anew. An answer for an earlier epoch is ignored
     number   names a Work: some tasks that were handed to a worker together
     lane     a pool of workers, such as "io" or "cpu"
-    lease    the number of a remote worker's lease in the ledger
     store    a table of waiting tasks beside the log, in which tasks have *rows*
     position of a partition: the offset at which its next owner would begin to read
     value    what ``per`` names, such as one customer. A task needs a *permit* for its value from the ledger
@@ -26,17 +28,30 @@ from typing import NamedTuple
 import msgspec
 
 from oncekeeper.dedup.ids import Ids, TaskId
-from oncekeeper.log.delay_port import Deferral, LogPosition, WaitRow
-from oncekeeper.log.port import Costs, Fetched, Item, ParkedTask, Undecodable
+from oncekeeper.log.port import Costs, Item, ParkedTask
 from oncekeeper.message.envelope import TaskBatch
+from oncekeeper.node.coordinator.base.fleet_messages import OthersUse as OthersUse
+from oncekeeper.node.coordinator.base.fleet_messages import TellLoad as TellLoad
+from oncekeeper.node.coordinator.base.fleet_messages import Unfollowed as Unfollowed
+from oncekeeper.node.coordinator.base.fleet_messages import WorkerReached as WorkerReached
 from oncekeeper.node.coordinator.base.flow_walk import Flow, FlowState
 from oncekeeper.node.coordinator.base.loans import Loan, Offers, Wish
 from oncekeeper.node.coordinator.base.slices import Seat, TaskSlice
+from oncekeeper.node.coordinator.base.store_requests import Defer as Defer
+from oncekeeper.node.coordinator.base.store_requests import Deferred as Deferred
+from oncekeeper.node.coordinator.base.store_requests import DelayedMoved as DelayedMoved
+from oncekeeper.node.coordinator.base.store_requests import DelaysChanged as DelaysChanged
+from oncekeeper.node.coordinator.base.store_requests import DueEnqueued as DueEnqueued
+from oncekeeper.node.coordinator.base.store_requests import DueFetched as DueFetched
+from oncekeeper.node.coordinator.base.store_requests import DueLoaded as DueLoaded
 from oncekeeper.node.coordinator.base.store_requests import EnqueueDue as EnqueueDue
 from oncekeeper.node.coordinator.base.store_requests import FetchDue as FetchDue
 from oncekeeper.node.coordinator.base.store_requests import LinesLoaded as LinesLoaded
 from oncekeeper.node.coordinator.base.store_requests import LoadDue as LoadDue
 from oncekeeper.node.coordinator.base.store_requests import LoadLines as LoadLines
+from oncekeeper.node.coordinator.base.store_requests import LookedUp as LookedUp
+from oncekeeper.node.coordinator.base.store_requests import LookUp as LookUp
+from oncekeeper.node.coordinator.base.store_requests import MoveDelayed as MoveDelayed
 from oncekeeper.node.coordinator.base.stray_search import StraySearch as StraySearch
 from oncekeeper.node.coordinator.base.stray_search import StraysSearched as StraysSearched
 from oncekeeper.node.history.model import Attempt
@@ -98,48 +113,6 @@ class HandlersKnown(msgspec.Struct, frozen=True):
     """A pool usually keeps its last slots for short tasks. These are the lanes that do not."""
 
 
-class RemoteWorker(msgspec.Struct, frozen=True):
-    lease: int
-    name: str
-    queues: frozenset[str]  # the queues that it serves; empty: all
-    code: bytes
-    """A digest of its handlers. Workers with equal digests and queues take the same tasks."""
-    takes: Mapping[str, str]
-    """For each of its handlers: a text that stands for the types of its arguments."""
-    rooms: Mapping[str, int]  # how many tasks of each lane it runs at once; empty: it takes no more tasks
-    is_near: bool = False
-    """Whether the worker is connected to this node, and not to another one."""
-
-
-class WorkerReached(msgspec.Struct, frozen=True):
-    """This node now reaches the remote worker with this lease, or that worker's ``rooms`` or ``is_near`` have
-    changed. None: this node no longer reaches it, although it may still be running."""
-
-    lease: int
-    worker: RemoteWorker | None
-
-
-LoadKey = tuple[int, str, bool]
-"""Names a part of a remote worker's load: the worker's lease, a lane, and whether the tasks are long."""
-
-
-class NodeLoad(msgspec.Struct, frozen=True, array_like=True):
-    """What one node uses and wants of the remote workers (node/coordinator/scheduling/fleet.py)."""
-
-    parts: dict[LoadKey, int] = {}
-    """How much of each worker's slots the node's tasks take. The unit is a 40th of the room for one running
-    task."""
-    hungry: frozenset[tuple[str, str]] = frozenset()
-    """The pairs of lane and queue for whose tasks the node finds no room."""
-
-
-class OthersUse(msgspec.Struct, frozen=True):
-    """Another node has told what it uses and wants of the remote workers."""
-
-    node: str
-    load: NodeLoad
-
-
 class Offered(msgspec.Struct, frozen=True):
     """A heartbeat of another node's session has told which ready tasks that node has no room for, and would
     lend."""
@@ -153,15 +126,6 @@ class Borrowed(msgspec.Struct, frozen=True):
 
     ticket: int
     loan: Loan | None
-
-
-class Unfollowed(msgspec.Struct, frozen=True):
-    """This node will get no report on some tasks of a Work that a remote worker has or had. So it cannot settle
-    their claim, and looks them up in the ledger again after ``wait_ms``."""
-
-    number: int
-    runs: tuple[tuple[int, int], ...]  # which tasks of the Work: (index of the first, count)
-    wait_ms: int
 
 
 class OthersAsked(msgspec.Struct, frozen=True):
@@ -251,68 +215,12 @@ class Confirmed(msgspec.Struct, frozen=True):
     ticket: int
 
 
-class Deferred(msgspec.Struct, frozen=True):
-    """The answer to Defer."""
-
-    ticket: int
-
-
-class DelayedMoved(msgspec.Struct, frozen=True):
-    """The answer to MoveDelayed."""
-
-    ticket: int
-
-
-class DueLoaded(msgspec.Struct, frozen=True):
-    """The answer to LoadDue: the next rows that are due, without their messages."""
-
-    load: LoadDue
-    rows: tuple[WaitRow, ...]
-
-
-class DueFetched(msgspec.Struct, frozen=True):
-    """The answer to FetchDue. ``found`` has the rows that still wait for the same time, each with its message."""
-
-    fetch: FetchDue
-    found: tuple[tuple[WaitRow, Fetched | Undecodable], ...]
-    rest: tuple[WaitRow, ...] = ()
-    """Rows that were asked for, too, but did not fit into the answer. ``fetch`` names only the others."""
-
-
-class DueEnqueued(msgspec.Struct, frozen=True):
-    """The answer to EnqueueDue. Tasks were appended to ``partitions``. The ``undecodable`` rows could not be
-    appended, and become dead letters."""
-
-    enqueue: EnqueueDue
-    partitions: frozenset[int]
-    undecodable: tuple[tuple[WaitRow, Fetched | Undecodable], ...] = ()
-
-
-class LookedUp(msgspec.Struct, frozen=True):
-    """The answer to LookUp: the rows that the store has at these places, whatever their due time is."""
-
-    ticket: int
-    rows: tuple[WaitRow, ...]
-    stored: Mapping[TaskId, bytes | None] = {}
-    """With ``LookUp.by_id``: those of the tasks that have a row, at whatever place. Each has the checksum of that
-    row's arguments and options; None if it is unknown."""
-    elsewhere: Mapping[TaskId, bytes] = {}
-    """With ``LookUp.is_wide``: the same for tasks whose first submit is in another partition."""
-
-
 class ArgumentsFound(msgspec.Struct, frozen=True):
     """The answer to FindArguments."""
 
     checksums: Mapping[TaskId, set[bytes]]
     """For each number that was found: the checksums of handler and arguments of the tasks that it was given to
     (``unbound_arguments`` in oncekeeper/log/unbound_numbers.py)."""
-
-
-class DelaysChanged(msgspec.Struct, frozen=True):
-    """Delayed tasks of these partitions were rescheduled, or another node has changed their rows. So the due times
-    in memory may be wrong."""
-
-    partitions: frozenset[int]
 
 
 class FlowsWalked(msgspec.Struct, frozen=True):
@@ -395,10 +303,6 @@ class StartWorker(msgspec.Struct, frozen=True):
     lane: str
 
 
-class TellLoad(msgspec.Struct, frozen=True):
-    """Soon tell the other nodes what this one uses of the remote workers (``Coordinator.take_load()``)."""
-
-
 class TellOffers(msgspec.Struct, frozen=True):
     """Send a heartbeat now, with the ready tasks that this node would lend (``Coordinator.offers()``)."""
 
@@ -429,36 +333,6 @@ class Confirm(msgspec.Struct, frozen=True):
     """Wait until our replica of the ledger has caught up with all that was acknowledged before."""
 
     ticket: int
-
-
-class Defer(msgspec.Struct, frozen=True):
-    """Write these tasks to the store, where they wait for a time, other tasks, a permit, their queue's resumption
-    or room in memory. Then the position may pass them. The answer is Deferred."""
-
-    ticket: int
-    tasks: tuple[Deferral, ...]
-
-
-class MoveDelayed(msgspec.Struct, frozen=True):
-    """Give rows of the store another due time. Each move is (the tasks' places in the log, new due time, old due
-    time). The answer is DelayedMoved."""
-
-    ticket: int
-    moves: tuple[tuple[tuple[LogPosition, ...], int, int], ...]
-
-
-class LookUp(msgspec.Struct, frozen=True):
-    """Ask the store whether it has rows for these tasks. They are retries, or their message says that they are due.
-    But a reschedule changes only a row. The answer is LookedUp."""
-
-    ticket: int
-    read: tuple[Fetched, ...]
-    """The tasks, each with its place in the log."""
-    by_id: bool = False
-    """Ask instead whether the store has an earlier submit of the same ids. The tasks are all of one partition
-    (second_copies.py)."""
-    is_wide: bool = False
-    """With ``by_id``: look in the other partitions, too."""
 
 
 class FindArguments(msgspec.Struct, frozen=True):

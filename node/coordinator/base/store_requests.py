@@ -1,4 +1,4 @@
-"""The messages with which the coordinator gets waiting tasks back from the log's store (pure).
+"""The messages with which the coordinator puts waiting tasks into the log's store, and gets them back (pure).
 
 The store is a table beside the log. Its *rows*, each for some neighbouring tasks, are sorted by their due time
 (wall clock). The tasks that wait for the cluster's *permit* to run under the limits of one value of ``per``, such
@@ -7,17 +7,20 @@ goes through a range of such hashes, to find the lines that are not in memory. A
 ordered task in its line, while the task waits for a time or for other tasks.
 
 ``epoch`` is the number of this node's ownership of the partition. An answer for an earlier one is ignored.
+``ticket`` is a number that the coordinator gives to a request, and that the answer repeats. A partition's
+*position* is the offset at which its next owner would begin to read.
 """
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from enum import Enum, auto
 from typing import Final
 
 import msgspec
 
 from oncekeeper.dedup.ids import TaskId
-from oncekeeper.log.delay_port import Reservation, WaitRow, WaitsFor
+from oncekeeper.log.delay_port import Deferral, LogPosition, Reservation, WaitRow, WaitsFor
 from oncekeeper.log.port import Fetched, Undecodable
 
 ALL: Final = 1 << 62
@@ -48,16 +51,41 @@ class LoadDue(msgspec.Struct, frozen=True):
     limit: int
 
 
+class DueLoaded(msgspec.Struct, frozen=True):
+    """The answer to LoadDue: the next rows that are due, without their messages."""
+
+    load: LoadDue
+    rows: tuple[WaitRow, ...]
+
+
 class FetchDue(msgspec.Struct, frozen=True):
     """Fetch the messages of these rows. The answer is DueFetched."""
 
     rows: tuple[WaitRow, ...]
 
 
+class DueFetched(msgspec.Struct, frozen=True):
+    """The answer to FetchDue. ``found`` has the rows that still wait for the same time, each with its message."""
+
+    fetch: FetchDue
+    found: tuple[tuple[WaitRow, Fetched | Undecodable], ...]
+    rest: tuple[WaitRow, ...] = ()
+    """Rows that were asked for, too, but did not fit into the answer. ``fetch`` names only the others."""
+
+
 class EnqueueDue(msgspec.Struct, frozen=True):
     """Append the tasks of these rows to the end of their queues. The answer is DueEnqueued."""
 
     rows: tuple[WaitRow, ...]
+
+
+class DueEnqueued(msgspec.Struct, frozen=True):
+    """The answer to EnqueueDue. Tasks were appended to ``partitions``. The ``undecodable`` rows could not be
+    appended, and become dead letters."""
+
+    enqueue: EnqueueDue
+    partitions: frozenset[int]
+    undecodable: tuple[tuple[WaitRow, Fetched | Undecodable], ...] = ()
 
 
 class LineWanted(msgspec.Struct, frozen=True, gc=False):
@@ -121,3 +149,64 @@ class LinesLoaded(msgspec.Struct, frozen=True):
     @property
     def needs_log_end(self) -> bool:
         return any(row.offset > self.load.read_to for row, _ in self.found)
+
+
+class Defer(msgspec.Struct, frozen=True):
+    """Write these tasks to the store, where they wait for a time, other tasks, a permit, their queue's resumption
+    or room in memory. Then the position may pass them. The answer is Deferred."""
+
+    ticket: int
+    tasks: tuple[Deferral, ...]
+
+
+class Deferred(msgspec.Struct, frozen=True):
+    """The answer to Defer."""
+
+    ticket: int
+
+
+class MoveDelayed(msgspec.Struct, frozen=True):
+    """Give rows of the store another due time. Each move is (the tasks' places in the log, new due time, old due
+    time). The answer is DelayedMoved."""
+
+    ticket: int
+    moves: tuple[tuple[tuple[LogPosition, ...], int, int], ...]
+
+
+class DelayedMoved(msgspec.Struct, frozen=True):
+    """The answer to MoveDelayed."""
+
+    ticket: int
+
+
+class LookUp(msgspec.Struct, frozen=True):
+    """Ask the store whether it has rows for these tasks. They are retries, or their message says that they are due.
+    But a reschedule changes only a row. The answer is LookedUp."""
+
+    ticket: int
+    read: tuple[Fetched, ...]
+    """The tasks, each with its place in the log."""
+    by_id: bool = False
+    """Ask instead whether the store has an earlier submit of the same ids. The tasks are all of one partition
+    (second_copies.py)."""
+    is_wide: bool = False
+    """With ``by_id``: look in the other partitions, too."""
+
+
+class LookedUp(msgspec.Struct, frozen=True):
+    """The answer to LookUp: the rows that the store has at these places, whatever their due time is."""
+
+    ticket: int
+    rows: tuple[WaitRow, ...]
+    stored: Mapping[TaskId, bytes | None] = {}
+    """With ``LookUp.by_id``: those of the tasks that have a row, at whatever place. Each has the checksum of that
+    row's arguments and options; None if it is unknown."""
+    elsewhere: Mapping[TaskId, bytes] = {}
+    """With ``LookUp.is_wide``: the same for tasks whose first submit is in another partition."""
+
+
+class DelaysChanged(msgspec.Struct, frozen=True):
+    """Delayed tasks of these partitions were rescheduled, or another node has changed their rows. So the due times
+    in memory may be wrong."""
+
+    partitions: frozenset[int]

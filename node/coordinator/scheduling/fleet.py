@@ -28,7 +28,8 @@ import msgspec
 
 from oncekeeper.dedup.ids import Ids
 from oncekeeper.dedup.runmap import RunMap
-from oncekeeper.node.coordinator.base.messages import LedgerReads, LoadKey, NodeLoad, RemoteWorker
+from oncekeeper.node.coordinator.base.fleet_messages import LoadKey, NodeLoad, RemoteWorker
+from oncekeeper.node.coordinator.base.messages import LedgerReads
 from oncekeeper.node.coordinator.base.slices import Seat, TaskSlice
 from oncekeeper.node.coordinator.scheduling.lane import HELD_UP_MS
 

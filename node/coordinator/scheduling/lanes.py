@@ -25,18 +25,17 @@ see fair_queues.py.
 
 from __future__ import annotations
 
-import bisect
 import itertools
 from collections import Counter
 from collections.abc import Callable, Container, Iterator, Mapping
 
-from oncekeeper.dedup.claims import merged
-from oncekeeper.dedup.ids import Ids
 from oncekeeper.dedup.value_rules import ValueRule, parse_rule, rule_in_force
+from oncekeeper.node.coordinator.base.fleet_messages import RemoteWorker
 from oncekeeper.node.coordinator.base.loans import Kind
-from oncekeeper.node.coordinator.base.messages import LedgerReads, RemoteWorker
+from oncekeeper.node.coordinator.base.messages import LedgerReads
 from oncekeeper.node.coordinator.base.settings import CoordinatorSettings
 from oncekeeper.node.coordinator.base.slices import GUEST, Seat, TaskSlice
+from oncekeeper.node.coordinator.scheduling.cancelled_search import CancelledSearch
 from oncekeeper.node.coordinator.scheduling.fair_queues import FairQueues, Stream, StreamCounts
 from oncekeeper.node.coordinator.scheduling.fleet import Fleet, parts_of
 from oncekeeper.node.coordinator.scheduling.lane import Lane, LaneHandlerStats
@@ -58,26 +57,6 @@ UNKNOWN_KIND = "?"
 that only for a claimed task, so they wait for a claim like all others."""
 UNKNOWN_SLOTS = 64  # how many slots that lane counts with, which bounds its claims
 LEARNED_LOOK_MS = 50  # how often ``learn`` reads the handlers' classes from the ledger
-CANCELLED_LOOK_MS = 1_000
-"""A search for cancelled tasks goes over all waiting tasks. So it is made at most once in this time, for all
-cancellations together."""
-
-
-def _holds_some(ids: Ids) -> Callable[[TaskSlice], bool]:
-    """Returns a function that tells whether a piece holds some of these ids. Their ranges (``runs``) must be
-    sorted, and must not overlap."""
-    keys = frozenset(ids.keys)
-    runs = ids.runs
-
-    def is_meant(piece: TaskSlice) -> bool:
-        for start, count in piece.ids.runs:
-            # The last run that begins before the piece ends.
-            at = bisect.bisect_left(runs, (start + count,)) - 1
-            if at >= 0 and sum(runs[at]) > start:
-                return True
-        return not keys.isdisjoint(piece.ids.keys)
-
-    return is_meant
 
 
 class Lanes:
@@ -127,11 +106,8 @@ class Lanes:
         and lane number, so that each lane gets its own turn."""
         self._lanes = {UNKNOWN_KIND: self._lane(UNKNOWN_KIND, UNKNOWN_SLOTS)}
         """The lanes, by name."""
-        self._cancelled: list[Ids | None] = []
-        """The tasks that were cancelled since the lanes were last searched for such tasks. An entry None: any task
-        may have been."""
-        self._cancelled_look_ms = 0
-        """The next such search is not made before this time (monotonic clock)."""
+        self.cancelled = CancelledSearch(self.take_out)
+        """Takes cancelled tasks out of the lanes."""
 
     def __iter__(self) -> Iterator[Lane]:
         return iter(self._lanes.values())
@@ -483,28 +459,6 @@ class Lanes:
         meanwhile."""
         for lane in self:
             lane.note_stuck(handlers)
-
-    def cancelled(self, ids: Ids | None) -> None:
-        """The ledger has cancelled these tasks; None: perhaps any."""
-        self._cancelled.append(ids)
-
-    def next_look_ms(self) -> int | None:
-        return self._cancelled_look_ms if self._cancelled else None
-
-    def drop_cancelled(self, now_ms: int) -> list[TaskSlice]:
-        """Takes out and returns the pieces that may have cancelled tasks: all, after ``cancelled(None)``. The
-        caller must put back the tasks that are not cancelled.
-
-        The ledger forgets after some weeks that a task was cancelled, and a queue may be paused for longer. A
-        cancelled task that waited here all that time would then be granted, and run.
-        """
-        if not self._cancelled or now_ms < self._cancelled_look_ms:
-            return []
-        named = [ids for ids in self._cancelled if ids is not None]
-        ids = merged(named) if len(named) == len(self._cancelled) else None
-        self._cancelled.clear()
-        self._cancelled_look_ms = now_ms + CANCELLED_LOOK_MS
-        return self.take_out(_holds_some(ids) if ids is not None else lambda piece: True)
 
     def take_out(self, is_meant: Callable[[TaskSlice], bool]) -> list[TaskSlice]:
         """Takes out and returns all waiting pieces for which ``is_meant`` is true."""

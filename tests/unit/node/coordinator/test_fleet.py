@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from oncekeeper.dedup.ids import Ids
 from oncekeeper.message.envelope import TaskBatch
-from oncekeeper.node.coordinator.base.messages import NodeLoad, RemoteWorker
+from oncekeeper.node.coordinator.base.fleet_messages import NodeLoad, RemoteWorker
 from oncekeeper.node.coordinator.base.slices import TaskSlice
 from oncekeeper.node.coordinator.scheduling.fleet import REST_MS, ROTATE_MS, SLOT, Fleet, parts_of
 

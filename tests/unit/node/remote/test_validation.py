@@ -5,7 +5,7 @@ from unittest.mock import MagicMock
 
 import pytest
 
-from oncekeeper.node.coordinator.base.messages import RemoteWorker
+from oncekeeper.node.coordinator.base.fleet_messages import RemoteWorker
 from oncekeeper.node.remote.runners import Runners
 from oncekeeper.raft.ledger.ledger import Ledger
 

@@ -1,0 +1,74 @@
+"""The coordinator's messages about remote workers: which there are, and how the nodes share them (pure).
+
+A *remote worker* runs tasks for all nodes, and the *fleet* is all such workers. Each is registered in the *ledger*
+(the cluster's replicated record of tasks), and ``lease`` is the number of that registration. A *claim* is the
+ledger's permission to run a task; to *settle* it is to report how the attempt has ended. A *lane* is a pool of
+workers, such as "io" or "cpu", with a *slot* for each task that it can hold. A *Work* is some tasks that were
+handed to a worker together, and ``number`` names it.
+
+``TellLoad`` is an effect, which the coordinator asks its caller to perform. ``WorkerReached``, ``OthersUse`` and
+``Unfollowed`` are events, which the caller tells it (messages.py).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+import msgspec
+
+
+class RemoteWorker(msgspec.Struct, frozen=True):
+    """What this node knows of a remote worker that it reaches."""
+
+    lease: int
+    name: str
+    queues: frozenset[str]  # the queues that it serves; empty: all
+    code: bytes
+    """A digest of its handlers. Workers with equal digests and queues take the same tasks."""
+    takes: Mapping[str, str]
+    """For each of its handlers: a text that stands for the types of its arguments."""
+    rooms: Mapping[str, int]  # how many tasks of each lane it runs at once; empty: it takes no more tasks
+    is_near: bool = False
+    """Whether the worker is connected to this node, and not to another one."""
+
+
+class WorkerReached(msgspec.Struct, frozen=True):
+    """This node now reaches the remote worker with this lease, or that worker's ``rooms`` or ``is_near`` have
+    changed. None: this node no longer reaches it, although it may still be running."""
+
+    lease: int
+    worker: RemoteWorker | None
+
+
+LoadKey = tuple[int, str, bool]
+"""Names a part of a remote worker's load: the worker's lease, a lane, and whether the tasks are long."""
+
+
+class NodeLoad(msgspec.Struct, frozen=True, array_like=True):
+    """What one node uses and wants of the remote workers (node/coordinator/scheduling/fleet.py)."""
+
+    parts: dict[LoadKey, int] = {}
+    """How much of each worker's slots the node's tasks take. The unit is a 40th of the room for one running
+    task."""
+    hungry: frozenset[tuple[str, str]] = frozenset()
+    """The pairs of lane and queue for whose tasks the node finds no room."""
+
+
+class TellLoad(msgspec.Struct, frozen=True):
+    """Soon tell the other nodes what this one uses of the remote workers (``Coordinator.take_load()``)."""
+
+
+class OthersUse(msgspec.Struct, frozen=True):
+    """Another node has told what it uses and wants of the remote workers."""
+
+    node: str
+    load: NodeLoad
+
+
+class Unfollowed(msgspec.Struct, frozen=True):
+    """This node will get no report on some tasks of a Work that a remote worker has or had. So it cannot settle
+    their claim, and looks them up in the ledger again after ``wait_ms``."""
+
+    number: int
+    runs: tuple[tuple[int, int], ...]  # which tasks of the Work: (index of the first, count)
+    wait_ms: int

@@ -1,0 +1,69 @@
+"""Finds cancelled tasks among those that wait in a node's memory (pure).
+
+Tasks wait in *lanes*, one for each pool of workers, as *pieces*: some neighbouring tasks of one batch. The *ledger*
+(the cluster's replicated record of tasks) does not let a cancelled task run. But it forgets after some weeks that a
+task was cancelled, and a queue may be paused for longer. A cancelled task that waited in a lane all that time would
+then run. So it is taken out soon after its cancellation.
+"""
+
+from __future__ import annotations
+
+import bisect
+from collections.abc import Callable
+
+from oncekeeper.dedup.claims import merged
+from oncekeeper.dedup.ids import Ids
+from oncekeeper.node.coordinator.base.slices import TaskSlice
+
+CANCELLED_LOOK_MS = 1_000
+"""A search for cancelled tasks goes over all waiting tasks. So it is made at most once in this time, for all
+cancellations together."""
+
+
+class CancelledSearch:
+    """Collects cancellations, and searches the lanes for all of them together."""
+
+    def __init__(self, take_out: Callable[[Callable[[TaskSlice], bool]], list[TaskSlice]]) -> None:
+        self._take_out = take_out
+        """Takes out of the lanes, and returns, all pieces for which the given function is true."""
+        self._cancelled: list[Ids | None] = []
+        """The tasks that were cancelled since the lanes were last searched for such tasks. An entry None: any task
+        may have been."""
+        self._look_ms = 0
+        """The next such search is not made before this time (monotonic clock)."""
+
+    def note(self, ids: Ids | None) -> None:
+        """The ledger has cancelled these tasks; None: perhaps any."""
+        self._cancelled.append(ids)
+
+    def next_look_ms(self) -> int | None:
+        """Returns when ``take_due`` will search next; None if nothing was cancelled."""
+        return self._look_ms if self._cancelled else None
+
+    def take_due(self, now_ms: int) -> list[TaskSlice]:
+        """Takes out and returns the pieces that may have cancelled tasks: all, after ``note(None)``. The
+        caller must put back the tasks that are not cancelled."""
+        if not self._cancelled or now_ms < self._look_ms:
+            return []
+        named = [ids for ids in self._cancelled if ids is not None]
+        ids = merged(named) if len(named) == len(self._cancelled) else None
+        self._cancelled.clear()
+        self._look_ms = now_ms + CANCELLED_LOOK_MS
+        return self._take_out(_holds_some(ids) if ids is not None else lambda piece: True)
+
+
+def _holds_some(ids: Ids) -> Callable[[TaskSlice], bool]:
+    """Returns a function that tells whether a piece holds some of these ids. Their ranges (``runs``) must be
+    sorted, and must not overlap."""
+    keys = frozenset(ids.keys)
+    runs = ids.runs
+
+    def is_meant(piece: TaskSlice) -> bool:
+        for start, count in piece.ids.runs:
+            # The last run that begins before the piece ends.
+            at = bisect.bisect_left(runs, (start + count,)) - 1
+            if at >= 0 and sum(runs[at]) > start:
+                return True
+        return not keys.isdisjoint(piece.ids.keys)
+
+    return is_meant
