@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from unittest.mock import patch
 
 import pytest
@@ -9,16 +10,20 @@ from msgspec.structs import replace
 
 from oncekeeper.log.delay_port import RUN, Deferral, when_admitted
 from oncekeeper.message.value_keys import value_keys
-from oncekeeper.node.coordinator.base.messages import Defer, DelaysChanged, Read
+from oncekeeper.node.coordinator.base.messages import Defer, Read
 from oncekeeper.node.coordinator.base.settings import ValueSettings
 from oncekeeper.node.coordinator.base.stray_search import DeclaredOrder, StraySearch
 from oncekeeper.node.coordinator.waiting import stray_indexer, strays
 from oncekeeper.node.coordinator.waiting.stray_index import TIDY_KEPT_MAX, StrayIndex
 from oncekeeper.node.coordinator.waiting.value_loads import ValueLoads
+from oncekeeper.node.pools.events import AtWork
+from oncekeeper.node.telemetry.node_counts import NodeCounts
+from oncekeeper.node.views.attention.stalls import StallWatch
 from oncekeeper.raft.ledger.commands import PutQueue
-from tests.property.test_strays import put_each, restart
+from tests.property.test_strays import put_each, restart, searched_world
 from tests.property.test_value_lines import ORDERED, SlowStoreNode, ValueWorld, never_fails
-from tests.support.coordinated import PARTITIONS
+from tests.property.test_value_lines_in_pauses import as_node, work_for
+from tests.support.coordinated import PARTITIONS, RescheduleCaller
 
 TASKS = 600
 FEW = ValueSettings(ready_max=16, read_max=16, sweep_rows=16, idle_ms=300)
@@ -144,19 +149,32 @@ def paused_with_strays(**options):
     return world
 
 
-@pytest.mark.parametrize("cause", ["a long wait", "a reschedule"])
-def test_a_large_index_is_made_anew_only_after_a_time_that_fits_its_size(monkeypatch, cause):
+def test_a_large_index_is_made_anew_only_after_a_time_that_fits_its_size(monkeypatch):
     never_fails(monkeypatch)
     monkeypatch.setattr(strays, "KEEP_MS_PER_TASK", 24_000 // TASKS)
     world = paused_with_strays(due_ms=1 << 42)
-    if cause == "a reschedule":
-        world.nodes["n1"].feed(DelaysChanged(frozenset({0})))
     with patch.object(stray_indexer, "StrayIndex", side_effect=StrayIndex) as new_index:
         for indexes in 0, 1:
             for _ in range(36):  # 18 s
                 world.work(1)
                 world.pass_time(400)
             assert new_index.call_count == indexes
+
+
+def test_reschedules_cause_no_new_index(monkeypatch):
+    never_fails(monkeypatch)
+    world = searched_world(nodes=1)
+    (delayed,) = put_each(world, [""], due_ms=world.wall_ms + 700)
+    world.work(3)
+    later = []
+    with patch.object(stray_indexer, "StrayIndex", side_effect=StrayIndex) as new_index:
+        for _ in range(8):
+            RescheduleCaller(world).reschedule(delayed, world.wall_ms + 60_000)
+            work_for(world, 1)
+            later += put_each(world, [""])
+            work_for(world, 2)
+        work_for(world, 12)
+    assert (world.starts_of(7), new_index.call_count) == (later, 0)
 
 
 def test_a_node_does_not_keep_going_through_an_index_whose_tasks_all_wait(monkeypatch):
@@ -168,3 +186,22 @@ def test_a_node_does_not_keep_going_through_an_index_whose_tasks_all_wait(monkey
     with patch.object(index, "firsts", side_effect=index.firsts) as firsts:
         index.tidy(strays.LOOK_VALUES, world.wall_ms)
     assert TIDY_KEPT_MAX <= firsts.call_count <= 2 * TIDY_KEPT_MAX
+
+
+@pytest.mark.parametrize("is_stored", [False, True])
+def test_tasks_that_wait_for_a_search_that_never_ends_are_reported_as_stuck(monkeypatch, is_stored):
+    world = down_with_backlog(is_stored, values=FEW)
+    perform = SlowStoreNode.perform
+
+    def lose_searches(node, effect):
+        if not isinstance(effect, StraySearch):
+            perform(node, effect)
+
+    monkeypatch.setattr(SlowStoreNode, "perform", lose_searches)
+    restart(world)
+    coordinator = world.nodes["n1"].coordinator
+    watch = StallWatch(as_node(world), coordinator, NodeCounts(), lambda: AtWork(frozenset()), 2000)
+    for _ in range(6):
+        work_for(world, 1)
+        asyncio.run(watch.scan(world.now_ms, world.wall_ms))
+    assert [(stall.cause, stall.handlers) for stall in watch.stalls] == [("step", ("app.book",))]

@@ -16,6 +16,7 @@ import msgspec
 from msgspec.structs import replace
 
 from oncekeeper.dedup.value_rules import ValueRule, parse_rule, rule_in_force
+from oncekeeper.log.delay_port import LogPosition, WaitRow
 from oncekeeper.log.pages import Entry, PageCursor, PartitionCursor, StoredPartitionCursor
 from oncekeeper.log.port import PAGE_BYTES, Fetched, TaskLog
 from oncekeeper.message.envelope import TaskBatch
@@ -63,11 +64,16 @@ class StraySearch(msgspec.Struct, frozen=True):
     """Whether this search, or an earlier one that it continues, has met a stray."""
     cursors: tuple[PageCursor[list[Entry]], ...] | None = None
     """What is left to read; None before the first step."""
+    look_ups: tuple[LogPosition, ...] = ()
+    """Places of tasks that may have been rescheduled. The first step reads their rows in the store."""
 
     def step(self, log: TaskLog) -> StraysSearched:
         """Reads the log, so the node calls it, and never the coordinator. Raises LogUnusable."""
         if self.cursors is None:
-            return StraysSearched(self._planned(log))
+            # Read the rows first. If one is gone because its task was appended to another partition, the search
+            # then finds the task there.
+            rows = {place: log.delays.standing(place) for place in self.look_ups}
+            return StraysSearched(self._planned(log), rows=rows)
         cursor: PageCursor[list[Entry]] | None = self.cursors[0]
         found: list[Entry] = []
         for _ in range(STEP_PAGES):
@@ -103,7 +109,7 @@ class StraySearch(msgspec.Struct, frozen=True):
                 )
         if self.with_store:
             cursors += (StoredPartitionCursor(partition, PAGE_TASKS) for partition in ends)
-        return replace(self, ends=ends, cursors=tuple(cursors))
+        return replace(self, ends=ends, cursors=tuple(cursors), look_ups=())
 
 
 class StraysSearched(msgspec.Struct, frozen=True):
@@ -111,6 +117,8 @@ class StraysSearched(msgspec.Struct, frozen=True):
     """The next step. The search is over if it has no cursors."""
     found: tuple[Entry, ...] = ()
     """The tasks of the wanted handlers that this step has read, if the search ``reports_tasks``."""
+    rows: Mapping[LogPosition, list[WaitRow]] = {}
+    """For each of the step's ``look_ups``: the rows that the store has there."""
 
 
 def _timed(item: Fetched, log: TaskLog) -> Iterator[Fetched]:

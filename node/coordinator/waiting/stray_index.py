@@ -13,14 +13,16 @@ task that waits for a time or for other tasks is kept aside, and takes its place
 from __future__ import annotations
 
 from collections import Counter, OrderedDict
-from heapq import heappop, heappush, heapreplace
-from itertools import groupby, islice
+from collections.abc import Iterator, Mapping
+from heapq import heapify, heappop, heappush, heapreplace
+from itertools import groupby, islice, pairwise
 from typing import NamedTuple
 
 import msgspec
+from msgspec.structs import replace
 
 from oncekeeper.dedup.ids import Ids, TaskId, serial_of
-from oncekeeper.log.delay_port import WaitsFor
+from oncekeeper.log.delay_port import LogPosition, WaitRow, WaitsFor
 from oncekeeper.log.pages import Entry
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.coordinator.base.flow_walk import Flow
@@ -46,6 +48,17 @@ class _Neighbours(msgspec.Struct, frozen=True, gc=False):
     """If they are strays: the name of their order. Else ""."""
     dependent: TaskBatch | None
     """Their message without the arguments, if they may be waiting for other tasks. Else None."""
+    due_ms: int  # by the wall clock; 0: they wait for no time
+    read_after: int | None
+    """``StrayIndex.reschedules`` before ``due_ms`` was read. None: they had no delay, so nobody can move them."""
+
+    @property
+    def place(self) -> LogPosition:
+        return LogPosition(self.partition, self.offset, len(self.ids))
+
+    def is_unsure(self, reschedules: int) -> bool:
+        """Whether one of the index's first ``reschedules`` may have made ``due_ms`` wrong."""
+        return self.read_after is not None and self.read_after < reschedules
 
     def __lt__(self, other: _Neighbours) -> bool:
         return self.offset < other.offset
@@ -100,6 +113,22 @@ def _waits_of(entry: Entry) -> tuple[int, bool]:
     return 0, row.reason is WaitsFor.TASKS
 
 
+def _by_rows(tasks: _Neighbours, rows: list[WaitRow], read_after: int) -> Iterator[_Neighbours]:
+    """Yields the tasks in parts, with the waits that these rows give them. A reschedule always writes a row, so a
+    task without one keeps its time."""
+    starting = {row.offset: row for row in rows}
+    borders = {tasks.offset, tasks.offset + len(tasks.ids), *starting, *(row.end for row in rows)}
+    for start, end in pairwise(sorted(borders)):
+        ids = tasks.ids.part(start - tasks.offset, end - start)
+        part = replace(tasks, offset=start, ids=ids, read_after=read_after)
+        if (row := starting.get(start)) is None:
+            yield part
+        elif row.reason is WaitsFor.TIME:
+            yield replace(part, due_ms=row.due_ms)
+        else:
+            yield replace(part, due_ms=0, dependent=part.dependent if row.reason is WaitsFor.TASKS else None)
+
+
 class StrayIndex:
     def __init__(self, ledger: LedgerReads, flows: Flows) -> None:
         self._ledger = ledger
@@ -109,22 +138,22 @@ class StrayIndex:
         self.tasks = 0  # how many it has, also those that have had their turn and are not forgotten yet
         self._newly_added = 0
         """Tasks that were added since the last ``tidy``. It passes so many more values, to keep up with them."""
-        self.has_times = False
-        """Whether any task with a due time was ever added. A reschedule may make such a time wrong, so the
-        caller then builds a new index."""
+        self.reschedules = 0
+        """How often the node has heard, since this index was begun, that any tasks may have been rescheduled. The
+        caller counts them. A due time that was read before the last of them is *unsure*."""
         self._values: OrderedDict[bytes, _Value] = OrderedDict()
         """The tasks of each value, by its key. ``tidy`` goes on with the first."""
         self._strayed: OrderedDict[bytes, None] = OrderedDict()
         """The keys of those values that have had a stray. ``tidy`` looks at them first, because the index
         cannot be dropped until all strays are forgotten."""
 
-    def add(self, entry: Entry, keys: list[bytes], strayed_from: str) -> None:
+    def add(self, entry: Entry, keys: list[bytes], strayed_from: str, read_after: int) -> None:
         """Adds tasks that were read from any partition, or from the store. ``keys``: the key of each one's value.
-        ``strayed_from``: as in ``_Neighbours``."""
+        ``strayed_from`` and ``read_after``: as in ``_Neighbours``."""
         item = entry.item
         due_ms, is_dependent = _waits_of(entry)
         dependent = item.batch.without_bodies() if is_dependent else None
-        self.has_times |= bool(due_ms)
+        is_movable = bool(due_ms or item.batch.due_ms)
         self.tasks += len(keys)
         self._newly_added += len(keys)
         at = 0
@@ -132,7 +161,14 @@ class StrayIndex:
             count = len([*same])
             ids = item.batch.ids.part(at, count)
             tasks = _Neighbours(
-                item.partition, item.base + at, item.batch.submitted_ms, ids, strayed_from, dependent
+                item.partition,
+                item.base + at,
+                item.batch.submitted_ms,
+                ids,
+                strayed_from,
+                dependent,
+                due_ms,
+                read_after if is_movable else None,
             )
             heappush(self._values.setdefault(key, _Value()).timed, (due_ms, tasks))
             at += count
@@ -161,7 +197,7 @@ class StrayIndex:
                 if rest := len(tasks.ids) - 1:
                     heapreplace(
                         heap,
-                        msgspec.structs.replace(tasks, offset=tasks.offset + 1, ids=tasks.ids.part(1, rest)),
+                        replace(tasks, offset=tasks.offset + 1, ids=tasks.ids.part(1, rest)),
                     )
                 else:
                     self._forget(heappop(heap))
@@ -205,15 +241,45 @@ class StrayIndex:
             and self._flows.before(flow, batch.ids) is None
         ]
 
-    def timed_before(self, key: bytes, head: FirstOfValue) -> frozenset[TaskId]:
-        """Returns the earlier tasks of the value that ``head`` would overtake, because their time has not come."""
-        return frozenset(
-            task_id
-            for _, tasks in self._values.get(key, _Value()).timed
-            if tasks.submitted_ms <= head.submitted_ms or tasks.partition == head.partition
-            for task_id in tasks.ids
-            if tasks.partition != head.partition or tasks.offset < head.offset
-        )
+    def unsure_before(self, key: bytes, head: FirstOfValue, reschedules: int) -> list[LogPosition]:
+        """Returns the places of the earlier tasks that ``head`` would overtake or wait for, and whose times one of
+        the first ``reschedules`` may have changed."""
+        if not reschedules or (value := self._values.get(key)) is None:
+            return []
+        firsts = [heap[0] for heap in value.ready.values() if heap]
+        return [
+            tasks.place
+            for tasks in firsts + [tasks for _, tasks in value.timed]
+            if (
+                tasks.offset < head.offset
+                if tasks.partition == head.partition
+                else tasks.submitted_ms <= head.submitted_ms
+            )
+            and tasks.is_unsure(reschedules)
+        ]
+
+    def has_unsure_wait(self, key: bytes) -> bool:
+        """Whether a task of the value that seems to wait for its time may have been moved to the present."""
+        if not self.reschedules or (value := self._values.get(key)) is None:
+            return False
+        return any(tasks.is_unsure(self.reschedules) for _, tasks in value.timed)
+
+    def correct(self, key: bytes, rows: Mapping[LogPosition, list[WaitRow]], read_after: int) -> None:
+        """Gives the value's tasks at these places the times of their rows. The places are from ``unsure_before``.
+        Tasks whose place has changed since then, because some have started, stay unsure."""
+        if (value := self._values.get(key)) is None:
+            return
+        found = [tasks for _, tasks in value.timed if tasks.place in rows]
+        value.timed = [each for each in value.timed if each[1].place not in rows]
+        for heap in value.ready.values():
+            while heap and heap[0].place in rows:
+                found.append(heappop(heap))
+        for tasks in found:
+            parts = [*_by_rows(tasks, rows[tasks.place], read_after)]
+            value.timed += ((part.due_ms, part) for part in parts)
+            if tasks.strayed_from:
+                self.strays[tasks.strayed_from] += len(parts) - 1
+        heapify(value.timed)
 
     def needs_confirm(self, key: bytes, partition: int, first: TaskId) -> bool:
         """Whether the value has a waiting dependent, which this first task of a line might overtake, and the node

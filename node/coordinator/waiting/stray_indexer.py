@@ -15,7 +15,7 @@ from collections.abc import Collection, Iterator, Mapping
 
 from attrs import define, field
 
-from oncekeeper.log.delay_port import ENQUEUE
+from oncekeeper.log.delay_port import ENQUEUE, LogPosition
 from oncekeeper.log.pages import Entry
 from oncekeeper.message.value_keys import value_keys
 from oncekeeper.node.coordinator.base.messages import LedgerReads
@@ -46,6 +46,10 @@ class StrayIndexer:
     all tasks of a partition without an entry."""
     _covering: dict[int, int] | None = None
     """What ``_covered`` becomes when the running search ends. None: no search is under way."""
+    _look_ups: Mapping[LogPosition, bytes] = field(factory=dict, init=False)
+    """The places whose due times the running search reads again, each with the key of its tasks' value."""
+    _read_after = 0
+    """``StrayIndex.reschedules`` when the running search began. It may miss what later reschedules have changed."""
     _next_step: StraySearch | None = None
     """The step of the search that was not given to the caller yet, if any."""
     _wanted: dict[int, int] = field(factory=dict, init=False)
@@ -84,7 +88,7 @@ class StrayIndexer:
         """Asks for a search that covers the partition's tasks below ``end``."""
         self._wanted[partition] = max(end, self._wanted.get(partition, 0))
 
-    def begin(self, needs_store: bool) -> None:
+    def begin(self, needs_store: bool, look_ups: Mapping[LogPosition, bytes]) -> None:
         """Begins a search. No other may be under way."""
         self.index = self.index or StrayIndex(self._ledger, self._flows)
         self._covering = {
@@ -92,8 +96,12 @@ class StrayIndexer:
             for at in self._partitions.all_epochs()
         }
         self._wanted = {}
+        self._look_ups = look_ups
+        self._read_after = self.index.reschedules
         with_store = needs_store and not self._has_store
-        self._next_step = StraySearch(self.orders, self._ends, with_store, self._has_met_stray)
+        self._next_step = StraySearch(
+            self.orders, self._ends, with_store, self._has_met_stray, look_ups=tuple(look_ups)
+        )
 
     def steps(self) -> Iterator[StraySearch]:
         """Yields the search's next step, once the one before it was answered."""
@@ -106,6 +114,9 @@ class StrayIndexer:
             self._has_met_stray = True
             self._has_store = False
             self._covered = {}
+        assert self.index is not None  # it is not dropped during a search
+        for key in dict.fromkeys(self._look_ups[place] for place in event.rows):
+            self.index.correct(key, event.rows, self._read_after)
         for entry in event.found:
             self._list(entry)
         if event.rest.cursors:
@@ -124,7 +135,7 @@ class StrayIndexer:
         if order is None or self.index is None or batch.then == ENQUEUE:
             return
         keys = value_keys(order.rule_of(batch), batch.handler, batch.bodies)
-        self.index.add(entry, keys, strayed_from=order.name if order.is_stray(batch) else "")
+        self.index.add(entry, keys, order.name if order.is_stray(batch) else "", self._read_after)
 
     def drop(self) -> None:
         """Forgets the index, so that the next search reads everything. No search may be under way."""

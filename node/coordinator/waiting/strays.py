@@ -19,7 +19,7 @@ first tasks are compared, so one of them can always go on, whatever the submitte
 A line may overtake an earlier task that waits for a time or for other tasks, but the node first makes sure that
 this wait is not over. If the task waits for other tasks, the node lets its replica of the ledger catch up
 (``Confirm``). If it waits for their descendants, too, the node looks these up. If it waits for a time, and somebody
-has rescheduled tasks, the node makes a new index.
+has rescheduled tasks, the node reads that time again (stray_times.py).
 
 This file decides which lines wait, and wakes them. stray_indexer.py runs the searches, and stray_notes.py knows
 which orders may have strays. A stray that no node has read yet is not noted there. So nodes also search once for a
@@ -45,12 +45,13 @@ from oncekeeper.node.coordinator.waiting.flows import Flows
 from oncekeeper.node.coordinator.waiting.stray_index import FirstOfValue, StrayIndex, needs_permit
 from oncekeeper.node.coordinator.waiting.stray_indexer import StrayIndexer
 from oncekeeper.node.coordinator.waiting.stray_notes import StrayNotes
+from oncekeeper.node.coordinator.waiting.stray_times import StrayTimes
 from oncekeeper.raft.ledger.commands import NoteStrays
 from oncekeeper.raft.ledger.value_table import SUBMITS_SINCE
 from oncekeeper.worker.messages import HandlerInfo
 
 KEEP_INDEX_MS = 2_000
-"""For at least so long after an index was made, neither a reschedule nor a line's long wait has it made anew.
+"""For at least so long after an index was made, a line's long wait does not have it made anew.
 Otherwise the node might spend most of its time on new indexes."""
 LOOK_MS = 50  # how often the lines that wait for another partition are checked
 LOOK_VALUES = 256  # lines or values in one such check, during which the event loop does nothing else
@@ -68,19 +69,9 @@ _Wake = Callable[[int, bytes], None]
 
 
 class _HeldLine(NamedTuple):
-    """The task of another line for which a line waits, and since when nothing has moved for their value (monotonic
-    clock)."""
-
-    awaited: TaskId
-    since_ms: int
-
-
-class _Passing(NamedTuple):
-    """The first task of a line, and the earlier tasks of its value that it would overtake because their time has
-    not come."""
-
-    first: TaskId
-    timed: frozenset[TaskId]
+    head: FirstOfValue  # the line's first task
+    awaited: TaskId  # the earlier task for which it waits
+    since_ms: int  # since when nothing has moved for their value (monotonic clock)
 
 
 @define(eq=False, slots=False)
@@ -110,13 +101,8 @@ class Strays:
     _awaiting_walk: dict[tuple[int, bytes], None] = field(factory=dict, init=False)
     """The lines whose value has a task that waits for a flow. They wait until the node has found out whether that
     flow is over."""
-    _awaiting_index: dict[tuple[int, bytes], _Passing] = field(factory=dict, init=False)
-    """The lines that would overtake delayed tasks, whose times in the index may be outdated by a reschedule. They
-    wait for a new index."""
-    _awaited_index: dict[tuple[int, bytes], _Passing] = field(factory=dict, init=False)
-    """What ``_awaiting_index`` was before the present index was made. These lines do not wait again to overtake the
-    same tasks. Their first task was ready before the index was made, so a reschedule that the index lacks came too
-    late to change the order."""
+    _times: StrayTimes = field(init=False)
+    """Has the lines that wait until the due times of earlier tasks were read again, after a reschedule."""
     _awaiting_confirm: dict[tuple[int, bytes], TaskId] = field(factory=dict, init=False)
     """The lines that would overtake a task which waits for other tasks, each with its first task. A lagging replica
     of the ledger may not show that this wait is over, so they wait until ours is surely up to date."""
@@ -128,8 +114,6 @@ class Strays:
     """When ``_awaiting_task`` is next checked for lines that may go on."""
     _wall_ms = 0
     """The wall clock at the last ``poll``."""
-    _has_old_times = False
-    """Whether a task of the index may have been rescheduled, so that its due time there is wrong."""
     _made_ms = 0
     """When a search last ended that had read the store, too (monotonic clock)."""
     _renew_ms = RENEW_MS_MIN
@@ -138,6 +122,7 @@ class Strays:
 
     def __attrs_post_init__(self) -> None:
         self._noted = StrayNotes(self._ledger)
+        self._times = StrayTimes(self._ledger)
         self._indexer = StrayIndexer(self._ledger, self._partitions, self._flows)
 
     @property
@@ -186,10 +171,12 @@ class Strays:
 
     def rescheduled(self) -> None:
         """Somebody may have changed the due times of tasks, so those in the index may be wrong."""
-        # Even if the index has no due times yet, the search that is under way may bring an outdated one.
-        self._has_old_times |= self._index is not None and (
-            self._index.has_times or self._indexer.is_searching
-        )
+        if (index := self._index) is None:
+            return
+        index.reschedules += 1
+        self._times.rescheduled(index)
+        for (_, key), held in self._awaiting_task.items():
+            self._times.check(index, key, held.head)  # the awaited task may have been moved to later
 
     @property
     def wants_search(self) -> bool:
@@ -227,17 +214,17 @@ class Strays:
                 self._flows.ask_for(flow)
             self._awaiting_walk[partition, key] = None
             return True
+        has_sure_times = self._times.check(index, key, head)
         awaited = _earlier(head, firsts, _has_wait(piece.batch))
         if awaited is not None:
             known = self._awaiting_task.get((partition, key))
-            if known is None or known.awaited != awaited:
-                self._awaiting_task[partition, key] = _HeldLine(awaited, self._now_ms)
+            if known is None or (known.head, known.awaited) != (head, awaited):
+                self._awaiting_task[partition, key] = _HeldLine(head, awaited, self._now_ms)
             return True
-        if self._has_old_times and (timed := index.timed_before(key, head)):
-            passing = _Passing(task_id, timed)
-            if self._awaited_index.get((partition, key)) != passing:
-                self._awaiting_index[partition, key] = passing
-                return True
+        # A task that was moved to later still needs its permit. Waiting on for it would cause a new index.
+        self._awaiting_task.pop((partition, key), None)
+        if not has_sure_times:
+            return True
         if index.needs_confirm(key, partition, task_id):
             self._awaiting_confirm[partition, key] = task_id
             return True
@@ -259,7 +246,9 @@ class Strays:
         self._awaiting_walk.clear()
 
     def has_other_lines(self, key: bytes) -> bool:
-        return self._index is not None and len(self._index.firsts(key, self._wall_ms)) > 1
+        """Whether the value may have tasks that are due in several partitions."""
+        index = self._index
+        return index is not None and (len(index.firsts(key, self._wall_ms)) > 1 or index.has_unsure_wait(key))
 
     # --- searches ---------------------------------------------------------------------------------------------
 
@@ -276,7 +265,8 @@ class Strays:
         if self.wants_search and not self._indexer.is_searching:
             if self._indexer.is_outdated:
                 self._drop_index()
-            self._indexer.begin(needs_store=any(map(self._may_have_strays, self._orders.values())))
+            needs_store = any(map(self._may_have_strays, self._orders.values()))
+            self._indexer.begin(needs_store, {} if self._index is None else self._times.look_ups(self._index))
         yield from self._indexer.steps()
 
     def searched(self, event: StraysSearched, wake: _Wake) -> None:
@@ -284,7 +274,8 @@ class Strays:
         if self._indexer.is_searching:
             return
         assert self._index is not None  # it is not dropped during a search
-        self._has_old_times &= self._index.has_times  # ``rescheduled`` could not know that yet
+        for line in self._times.searched(self._index):
+            wake(*line)
         if event.rest.with_store:
             self._made_ms = self._now_ms
         self._has_searched = True
@@ -296,28 +287,22 @@ class Strays:
 
     def _drop_index(self) -> None:
         self._indexer.drop()
-        for partition, key in self._awaiting_index:
+        for partition, key in self._times.lines:
             self._awaiting_search.setdefault(partition, {})[key] = None
-        self._awaited_index = self._awaiting_index
-        self._awaiting_index = {}
-        self._has_old_times = False
+        self._times = StrayTimes(self._ledger)
 
     # --- time -------------------------------------------------------------------------------------------------
 
     def next_look_ms(self) -> int | None:
         return (
             self._look_ms
-            if self._awaiting_task or self._awaiting_confirm or self._awaiting_walk or self._awaiting_index
+            if self._awaiting_task or self._awaiting_confirm or self._awaiting_walk or self._times.lines
             else None
         )
 
     def poll(self, now_ms: int, wall_ms: int, wake: _Wake) -> None:
         self._now_ms = now_ms
         self._wall_ms = wall_ms
-        if self._has_old_times and not self._indexer.is_searching and self._may_renew():
-            self._indexer.is_outdated = True
-            for partition, _ in self._awaiting_index:
-                self._indexer.want(partition, 0)
         if self._orders and not self._indexer.is_searching and not self._indexer.is_complete:
             self._search_if_noted()
         if self._index is None and not self._noted.has_met_any and not self._awaiting_task:
@@ -328,13 +313,16 @@ class Strays:
             return
         self._look_ms = now_ms + LOOK_MS
         self._look_at_held(wake)
+        # Ask only here, so that a stream of reschedules does not keep the node searching without a pause.
+        if line := next(iter(self._times.lines), None):
+            self._indexer.want(line[0], 0)
         if self._index is None or self._indexer.is_searching:
             return
         if (
             self._awaiting_task
             or self._awaiting_search
             or self._awaiting_walk
-            or self._awaiting_index
+            or self._times.lines
             or self._awaiting_confirm
             or self.confirming
             or any(map(self._may_have_strays, self._orders.values()))
@@ -361,7 +349,7 @@ class Strays:
             if not needs_permit(self._ledger, held.awaited):
                 wake(*line)
             elif self._ledger.values.is_in_use(line[1]):
-                self._awaiting_task[line] = _HeldLine(held.awaited, self._now_ms)
+                self._awaiting_task[line] = held._replace(since_ms=self._now_ms)
             elif held.since_ms + self._renew_ms > self._now_ms:
                 self._awaiting_task[line] = held
             else:

@@ -1,0 +1,109 @@
+"""Has the due times that matter to a line read again after a reschedule (strays.py; pure).
+
+The tasks of a *value*, such as one customer, may have to start in order although they stand in several partitions.
+Those of one partition are a *line*, and the first is its *head*. The *index* (stray_index.py) lists them all, with
+their due times. A head waits for an earlier task that is due, and passes one that is not.
+
+A node hears that tasks were rescheduled, but not which. A new index would hold back all lines for long. So a line
+gets a *check* instead: the next *searches* of the log look up the delayed tasks before its head, and correct the
+index. A check that has ended lets the head go on, even if another reschedule came meanwhile. The head was ready
+before that one, and a stream of reschedules would otherwise hold it back for ever.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Collection
+from itertools import islice
+from typing import NamedTuple
+
+from attrs import define, field
+
+from oncekeeper.log.delay_port import LogPosition
+from oncekeeper.node.coordinator.base.messages import LedgerReads
+from oncekeeper.node.coordinator.waiting.stray_index import FirstOfValue, StrayIndex, needs_permit
+
+LOOK_UPS_MAX = 256
+"""Checks and look-ups in one search. Each look-up is a query, and lines with new tasks wait for the search, too."""
+
+_Line = tuple[int, bytes]
+"""A line's partition, and the key of its value."""
+
+
+class _Check(NamedTuple):
+    head: FirstOfValue
+    reschedules: int
+    """``StrayIndex.reschedules`` when the check began. The times must have been read after so many."""
+
+
+@define(eq=False, slots=False)
+class StrayTimes:
+    """Belongs to one index, which all calls must pass."""
+
+    _ledger: LedgerReads  # tells whether a head still waits
+
+    _open: OrderedDict[_Line, _Check] = field(factory=OrderedDict, init=False)
+    """The checks that have not ended. The next search serves the first ones."""
+    _served: list[_Line] = field(factory=list, init=False)  # the lines that the running search serves
+    _checked: OrderedDict[_Line, FirstOfValue] = field(factory=OrderedDict, init=False)
+    """The heads whose checks have ended since the last reschedule."""
+
+    @property
+    def lines(self) -> Collection[_Line]:
+        """The lines whose checks need a search."""
+        return self._open
+
+    def check(self, index: StrayIndex, key: bytes, head: FirstOfValue) -> bool:
+        """Returns whether the head may rely on the times in the index. If not, it gets a check."""
+        line = head.partition, key
+        if not index.unsure_before(key, head, index.reschedules):
+            return True
+        self._begin(index, line, head)
+        return self._checked.get(line) == head
+
+    def _begin(self, index: StrayIndex, line: _Line, head: FirstOfValue) -> None:
+        if line not in self._open or self._open[line].head != head:
+            self._open[line] = _Check(head, index.reschedules)
+
+    def rescheduled(self, index: StrayIndex) -> None:
+        """Repeats the checks that have ended. Their lines may be queueing behind a backlog. If each were checked
+        only at the front of that queue, it would lose its place after every reschedule."""
+        for line, head in self._checked.items():
+            self._begin(index, line, head)
+        self._checked.clear()
+
+    def look_ups(self, index: StrayIndex) -> dict[LogPosition, bytes]:
+        """Returns the places for the search that begins now, each with the key of its tasks' value."""
+        found: dict[LogPosition, bytes] = {}
+        for line in islice(self._open, LOOK_UPS_MAX):
+            if len(found) == LOOK_UPS_MAX:
+                break
+            self._served.append(line)
+            found |= dict.fromkeys(self._unsure(index, line)[: LOOK_UPS_MAX - len(found)], line[1])
+        return found
+
+    def _unsure(self, index: StrayIndex, line: _Line) -> list[LogPosition]:
+        head, reschedules = self._open[line]
+        return index.unsure_before(line[1], head, reschedules) if needs_permit(self._ledger, head.id) else []
+
+    def searched(self, index: StrayIndex) -> list[_Line]:
+        """A search has ended. Returns the lines whose checks end with it."""
+        ended = []
+        for line in self._served:
+            self._open.move_to_end(line)  # so that a long check does not hold back the others
+            if self._unsure(index, line):
+                continue
+            head, reschedules = self._open.pop(line)
+            self._checked[line] = head
+            ended.append(line)
+            if reschedules < index.reschedules and needs_permit(self._ledger, head.id):
+                self._begin(index, line, head)  # the head may not get its turn for a long time yet
+        self._served = []
+        self._forget_started(2 * len(ended))
+        return ended
+
+    def _forget_started(self, lines_max: int) -> None:
+        for _ in range(min(lines_max, len(self._checked))):
+            line, head = self._checked.popitem(last=False)
+            if needs_permit(self._ledger, head.id):
+                self._checked[line] = head
