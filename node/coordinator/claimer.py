@@ -405,6 +405,8 @@ class Claimer:
 
     def answered(self, number: int, answers: tuple[object, ...]) -> None:
         ticket = self.tickets.pop(number)
+        if ticket.claims:
+            self._lanes.round_trip.answered(self._state.now_ms - ticket.claims[0].asked_ms)
         rest = iter(answers)
         for closings in ticket.settles:
             self._dispatcher.settle_answered(closings, _spans(next(rest), closings))

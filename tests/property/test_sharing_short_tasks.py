@@ -83,3 +83,31 @@ def test_a_node_runs_all_that_it_has_borrowed_also_if_its_room_has_shrunk_meanwh
 
 def test_tasks_that_run_faster_than_they_can_be_lent_stay_with_their_owner():
     assert after_a_backlog(0, task_us=20, count=20_000).lent == set()
+
+
+def after_backlogs_on_slow_nodes(latency_ms: int, task_us: int) -> tuple[BatchWorld, int]:
+    """Each node has a backlog, and that of n0 is the oldest. Also returns how long they took."""
+    world = BatchWorld(0, {"tiny": slow_handler("tiny", length="short")}, task_us=task_us)
+    for name in ("n0", "n1", "n2"):
+        world.add(name, 1, latency_ms)
+    world.run(1500)
+    began_ms = world.now_ms
+    world.put("tiny", [0] * 12_000)
+    world.run(1500)
+    for partition in (1, 2):
+        world.put("tiny", [0] * 6_000, partition)
+    world.run_to_the_end()
+    return world, world.now_ms - began_ms
+
+
+@pytest.mark.parametrize("task_us", [20, 200])
+@pytest.mark.parametrize("latency_ms", [100, 200, 400])
+def test_a_slow_ledger_costs_a_backlog_only_the_round_trips_in_which_its_claims_grow(latency_ms, task_us):
+    _, took_ms = after_backlogs_on_slow_nodes(latency_ms, task_us)
+    work_ms = 12_000 * 2 * task_us / 1000  # on average, the workers have half their speed
+    assert took_ms <= 1500 + work_ms + 25 * latency_ms
+
+
+def test_a_node_whose_claims_wait_for_a_slow_ledger_keeps_its_tasks():
+    world, _ = after_backlogs_on_slow_nodes(200, task_us=20)
+    assert len(world.lent) < 10  # before its first claim was answered

@@ -47,8 +47,8 @@ class CoordinatorSettings(msgspec.Struct, frozen=True):
     node: str
     """This node's name."""
     horizon_ms: int = 50
-    """The node claims twice as many short tasks as its workers have lately finished in this time
-    (node/coordinator/scheduling/lane.py)."""
+    """The node claims twice as many short tasks as its workers have lately finished in this time, or in the time
+    that the ledger takes to answer, if that is longer (node/coordinator/scheduling/lane.py)."""
     rerun_horizon_ms: int = 200  # the same for on_doubt="rerun", whose tasks in doubt just run again
     keeps_journals: bool = True  # whether workers' records of tasks survive a crash; not in a container
     has_links: bool = True

@@ -15,6 +15,9 @@ The factor of two lets the claim grow while the workers keep up: it doubles with
 start (Jacobson, 1988). When something limits the workers (their number, a lock, a disk),
 the rate stops growing, and so does the claim.
 
+If the ledger takes longer to answer than the horizon, that *round trip* takes the horizon's place. Otherwise the
+rate would have faded before the next tasks arrive, and the claim would stay at one task for each slot.
+
 Handlers with ``on_doubt="rerun"`` get a longer horizon, because their tasks in doubt simply run again, and need no
 check.
 
@@ -42,7 +45,7 @@ from oncekeeper.worker.messages import (
     pulled_lane,
 )
 
-RATE_MS = 50.0  # time constant of the exponentially weighted rate
+RATE_MS = 50.0  # time constant of the exponentially weighted rate, unless a round trip is longer
 GROWTH = 2.0  # the factor of two that the module's docstring explains
 RUN_US_UNKNOWN = 10_000.0  # a first guess of a task's running time, until a worker has reported one
 AHEAD_US = 1_000_000
@@ -63,7 +66,17 @@ slot."""
 class LaneHandlerStats:
     """How fast the tasks of one handler run, and how many of them this node has claimed."""
 
-    __slots__ = ("_rate", "_rate_ms", "_run_us", "by_queue", "length", "outstanding", "run_us", "stuck")
+    __slots__ = (
+        "_finished",
+        "_finished_ms",
+        "_run_us",
+        "by_queue",
+        "length",
+        "outstanding",
+        "round_trip_ms",
+        "run_us",
+        "stuck",
+    )
 
     def __init__(self) -> None:
         self.run_us = RUN_US_UNKNOWN
@@ -80,9 +93,11 @@ class LaneHandlerStats:
         """A cache of ``Lane.length``: SHORT, LONG, or UNKNOWN if too few tasks were measured. None: it must be
         computed again."""
         self.stuck = False  # whether some of its tasks are stuck
-        self._rate = 0.0  # how many tasks were finished per millisecond, as of ``_rate_ms``
-        self._rate_ms = 0
-        """When ``_rate`` was last updated (monotonic clock)."""
+        self._finished = 0.0
+        """How many of its tasks were finished, as of ``_finished_ms``. Each counts for less as it gets older."""
+        self._finished_ms = 0
+        """When one was last finished (monotonic clock)."""
+        self.round_trip_ms = 0  # how long the ledger usually took to answer a claim, at that time
 
     def measured(self, count: int, busy_us: int) -> None:
         """Handlers took ``busy_us`` in all for ``count`` tasks."""
@@ -92,13 +107,17 @@ class LaneHandlerStats:
     def is_measured(self) -> bool:
         return self.run_us != RUN_US_UNKNOWN
 
-    def finished(self, count: int, now_ms: int) -> None:
-        self._rate = self.rate(now_ms) + count / RATE_MS
-        self._rate_ms = now_ms
+    def finished(self, count: int, now_ms: int, round_trip_ms: int = 0) -> None:
+        self._finished = self.rate(now_ms) * max(RATE_MS, self.round_trip_ms) + count
+        self._finished_ms = now_ms
+        self.round_trip_ms = round_trip_ms
 
     def rate(self, now_ms: int) -> float:
         """Returns how many tasks a millisecond were finished recently."""
-        return self._rate * math.exp((self._rate_ms - now_ms) / RATE_MS) if self._rate else 0.0
+        if not self._finished:
+            return 0.0
+        span_ms = max(RATE_MS, self.round_trip_ms)
+        return self._finished * math.exp((self._finished_ms - now_ms) / span_ms) / span_ms
 
 
 @define(eq=False, slots=False)
@@ -188,7 +207,7 @@ class Lane:
             return 0
         stats = self.handler(name)
         horizon_ms = self._settings.rerun_horizon_ms if rerun else self._settings.horizon_ms
-        target = int(GROWTH * stats.rate(now_ms) * horizon_ms)
+        target = int(GROWTH * stats.rate(now_ms) * max(horizon_ms, stats.round_trip_ms))
         by_time = target - stats.outstanding
         if by_time < target // 4:
             by_time = 0  # a small claim costs as many disk writes as a large one: wait for more room

@@ -41,6 +41,7 @@ from oncekeeper.node.coordinator.scheduling.fleet import Fleet, parts_of
 from oncekeeper.node.coordinator.scheduling.lane import Lane, LaneHandlerStats
 from oncekeeper.node.coordinator.scheduling.learned_classes import IO, LONG, SHORT, UNKNOWN, LearnedClasses
 from oncekeeper.node.coordinator.scheduling.limit_gate import LimitGate
+from oncekeeper.node.coordinator.scheduling.round_trip import RoundTrip
 from oncekeeper.node.coordinator.scheduling.urgency import QueueOrder
 from oncekeeper.raft.ledger.commands import PutClass
 from oncekeeper.worker.messages import (
@@ -96,6 +97,8 @@ class Lanes:
         self._was_crowded: dict[Kind, int] = {}
         """What ``crowded`` was one choice earlier. A pair that is still crowded keeps its time from here. When one
         of its tasks is claimed, the pair is removed from here, so that its time begins anew."""
+        self.round_trip = RoundTrip()
+        """How long the ledger usually takes to answer a claim."""
         self.counts = StreamCounts()
         """How many tasks wait in all lanes, by stream and partition."""
         self._order = QueueOrder()
@@ -407,7 +410,7 @@ class Lanes:
         """Takes the measurements from a worker's report on tasks of the piece."""
         stats = self.stats(piece)
         handler = piece.batch.handler
-        stats.finished(sum(part.count for part in report.parts), now_ms)
+        stats.finished(sum(part.count for part in report.parts), now_ms, self.round_trip.usual_ms)
         ran = sum(part.count for part in report.parts if part.ended is not Ended.NOT_STARTED)
         if ran and piece.seat is None:
             self.of(piece).held_up_until_ms = 0

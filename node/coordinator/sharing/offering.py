@@ -25,6 +25,9 @@ LOOK_MS: Final = 20
 SHORT_WAIT_MS: Final = 150
 """Short tasks are offered only if they would wait here for this long. Otherwise their own node runs them sooner
 than a loan could."""
+SHORT_WAIT_ROUND_TRIPS: Final = 4
+"""If the cluster is slow to answer this node's requests to run tasks, the node takes none while it waits, although
+its workers have room. So it must also have taken none for so many of these round trips."""
 LENT_US_MIN: Final = 100
 """Tasks that run for less than this cost as much to lend as to run. So they are offered only if this node has
 claimed none of them for SHORT_WAIT_MS."""
@@ -119,7 +122,7 @@ def _patience_ms(lane: Lane, handler: str, count: int) -> int:
     work_ms = count * flow.run_us / 1000 / max(1, min(lane.slots, flow.outstanding))
     if length == LONG or (flow.is_measured and flow.run_us >= LENT_US_MIN and work_ms > SHORT_WAIT_MS):
         return 0
-    return SHORT_WAIT_MS if length == SHORT else LOOK_MS
+    return max(SHORT_WAIT_MS, SHORT_WAIT_ROUND_TRIPS * flow.round_trip_ms) if length == SHORT else LOOK_MS
 
 
 def _most_urgent(offers: list[Offer]) -> tuple[Offer, ...]:

@@ -27,6 +27,7 @@ from oncekeeper.node.coordinator.scheduling.learned_classes import (
     LearnedClasses,
 )
 from oncekeeper.node.coordinator.scheduling.limit_gate import LimitGate
+from oncekeeper.node.coordinator.scheduling.round_trip import RoundTrip
 from oncekeeper.node.coordinator.working import Working
 from oncekeeper.raft.ledger.commands import Claim, PutClass
 from oncekeeper.raft.ledger.ledger import Ledger
@@ -79,6 +80,19 @@ def test_what_holds_the_workers_back_holds_the_claims_back() -> None:
         if turn % 10 == 0:
             one.handler("app.work").finished(7, now_ms=5_000 + turn)
     assert one.room("app.work", rerun=False, now_ms=6_000) == pytest.approx(2 * 0.7 * 100, rel=0.15)
+
+
+@pytest.mark.parametrize(
+    ("answers_ms", "ahead_ms"), [([5, 5, 5, 9_000, 9_000], 200), ([300] * 5, 600), ([9_000] * 5, 1_000)]
+)
+def test_only_a_ledger_that_stays_slow_lets_a_node_claim_further_ahead(answers_ms, ahead_ms) -> None:
+    round_trip = RoundTrip()
+    for after_ms in answers_ms:
+        round_trip.answered(after_ms)
+    one = lane(slots=1)
+    for now_ms in range(5_000):
+        one.handler("app.work").finished(1, now_ms, round_trip.usual_ms)
+    assert one.room("app.work", rerun=False, now_ms=5_000) == pytest.approx(ahead_ms, rel=0.03)
 
 
 def test_claims_are_bounded_however_quick_the_handler() -> None:

@@ -1,0 +1,24 @@
+"""How long a node usually waits until the cluster has answered a *claim*, its request to run tasks (pure).
+
+That is a few milliseconds on a healthy cluster. It is hundreds if disks are slow, nodes are far apart, or the
+machine is overloaded."""
+
+from __future__ import annotations
+
+from collections import deque
+
+ANSWERS = 5
+"""The median of so many answers counts, so that those which a failover has delayed change nothing."""
+ROUND_TRIP_MS_MAX = 500
+"""A longer wait counts as this. A node claims its workers' tasks two round trips ahead, and all of them must be
+checked if its machine is lost."""
+
+
+class RoundTrip:
+    def __init__(self) -> None:
+        self.usual_ms = 0  # the median of ``_last_ms``
+        self._last_ms = deque([0] * ANSWERS, ANSWERS)  # how long each of the last answers took
+
+    def answered(self, after_ms: int) -> None:
+        self._last_ms.append(min(after_ms, ROUND_TRIP_MS_MAX))
+        self.usual_ms = sorted(self._last_ms)[ANSWERS // 2]
