@@ -426,7 +426,9 @@ class Coordinator:
         ready += [piece for piece in self._lender.pieces() if piece.state is SliceState.LENT]
         doubted = self._state.suspects.pieces()
         in_lines = self._state.lines.tasks_by_partition()
-        kept = self._state.delays.pieces()
+        not_delayed = self._state.store_writer.untimed_pieces()
+        ready += not_delayed
+        kept = [piece for piece in self._state.delays.pieces() if piece not in not_delayed]
         in_hand = self._state.delays.in_hand()
         further = in_lines + Counter(self._state.delays.left.tasks)
         views = self._state.partitions.views(ready, kept, doubted, in_hand, further)

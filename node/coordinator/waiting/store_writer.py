@@ -267,6 +267,11 @@ class StoreWriter:
         writes = (self.to_defer, self.to_move, *self._deferring.values(), *self._moving.values())
         return [piece for some in writes for piece, _ in some]
 
+    def untimed_pieces(self) -> set[TaskSlice]:
+        """Returns those of ``pieces`` that will wait for something other than a time."""
+        writes = (self.to_defer, self.to_move, *self._deferring.values(), *self._moving.values())
+        return {piece for some in writes for piece, due_ms in some if waits_for(due_ms) is not WaitsFor.TIME}
+
 
 def _way(batch: TaskBatch) -> str:
     return ENQUEUE if batch.then == ENQUEUE else RUN
