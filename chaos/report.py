@@ -14,7 +14,8 @@ from oncekeeper.chaos.recording import events, file
 from oncekeeper.chaos.recording.events import History
 from oncekeeper.chaos.scenarios.run import Run
 from oncekeeper.dedup.ids import id_text
-from oncekeeper.raft.ledger.commands import Outcome, Verdict
+from oncekeeper.raft.ledger.answers import Outcome
+from oncekeeper.raft.ledger.commands import Verdict
 
 
 def write_report(run: Run, directory: Path) -> None:

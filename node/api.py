@@ -32,7 +32,8 @@ from oncekeeper.node.telemetry.activity import TaskActivity
 from oncekeeper.node.telemetry.lost_commits import LostCommits
 from oncekeeper.node.telemetry.node_counts import NodeCounts
 from oncekeeper.node.telemetry.stall import Stall
-from oncekeeper.raft.ledger.commands import Answer, Command
+from oncekeeper.raft.ledger.answers import Answer
+from oncekeeper.raft.ledger.commands import Command
 from oncekeeper.raft.ledger.ledger import Ledger
 from oncekeeper.raft.members import Members, MembersChange
 from oncekeeper.sql.outbox_look import OutboxLook

@@ -19,19 +19,9 @@ import msgspec
 
 from oncekeeper.dedup.ids import Ids, TaskId
 from oncekeeper.host.systems import BOOT_CLOCK
-from oncekeeper.raft.ledger.commands import (
-    Cancel,
-    Claim,
-    Command,
-    Effects,
-    Hold,
-    Outcome,
-    Proposal,
-    Revive,
-    Rule,
-    Settle,
-    Span,
-)
+from oncekeeper.raft.ledger.answers import Outcome, Span
+from oncekeeper.raft.ledger.commands import Cancel, Claim, Command, Hold, Proposal, Revive, Rule, Settle
+from oncekeeper.raft.ledger.events import Effects
 from oncekeeper.raft.ledger.ledger import Ledger
 
 ABOUT_TASKS = (Claim, Settle, Rule, Cancel, Revive, Hold)

@@ -26,22 +26,19 @@ from oncekeeper.node.session.ledger_comparison import LedgerComparison
 from oncekeeper.node.session.session import SessionKeeper
 from oncekeeper.node.telemetry.value_logger import ValueLogger
 from oncekeeper.node.views.task.wait import SettledWaiters
-from oncekeeper.raft.ledger.commands import (
-    Command,
+from oncekeeper.raft.ledger.answers import Joined, Renewed
+from oncekeeper.raft.ledger.commands import Command, Heartbeat, Proposal, Verdict
+from oncekeeper.raft.ledger.events import (
     Deleted,
     Effects,
     Freed,
-    Heartbeat,
-    Joined,
     LastAttempt,
     LeaseClosed,
     LeaseOpened,
     LimitChanged,
     MergeEnded,
-    Proposal,
     QueueChanged,
     ReachChanged,
-    Renewed,
     Resolved,
     ScheduleChanged,
     SessionClosed,
@@ -49,7 +46,6 @@ from oncekeeper.raft.ledger.commands import (
     Suspected,
     TasksMerged,
     ValuesFreed,
-    Verdict,
 )
 from oncekeeper.raft.ledger.ledger import Ledger
 from oncekeeper.raft.ledger.state import LEASES_FROM

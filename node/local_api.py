@@ -40,7 +40,8 @@ from oncekeeper.node.telemetry.activity import STUCK, NodeStep, TaskActivity
 from oncekeeper.node.telemetry.lost_commits import LostCommits
 from oncekeeper.node.telemetry.stall import told
 from oncekeeper.node.views.attention.stalls import StallWatch
-from oncekeeper.raft.ledger.commands import AllocateIds, Answer, Command, Extend
+from oncekeeper.raft.ledger.answers import Answer
+from oncekeeper.raft.ledger.commands import AllocateIds, Command, Extend
 from oncekeeper.raft.members import Members, MembersChange, encode_change
 from oncekeeper.raft.messages import MEMBERS
 from oncekeeper.raft.proposals import ProposalRefused, Unknown

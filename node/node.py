@@ -30,7 +30,8 @@ from oncekeeper.node.recovery.outbox_rows import until_rows_are_moved
 from oncekeeper.node.recovery.recovery import Recovery
 from oncekeeper.node.remote.newest_handlers import newest_handlers
 from oncekeeper.node.wiring import Wiring
-from oncekeeper.raft.ledger.commands import Answer, Command
+from oncekeeper.raft.ledger.answers import Answer
+from oncekeeper.raft.ledger.commands import Command
 from oncekeeper.raft.replica import Replica
 from oncekeeper.text.words import counted
 from oncekeeper.worker.messages import HandlerInfo

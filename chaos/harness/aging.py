@@ -24,6 +24,7 @@ from oncekeeper.node.cluster.directory import ClusterDirectory
 from oncekeeper.node.cluster.settings import DAY_MS
 from oncekeeper.raft.consensus.reduced import last_entry
 from oncekeeper.raft.ledger import commands as c
+from oncekeeper.raft.ledger.answers import Answer, Answered, Outcome, Rejected
 from oncekeeper.raft.ledger.ledger import Ledger
 from oncekeeper.raft.messages import FOR_THE_MACHINE, TOKEN_END
 from oncekeeper.raft.storage.store import open_store
@@ -31,7 +32,7 @@ from oncekeeper.raft.storage.store import open_store
 HANDLER = "aged.task"
 DAYS = 365
 BUSY_DAYS = 32
-_DONE = c.Outcome.GRANTED, c.Outcome.SETTLED
+_DONE = Outcome.GRANTED, Outcome.SETTLED
 _AT_ONCE = 2_000
 
 
@@ -52,12 +53,12 @@ def key_of(days_ago: int) -> str:
 class AgingLedger(Ledger):
     """A ledger that makes up its own entries."""
 
-    def do(self, command: c.Command) -> c.Answer:
+    def do(self, command: c.Command) -> Answer:
         index = self.applied_index + 1
         (answer,) = self.apply_proposal(index, c.Proposal(1, index, (command,))).answers
-        if isinstance(answer, c.Rejected):
+        if isinstance(answer, Rejected):
             raise ValueError(f"the ledger has rejected {type(command).__name__}: {answer.reason}")
-        if isinstance(answer, c.Answered) and any(each.outcome not in _DONE for each in answer.spans):
+        if isinstance(answer, Answered) and any(each.outcome not in _DONE for each in answer.spans):
             raise ValueError(f"the ledger has answered {type(command).__name__} with {answer.spans[:3]}")
         return answer
 

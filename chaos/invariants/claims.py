@@ -9,7 +9,8 @@ from oncekeeper.chaos.invariants.task_life import lives
 from oncekeeper.chaos.recording import events as h
 from oncekeeper.chaos.recording.events import History
 from oncekeeper.dedup.ids import TaskId, id_text
-from oncekeeper.raft.ledger.commands import Outcome, Verdict
+from oncekeeper.raft.ledger.answers import Outcome
+from oncekeeper.raft.ledger.commands import Verdict
 
 MS = 1_000_000
 WAKING_NS = 500 * MS

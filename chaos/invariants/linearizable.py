@@ -20,7 +20,8 @@ from oncekeeper.chaos.invariants.task_life import UNTOUCHED, LifeStage, Standing
 from oncekeeper.chaos.recording import events as h
 from oncekeeper.chaos.recording.events import History
 from oncekeeper.dedup.ids import TaskId, id_text
-from oncekeeper.raft.ledger.commands import Outcome, Result, Verdict
+from oncekeeper.raft.ledger.answers import Outcome
+from oncekeeper.raft.ledger.commands import Result, Verdict
 
 _FITS: Mapping[Outcome, tuple[LifeStage, ...]] = {
     Outcome.EXECUTED: (LifeStage.EXECUTED,),

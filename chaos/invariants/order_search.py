@@ -15,7 +15,9 @@ from oncekeeper.chaos.invariants.task_life import LifeStage
 from oncekeeper.chaos.recording import events as h
 from oncekeeper.chaos.recording.events import History
 from oncekeeper.dedup.ids import TaskId, id_text
-from oncekeeper.raft.ledger.commands import TESTIMONY, Outcome, Result, Verdict
+from oncekeeper.raft.ledger.answers import Outcome
+from oncekeeper.raft.ledger.commands import Result, Verdict
+from oncekeeper.raft.ledger.events import TESTIMONY
 
 STEPS_MAX = 200_000
 """The most steps of the search for one task. A limit is needed because the search can take exponential time."""

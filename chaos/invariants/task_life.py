@@ -20,7 +20,8 @@ from weakref import WeakKeyDictionary
 from oncekeeper.chaos.recording import events as h
 from oncekeeper.chaos.recording.events import History
 from oncekeeper.dedup.ids import TaskId, id_text
-from oncekeeper.raft.ledger.commands import TESTIMONY, Fact, Result, Verdict
+from oncekeeper.raft.ledger.commands import Fact, Result, Verdict
+from oncekeeper.raft.ledger.events import TESTIMONY
 from oncekeeper.raft.ledger.state import LEASES_FROM
 
 

@@ -9,7 +9,8 @@ from oncekeeper.chaos.invariants.task_life import TERMINAL, LifeStage, TaskLife,
 from oncekeeper.chaos.recording import events as h
 from oncekeeper.chaos.recording.events import History
 from oncekeeper.dedup.ids import TaskId, id_text
-from oncekeeper.raft.ledger.commands import Fact, Outcome, Result
+from oncekeeper.raft.ledger.answers import Outcome
+from oncekeeper.raft.ledger.commands import Fact, Result
 
 MS = 1_000_000
 

@@ -28,7 +28,8 @@ from collections.abc import Iterable, Mapping
 import msgspec
 
 from oncekeeper.dedup.ids import TaskId
-from oncekeeper.raft.ledger.commands import Fact, Outcome, Result, Verdict
+from oncekeeper.raft.ledger.answers import Outcome
+from oncekeeper.raft.ledger.commands import Fact, Result, Verdict
 
 
 class HistoryEvent(msgspec.Struct, frozen=True, omit_defaults=True):

@@ -19,7 +19,8 @@ from oncekeeper.chaos.recording import first_format
 from oncekeeper.chaos.recording.events import History
 from oncekeeper.dedup.ids import id_text, parse_id
 from oncekeeper.message.formats import too_new
-from oncekeeper.raft.ledger.commands import Fact, Outcome, Result, Verdict
+from oncekeeper.raft.ledger.answers import Outcome
+from oncekeeper.raft.ledger.commands import Fact, Result, Verdict
 from oncekeeper.text.text_files import lines_in
 
 FIELDS: Final[Mapping[type[h.HistoryEvent], str]] = {

@@ -13,7 +13,8 @@ import msgspec
 
 from oncekeeper.chaos.recording import events as h
 from oncekeeper.dedup.ids import parse_id
-from oncekeeper.raft.ledger.commands import Fact, Outcome, Result, Verdict
+from oncekeeper.raft.ledger.answers import Outcome
+from oncekeeper.raft.ledger.commands import Fact, Result, Verdict
 
 
 class FirstFormatLine(msgspec.Struct, frozen=True):

@@ -9,6 +9,7 @@ import msgspec
 
 from oncekeeper.chaos.recording.events import Operation
 from oncekeeper.raft.ledger import commands as c
+from oncekeeper.raft.ledger.answers import Answer, Answered, Outcome
 
 
 class Call(msgspec.Struct, frozen=True):
@@ -25,11 +26,11 @@ def unanswered(call: Call) -> Iterator[Operation]:
         yield from _asked(call, command)
 
 
-def answered(call: Call, returned_ns: int, index: int, answers: Sequence[c.Answer]) -> Iterator[Operation]:
+def answered(call: Call, returned_ns: int, index: int, answers: Sequence[Answer]) -> Iterator[Operation]:
     """Yields the operations of an answered proposal. ``answers`` has the same order as its commands. Rejected
     commands are left out, because they changed nothing."""
     for command, answer in zip(call.commands, answers, strict=True):
-        if not isinstance(answer, c.Answered):
+        if not isinstance(answer, Answered):
             continue
         asked = _asked(call, command)
         for span in answer.spans:
@@ -42,7 +43,7 @@ def answered(call: Call, returned_ns: int, index: int, answers: Sequence[c.Answe
                     each.session,
                     each.called_ns,
                     returned_ns,
-                    each.fence or (span.fence if span.outcome is c.Outcome.GRANTED else 0),
+                    each.fence or (span.fence if span.outcome is Outcome.GRANTED else 0),
                     each.result,
                     span.outcome,
                     index,

@@ -15,6 +15,20 @@ from pathlib import Path
 from oncekeeper.chaos.recording import events as h
 from oncekeeper.dedup.ids import Ids, TaskId
 from oncekeeper.raft.ledger import commands as c
+from oncekeeper.raft.ledger.answers import Answered, Outcome, Span
+from oncekeeper.raft.ledger.events import (
+    Deleted,
+    Effects,
+    LettersClosed,
+    MergeEnded,
+    ReachChanged,
+    Resolved,
+    SessionClosed,
+    SessionOpened,
+    Suspected,
+    TasksMerged,
+    Testified,
+)
 from oncekeeper.raft.ledger.ledger import Ledger
 from oncekeeper.raft.messages import FOR_THE_MACHINE, TOKEN_END
 from oncekeeper.raft.storage.journal import RaftJournal
@@ -79,26 +93,26 @@ def replay(
     return found
 
 
-def decisions_of(effects: c.Effects) -> Iterator[h.Decision]:
+def decisions_of(effects: Effects) -> Iterator[h.Decision]:
     index = effects.index
     for command, answer in zip(effects.proposal.commands, effects.answers, strict=True):
-        if not isinstance(answer, c.Answered):
+        if not isinstance(answer, Answered):
             continue
         match command:
             case c.Claim(session, ids, lease=lease):
                 for part, span in _parts(ids, answer):
-                    if span.outcome is c.Outcome.GRANTED:
+                    if span.outcome is Outcome.GRANTED:
                         for task_id in part:
                             yield h.Claimed(index, task_id, span.fence, span.detail, lease or session)
             case c.Settle(_, settlements):
                 yield from _settled(index, settlements, answer)
             case c.Revive(ids):
                 for part, span in _parts(ids, answer):
-                    if span.outcome is c.Outcome.SETTLED:
+                    if span.outcome is Outcome.SETTLED:
                         yield from (h.Revived(index, task_id) for task_id in part)
             case c.Hold(ids, hold_ms):
                 for part, span in _parts(ids, answer):
-                    if span.outcome is c.Outcome.SETTLED:
+                    if span.outcome is Outcome.SETTLED:
                         yield from (h.Postponed(index, task_id, hold_ms) for task_id in part)
             case _:
                 pass  # the ledger's events tell the rest
@@ -107,20 +121,20 @@ def decisions_of(effects: c.Effects) -> Iterator[h.Decision]:
     late = set(_late_debounced(effects.proposal))
     for event in effects.events:
         match event:
-            case c.Suspected(ids, fence, node, incarnation, why):
+            case Suspected(ids, fence, node, incarnation, why):
                 yield from (h.Suspected(index, task_id, fence, node, incarnation, why) for task_id in ids)
-            case c.Testified(ids, fence, node, fact):
+            case Testified(ids, fence, node, fact):
                 yield from (h.Testified(index, task_id, fence, node, fact) for task_id in ids)
-            case c.Resolved(ids, fence, verdict, by, _):
+            case Resolved(ids, fence, verdict, by, _):
                 yield from (h.Ruled(index, task_id, fence, verdict, by) for task_id in ids)
-            case c.LettersClosed(ids):
+            case LettersClosed(ids):
                 yield from (h.Closed(index, task_id) for task_id in ids)
-            case c.Deleted(ids) if ids not in told:
+            case Deleted(ids) if ids not in told:
                 yield from (h.Cancelled(index, task_id) for task_id in ids)
-            case c.TasksMerged(ids, into, had_permit):
+            case TasksMerged(ids, into, had_permit):
                 for task_id in ids:
                     yield h.Merged(index, task_id, into, is_late=task_id in late and not had_permit)
-            case c.MergeEnded(ids, into, _, is_executed):
+            case MergeEnded(ids, into, _, is_executed):
                 yield from (h.MergeEnded(index, task_id, into, is_executed) for task_id in ids)
                 told.append(ids)  # the event Deleted may follow
             case _:
@@ -134,29 +148,29 @@ def _late_debounced(proposal: c.Proposal) -> Iterator[TaskId]:
             yield from (task_id for task_id, submit in submits if submit.has_waited or submit.has_moved)
 
 
-def sessions_of(effects: c.Effects) -> Iterator[h.SessionChanged]:
+def sessions_of(effects: Effects) -> Iterator[h.SessionChanged]:
     for event in effects.events:
-        if isinstance(event, c.SessionOpened):
+        if isinstance(event, SessionOpened):
             yield h.SessionChanged(effects.index, event.session, event.node, event.incarnation)
-        elif isinstance(event, c.SessionClosed):
+        elif isinstance(event, SessionClosed):
             yield h.SessionChanged(effects.index, event.session, event.node, event.incarnation, event.why)
-        elif isinstance(event, c.ReachChanged):
+        elif isinstance(event, ReachChanged):
             why = "absent" if event.is_absent else "back"
             yield h.SessionChanged(effects.index, event.session, event.node, event.incarnation, why)
 
 
-def _settled(index: int, settlements: tuple[c.Settlement, ...], answer: c.Answered) -> Iterator[h.Settled]:
+def _settled(index: int, settlements: tuple[c.Settlement, ...], answer: Answered) -> Iterator[h.Settled]:
     every = [(settlement, task_id) for settlement in settlements for task_id in settlement.ids]
     at = 0
     for span in answer.spans:
         for settlement, task_id in every[at : at + span.count]:
             # LAPSED: the session had ended, so the settlement counted as testimony.
-            if span.outcome in (c.Outcome.SETTLED, c.Outcome.LAPSED):
+            if span.outcome in (Outcome.SETTLED, Outcome.LAPSED):
                 yield h.Settled(index, task_id, settlement.fence, settlement.result)
         at += span.count
 
 
-def _parts(ids: Ids, answer: c.Answered) -> Iterator[tuple[Ids, c.Span]]:
+def _parts(ids: Ids, answer: Answered) -> Iterator[tuple[Ids, Span]]:
     at = 0
     for span in answer.spans:
         yield ids.part(at, span.count), span

@@ -24,7 +24,7 @@ from oncekeeper.chaos.workload.load import Kind
 from oncekeeper.chaos.workload.traps import release
 from oncekeeper.dedup.ids import TaskId, id_text, keyed_id
 from oncekeeper.errors import OncekeeperError
-from oncekeeper.raft.ledger.commands import Outcome
+from oncekeeper.raft.ledger.answers import Outcome
 
 SLOW = Kind("chaos.fenced", "check", (b'{"ms": 1500}',))
 CONTENDED = (Outcome.HELD, Outcome.SUSPECT, Outcome.EARLY, Outcome.FENCED)

@@ -21,8 +21,9 @@ from oncekeeper.log.plugins import open_place
 from oncekeeper.log.port import Fetched, TaskLog
 from oncekeeper.node.chaos_hooks import token_of
 from oncekeeper.node.cluster.directory import ClusterDirectory
+from oncekeeper.raft.ledger.answers import Answer, Answered, Outcome
 from oncekeeper.raft.ledger.codec import CodecError, decode_proposal
-from oncekeeper.raft.ledger.commands import Answer, Answered, Command, Outcome
+from oncekeeper.raft.ledger.commands import Command
 from oncekeeper.raft.ledger.ledger import Ledger
 
 MS = 1_000_000

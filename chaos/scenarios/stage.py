@@ -23,7 +23,7 @@ from oncekeeper.chaos.workload.load import Kind, Load
 from oncekeeper.chaos.workload.sink import RECORD
 from oncekeeper.chaos.workload.traps import set_trap
 from oncekeeper.dedup.ids import Ids, TaskId, id_text
-from oncekeeper.raft.ledger.commands import Outcome
+from oncekeeper.raft.ledger.answers import Outcome
 
 MS = 1_000_000
 S = 1_000_000_000

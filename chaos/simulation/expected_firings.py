@@ -31,6 +31,8 @@ from oncekeeper.chaos.simulation.workload import POLICY
 from oncekeeper.dedup.ids import TaskId, id_text
 from oncekeeper.message.envelope import TaskBatch, time_text
 from oncekeeper.raft.ledger import commands as c
+from oncekeeper.raft.ledger.answers import Done
+from oncekeeper.raft.ledger.events import Effects
 from oncekeeper.raft.ledger.ledger import Ledger
 
 SCHEDULES = 15
@@ -127,12 +129,12 @@ class ExpectedFirings:
 
     # --- what was decided ---------------------------------------------------------------------------------------
 
-    def on(self, effects: c.Effects, ledger: Ledger) -> None:
+    def on(self, effects: Effects, ledger: Ledger) -> None:
         """``ledger`` has just applied the entry."""
         self._can_leap = ledger.version >= 8
         for command, answer in zip(effects.proposal.commands, effects.answers, strict=True):
             rule = self._rules.get(type(command))
-            if rule is not None and isinstance(answer, c.Done):
+            if rule is not None and isinstance(answer, Done):
                 text = f"{type(command).__name__} {command.name}"  # type: ignore[union-attr]
                 self._record.note("ledger", "SCHEDULE", None, f"{effects.index}: {text} {_short(command)}")
                 rule(command, effects.index, ledger)

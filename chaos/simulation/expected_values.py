@@ -33,6 +33,7 @@ from oncekeeper.dedup.ids import Ids, TaskId, id_text
 from oncekeeper.dedup.value_rules import ValueRule, parse_rule
 from oncekeeper.message.envelope import ENQUEUED, TaskBatch
 from oncekeeper.raft.ledger import commands as c
+from oncekeeper.raft.ledger.events import Effects, MergeEnded
 from oncekeeper.raft.ledger.ledger import Ledger
 from oncekeeper.raft.ledger.value_table import EXPIRED
 from oncekeeper.raft.ledger.versions import NEWEST
@@ -316,7 +317,7 @@ class ExpectedValues:
 
     # --- how tasks end ------------------------------------------------------------------------------------------
 
-    def _on_entry(self, effects: c.Effects, ledger: Ledger) -> None:
+    def _on_entry(self, effects: Effects, ledger: Ledger) -> None:
         while self._merges_ended:
             self._check_ends_alike(*self._merges_ended.pop())
         self._has_newest_ledger = ledger.version == NEWEST
@@ -328,7 +329,7 @@ class ExpectedValues:
                     task.awaits_resume = False
         for event in effects.events:
             if (
-                type(event) is c.MergeEnded
+                type(event) is MergeEnded
                 and not event.is_executed
                 and ledger.describe(event.into).by == EXPIRED
             ):

@@ -16,7 +16,7 @@ from oncekeeper.chaos.invariants.task_life import TaskLife
 from oncekeeper.chaos.recording import events as h
 from oncekeeper.chaos.simulation.run_record import RunRecord
 from oncekeeper.dedup.ids import TaskId, id_text
-from oncekeeper.raft.ledger.commands import LeaseClosed, LeaseOpened
+from oncekeeper.raft.ledger.events import LeaseClosed, LeaseOpened
 
 
 class ExpectedWorkers:

@@ -47,7 +47,8 @@ from oncekeeper.log.port import Fetched, Unsent
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.api import OutcomeUnknown, Unavailable
 from oncekeeper.node.node import Node
-from oncekeeper.raft.ledger.commands import Allocated, AllocateIds, PutQueue
+from oncekeeper.raft.ledger.answers import Allocated
+from oncekeeper.raft.ledger.commands import AllocateIds, PutQueue
 from oncekeeper.raft.ledger.versions import NEWEST
 
 KEPT, OLDER, EMPTY = STATES = ("kept", "older", "empty")

@@ -44,6 +44,17 @@ from oncekeeper.log.delay_port import LogPosition
 from oncekeeper.log.memory import MemoryLog
 from oncekeeper.node.chaos_hooks import token_of
 from oncekeeper.raft.ledger import commands as c
+from oncekeeper.raft.ledger.answers import Allocated
+from oncekeeper.raft.ledger.events import (
+    Effects,
+    LeaseClosed,
+    LeaseOpened,
+    ReachChanged,
+    Resolved,
+    SessionClosed,
+    SessionOpened,
+    Testified,
+)
 from oncekeeper.raft.ledger.ledger import Ledger
 from oncekeeper.raft.ledger.records import Session, WorkerLease
 from oncekeeper.raft.ledger.state import LEASES_FROM
@@ -85,7 +96,7 @@ class Judge(RunRecord):
         self.retry_due_ms: dict[TaskId, int] = {}
         self.on_decision: Callable[[h.Decision, LifeStage], None] = lambda *_: None
         """Called after each decision, with the task's state before it."""
-        self.on_entry: Callable[[c.Effects, Ledger], None] = lambda *_: None
+        self.on_entry: Callable[[Effects, Ledger], None] = lambda *_: None
         """Called after the decisions of each entry."""
         self._log = log
         self._happened = happened
@@ -136,7 +147,7 @@ class Judge(RunRecord):
             self.violated(11, f"{node} applies index {index}, which {holders} of {voters} voters have synced")
 
     def applied(
-        self, node: str, index: int, payload: bytes, effects: c.Effects, ledger: Ledger, incarnation: int
+        self, node: str, index: int, payload: bytes, effects: Effects, ledger: Ledger, incarnation: int
     ) -> None:
         self._reached[incarnation] = index
         known = self.canonical.get(index)
@@ -153,7 +164,7 @@ class Judge(RunRecord):
             if not effects.repeated:
                 self._indexes[token_of(effects.proposal)] = index
                 for answer in effects.answers:
-                    if isinstance(answer, c.Allocated):
+                    if isinstance(answer, Allocated):
                         self.last_id = max(self.last_id, answer.start + answer.count - 1)
                 self._once(effects)
                 self._measured(effects.proposal)
@@ -186,7 +197,7 @@ class Judge(RunRecord):
                 text = f"{command.timekeeper} has measured {told} ms of ledger time, and lives for {passed:.0f} ms"
                 self.violated(4, text)
 
-    def _once(self, effects: c.Effects) -> None:
+    def _once(self, effects: Effects) -> None:
         """Checks that a proposal is applied only once per token, and that a testimony counts only once per task."""
         proposal = effects.proposal
         token = (proposal.proposer, proposal.sequence)
@@ -196,9 +207,9 @@ class Judge(RunRecord):
         said = [command.incarnation for command in proposal.commands if isinstance(command, c.Testify)]
         rules = [command for command in proposal.commands if isinstance(command, c.Rule) and command.fence]
         for event in effects.events:
-            if isinstance(event, c.Testified):
+            if isinstance(event, Testified):
                 self._happened("testified", event.node, event)
-            if isinstance(event, c.Testified) and len(said) == len(proposal.commands) == 1:
+            if isinstance(event, Testified) and len(said) == len(proposal.commands) == 1:
                 for task_id in event.ids:
                     word = (task_id, event.fence, said[0])
                     if word in self._words:
@@ -207,7 +218,7 @@ class Judge(RunRecord):
                         )
                     self._words.add(word)
             alone = len(rules) == len(proposal.commands) == 1
-            if isinstance(event, c.Resolved) and alone and event.fence != rules[0].fence:
+            if isinstance(event, Resolved) and alone and event.fence != rules[0].fence:
                 text = f"a ruling on fence {rules[0].fence} closes the suspect of fence {event.fence}"
                 self.violated(5, text, *event.ids)
 
@@ -246,7 +257,7 @@ class Judge(RunRecord):
             gained = self._most_slack_ms - slack
             self.violated(4, f"ledger time gained {gained:.0f} ms on true time: leases end early")
 
-    def _decided(self, effects: c.Effects, ledger: Ledger) -> None:
+    def _decided(self, effects: Effects, ledger: Ledger) -> None:
         t_ns = self.t_ns
         if ledger.version >= PASTS_SINCE:
             self.expected_losses.since = min(self.expected_losses.since, effects.index)
@@ -297,16 +308,16 @@ class Judge(RunRecord):
                 self.violated(3, life.wrong[-1], decision.id)
         self.history.sessions += sessions_of(effects)
         for event in effects.events:
-            if isinstance(event, c.ReachChanged):
+            if isinstance(event, ReachChanged):
                 self._reach_changed(event)
-            if isinstance(event, c.SessionOpened | c.SessionClosed):
-                why = f" {event.why}" if isinstance(event, c.SessionClosed) else ""
+            if isinstance(event, SessionOpened | SessionClosed):
+                why = f" {event.why}" if isinstance(event, SessionClosed) else ""
                 self.reached.add(type(event).__name__ + why)
-                if isinstance(event, c.LeaseOpened):
+                if isinstance(event, LeaseOpened):
                     self.expected_workers.opened(event)
-                elif isinstance(event, c.LeaseClosed):
+                elif isinstance(event, LeaseClosed):
                     self.expected_workers.closed(event)
-                elif isinstance(event, c.SessionOpened):
+                elif isinstance(event, SessionOpened):
                     self._happened("session opened", event.node)
                 elif event.why == "lapsed":
                     self._lapsed(event)
@@ -329,7 +340,7 @@ class Judge(RunRecord):
         ):
             self.retry_due_ms[settled.id] = now_ms + delay_ms
 
-    def _reach_changed(self, event: c.ReachChanged) -> None:
+    def _reach_changed(self, event: ReachChanged) -> None:
         kind = "worker" if event.session > LEASES_FROM else "node"
         what = "absent" if event.is_absent else "back"
         self.reached.add(f"a {kind} is {what}")
@@ -339,7 +350,7 @@ class Judge(RunRecord):
         elif event.is_absent:
             self.expected_workers.ended(event.session, has_lapsed=True)
 
-    def _lapsed(self, event: c.SessionClosed | c.ReachChanged) -> None:
+    def _lapsed(self, event: SessionClosed | ReachChanged) -> None:
         """Checks that the node has stopped starting tasks, by its own clock, before its session lapses."""
         self.expected_starts.lapsed.add(event.node)
         left_ms = self._lease_left_ms(event.node, event.session)
@@ -349,7 +360,7 @@ class Judge(RunRecord):
 
     # --- what nodes ask and hear --------------------------------------------------------------------------------
 
-    def heard(self, call: Call, effects: c.Effects) -> None:
+    def heard(self, call: Call, effects: Effects) -> None:
         """Called when a node got an answer from the ledger. The answers are checked after the run."""
         index = self._indexes.get(token_of(effects.proposal), 0)
         self.history.operations += answered(call, self.t_ns, index, effects.answers)

@@ -21,7 +21,8 @@ from oncekeeper.node.coordinator.waiting.flows import FlowWalks
 from oncekeeper.node.coordinator.waiting.store_answers import answer_of_store
 from oncekeeper.node.effects.stray_searcher import search_step
 from oncekeeper.node.history.model import Attempt
-from oncekeeper.raft.ledger.commands import Answer, Command, Fact
+from oncekeeper.raft.ledger.answers import Answer
+from oncekeeper.raft.ledger.commands import Command, Fact
 from oncekeeper.raft.ledger.ledger import Ledger
 from oncekeeper.worker.messages import Work
 

@@ -25,7 +25,8 @@ from oncekeeper.node.views.task.results import finished_attempt
 from oncekeeper.node.views.task.state import ShownState
 from oncekeeper.node.views.task.summary import summary
 from oncekeeper.node.views.task.why import story
-from oncekeeper.raft.ledger.commands import Allocated, AllocateIds
+from oncekeeper.raft.ledger.answers import Allocated
+from oncekeeper.raft.ledger.commands import AllocateIds
 from oncekeeper.submits.id_source import IdSource
 from oncekeeper.submits.unique import FirstIds
 

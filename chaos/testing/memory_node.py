@@ -26,7 +26,8 @@ from oncekeeper.node.coordinator.base.settlements import retry_delay_ms
 from oncekeeper.node.pools.evidence import Evidence
 from oncekeeper.node.session.assignment import owned_by
 from oncekeeper.node.session.testimony import testimonies
-from oncekeeper.raft.ledger.commands import Fact, Join, Joined, Lapse, Testify, Testimony
+from oncekeeper.raft.ledger.answers import Joined
+from oncekeeper.raft.ledger.commands import Fact, Join, Lapse, Testify, Testimony
 from oncekeeper.raft.ledger.versions import NEWEST
 from oncekeeper.raised.reading import one_line
 from oncekeeper.sql.witness import prepare_marks

@@ -26,7 +26,8 @@ from oncekeeper.node.operations.close import decide
 from oncekeeper.node.operations.give_up_runs import give_up_closed
 from oncekeeper.node.operations.reschedule import Rescheduled, Rescheduler
 from oncekeeper.node.operations.supply_result import rule_with_result
-from oncekeeper.raft.ledger.commands import Answer, Command, Verdict
+from oncekeeper.raft.ledger.answers import Answer
+from oncekeeper.raft.ledger.commands import Command, Verdict
 
 LATE_MS = 30_000  # a node's default
 

@@ -19,16 +19,14 @@ from oncekeeper.node.coordinator.base import messages as m
 from oncekeeper.node.coordinator.waiting.dependents import ended_by
 from oncekeeper.node.history.model import Attempt, RecordedEvent, recorded
 from oncekeeper.node.leader import task_requeuer as sweeper
-from oncekeeper.raft.ledger.commands import (
-    Answer,
-    Command,
+from oncekeeper.raft.ledger.answers import Answer
+from oncekeeper.raft.ledger.commands import Command, Proposal, RaiseVersion
+from oncekeeper.raft.ledger.events import (
     Deleted,
     Freed,
     LastAttempt,
     LimitChanged,
-    Proposal,
     QueueChanged,
-    RaiseVersion,
     Resolved,
     SessionClosed,
     SessionOpened,

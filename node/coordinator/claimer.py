@@ -41,20 +41,9 @@ from oncekeeper.node.coordinator.state import CoordinatorState
 from oncekeeper.node.coordinator.waiting.admissions import Admitting
 from oncekeeper.node.coordinator.waiting.delay_rules import expires_from_ms
 from oncekeeper.node.coordinator.working import STUCK_MS
+from oncekeeper.raft.ledger.answers import Answered, Outcome, Span
 from oncekeeper.raft.ledger.claims import AFTER_SINCE
-from oncekeeper.raft.ledger.commands import (
-    Admit,
-    Answered,
-    Cancel,
-    Claim,
-    Command,
-    Expire,
-    Outcome,
-    PutClass,
-    Result,
-    Settle,
-    Span,
-)
+from oncekeeper.raft.ledger.commands import Admit, Cancel, Claim, Command, Expire, PutClass, Result, Settle
 from oncekeeper.raft.ledger.limits import Scopes
 from oncekeeper.raft.ledger.value_table import EXPIRED, SUBMITS_SINCE
 

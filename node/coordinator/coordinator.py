@@ -53,7 +53,8 @@ from oncekeeper.log.delay_port import LogPosition
 from oncekeeper.node.coordinator.base import messages as m
 from oncekeeper.node.coordinator.base.fleet_messages import NodeLoad
 from oncekeeper.node.coordinator.base.loans import Loan, Offers, Wish
-from oncekeeper.node.coordinator.base.messages import LedgerReads, PartitionView
+from oncekeeper.node.coordinator.base.messages import LedgerReads
+from oncekeeper.node.coordinator.base.partition_view import PartitionView
 from oncekeeper.node.coordinator.base.settings import CoordinatorSettings
 from oncekeeper.node.coordinator.base.slices import SliceState, TaskSlice
 from oncekeeper.node.coordinator.claimer import Claimer

@@ -43,7 +43,8 @@ from oncekeeper.node.coordinator.state import CoordinatorState
 from oncekeeper.node.coordinator.waiting.delay_rules import is_far_retry
 from oncekeeper.node.coordinator.waiting.dependents import failed_before
 from oncekeeper.node.history.model import Attempt
-from oncekeeper.raft.ledger.commands import Lost, Outcome, Result, Span
+from oncekeeper.raft.ledger.answers import Outcome, Span
+from oncekeeper.raft.ledger.commands import Lost, Result
 from oncekeeper.worker.held_up import BEHIND_SLOW
 from oncekeeper.worker.messages import Ended, HandlerInfo, Mode, Report
 

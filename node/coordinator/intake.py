@@ -37,7 +37,7 @@ from oncekeeper.node.coordinator.waiting.delay_rules import (
     is_far_retry,
 )
 from oncekeeper.node.coordinator.waiting.later_submits import Fate
-from oncekeeper.raft.ledger.commands import Outcome, Span
+from oncekeeper.raft.ledger.answers import Outcome, Span
 
 STORES_PAUSED = 2
 """From this version of the ledger on, tasks of paused queues go to the store. Nodes that speak only an older

@@ -22,7 +22,7 @@ from oncekeeper.node.coordinator.base.slices import SliceState, TaskSlice, share
 from oncekeeper.node.coordinator.intake import Intake
 from oncekeeper.node.coordinator.scheduling.limit_gate import ANSWER_TIME_FACTOR
 from oncekeeper.node.coordinator.state import CoordinatorState
-from oncekeeper.raft.ledger.commands import Outcome, Span
+from oncekeeper.raft.ledger.answers import Outcome, Span
 from oncekeeper.raft.ledger.steering import STEERING_SINCE
 
 LOAN_BYTES_MAX: Final = 1 << 20

@@ -26,7 +26,7 @@ from oncekeeper.node.coordinator.state import CoordinatorState
 from oncekeeper.node.coordinator.waiting.delay_rules import DUE_LOOK_MS, EARLY_LOOK_MS, is_far_retry
 from oncekeeper.node.coordinator.waiting.forwarder import LOOK_MS
 from oncekeeper.node.coordinator.waiting.value_line import may_be_stale
-from oncekeeper.raft.ledger.commands import Outcome
+from oncekeeper.raft.ledger.answers import Outcome
 from oncekeeper.raft.ledger.value_table import RATE_LOOK_MS_MAX, Permit
 from oncekeeper.runs.names import MESSAGE
 

@@ -11,7 +11,7 @@ from __future__ import annotations
 from oncekeeper.dedup.ids import TaskId, ids_of
 from oncekeeper.node.coordinator.base.messages import LedgerReads
 from oncekeeper.node.coordinator.base.slices import TaskSlice
-from oncekeeper.raft.ledger.commands import Outcome
+from oncekeeper.raft.ledger.answers import Outcome
 
 
 class Stops:

@@ -53,7 +53,7 @@ from oncekeeper.node.mode import RaftMode
 from oncekeeper.node.node import Node
 from oncekeeper.node.system import parts_with
 from oncekeeper.node.telemetry.lost_commits import LostCommits
-from oncekeeper.raft.ledger.commands import Effects
+from oncekeeper.raft.ledger.events import Effects
 from oncekeeper.raft.ledger.ledger import Ledger
 from oncekeeper.raft.stored.guest import NOT_COUNTED, GuestReplica
 from oncekeeper.raft.stored.postgresql import PostgresRows

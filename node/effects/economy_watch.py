@@ -14,7 +14,7 @@ from attrs import define
 
 from oncekeeper.node.coordinator.base import messages as m
 from oncekeeper.node.coordinator.coordinator import Coordinator
-from oncekeeper.raft.ledger.commands import Effects, MergeEnded, ScheduleChanged, TasksMerged, ValuesFreed
+from oncekeeper.raft.ledger.events import Effects, MergeEnded, ScheduleChanged, TasksMerged, ValuesFreed
 from oncekeeper.raft.ledger.ledger import Ledger
 from oncekeeper.raft.port import ReplicaPort
 

@@ -36,17 +36,8 @@ from oncekeeper.node.telemetry.node_counts import NodeCounts
 from oncekeeper.node.telemetry.outcome_logger import OutcomeLogger
 from oncekeeper.node.telemetry.task_output import TaskOutputs
 from oncekeeper.node.telemetry.value_logger import ValueLogger
-from oncekeeper.raft.ledger.commands import (
-    Admit,
-    Answer,
-    Answered,
-    Claim,
-    Command,
-    Outcome,
-    Result,
-    Settle,
-    Settlement,
-)
+from oncekeeper.raft.ledger.answers import Answer, Answered, Outcome
+from oncekeeper.raft.ledger.commands import Admit, Claim, Command, Result, Settle, Settlement
 
 CONFIRM_AGAIN_MS = 50
 

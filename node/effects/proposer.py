@@ -21,7 +21,8 @@ from oncekeeper.node.chaos_hooks import NoRecorder, Recorder
 from oncekeeper.node.pools.events import Histogram
 from oncekeeper.node.telemetry.stall import WAY_OUT
 from oncekeeper.raft.ledger.codec import encode_proposal
-from oncekeeper.raft.ledger.commands import Command, Effects, Proposal
+from oncekeeper.raft.ledger.commands import Command, Proposal
+from oncekeeper.raft.ledger.events import Effects
 from oncekeeper.raft.ledger.settings import LedgerSettings
 from oncekeeper.raft.ledger.tokens import is_forgotten
 from oncekeeper.raft.messages import PAYLOAD

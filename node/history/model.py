@@ -13,15 +13,14 @@ import msgspec
 
 from oncekeeper.dedup.claims import cut
 from oncekeeper.dedup.ids import Ids, TaskId, id_text
-from oncekeeper.raft.ledger.commands import (
-    Answered,
+from oncekeeper.raft.ledger.answers import Answered, Outcome
+from oncekeeper.raft.ledger.commands import Revive
+from oncekeeper.raft.ledger.events import (
     Deleted,
     Effects,
     LettersClosed,
     MergeEnded,
-    Outcome,
     Resolved,
-    Revive,
     Suspected,
     Testified,
 )

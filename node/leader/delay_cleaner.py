@@ -36,7 +36,7 @@ from oncekeeper.log.delay_port import LogPosition, fetch_heads
 from oncekeeper.log.pages import Entry, StoreCursor, decoded, pages
 from oncekeeper.log.port import TaskLog, UnknownAppend, Unsent
 from oncekeeper.node.effects.retrying_log import RetryingLog
-from oncekeeper.raft.ledger.commands import Outcome
+from oncekeeper.raft.ledger.answers import Outcome
 from oncekeeper.raft.ledger.ledger import Ledger
 
 T = TypeVar("T")

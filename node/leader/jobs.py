@@ -28,10 +28,8 @@ from oncekeeper.node.leader.time_keeper import TimeKeeper
 from oncekeeper.node.leader.version_raiser import VersionRaiser
 from oncekeeper.node.leader.write_finisher import WriteFinisher
 from oncekeeper.node.ports import GuardPart, Parts
-from oncekeeper.raft.ledger.commands import (
-    Answer,
-    Command,
-)
+from oncekeeper.raft.ledger.answers import Answer
+from oncekeeper.raft.ledger.commands import Command
 from oncekeeper.raft.ledger.ledger import Ledger
 from oncekeeper.raft.port import ReplicaPort
 from oncekeeper.raft.replica import Replica

@@ -49,7 +49,8 @@ from oncekeeper.node.coordinator.base.flow_walk import FlowTasks
 from oncekeeper.node.leader.key_keeper import results_kept_ms
 from oncekeeper.node.ports import LogPart
 from oncekeeper.node.views.runs.loading import find_history
-from oncekeeper.raft.ledger.commands import Command, Outcome, Renew
+from oncekeeper.raft.ledger.answers import Outcome
+from oncekeeper.raft.ledger.commands import Command, Renew
 from oncekeeper.raft.ledger.ledger import Ledger
 from oncekeeper.raft.ledger.versions import NEW_COMMANDS
 from oncekeeper.runs.draft import GUARD_MS

@@ -29,16 +29,9 @@ from oncekeeper.node.leader.declared_schedules import (
     schedules_away,
     wanted_schedules,
 )
+from oncekeeper.raft.ledger.answers import Answer, Rejected, Stale
 from oncekeeper.raft.ledger.code_versions import RANKS_SINCE
-from oncekeeper.raft.ledger.commands import (
-    Answer,
-    Command,
-    Declare,
-    DeleteSchedule,
-    PutSchedule,
-    Rejected,
-    Stale,
-)
+from oncekeeper.raft.ledger.commands import Command, Declare, DeleteSchedule, PutSchedule
 from oncekeeper.raft.ledger.ledger import Ledger
 from oncekeeper.raft.ledger.overlaps import OVERLAPS_SINCE
 from oncekeeper.worker.messages import HandlerInfo

@@ -50,14 +50,8 @@ from oncekeeper.message.envelope import TaskBatch, time_text
 from oncekeeper.message.firings import fired_by
 from oncekeeper.node.leader.schedule_clock import goes_on_after, most_agree
 from oncekeeper.node.leader.schedule_declarer import ScheduleDeclarer
-from oncekeeper.raft.ledger.commands import (
-    Answer,
-    Command,
-    Done,
-    Fire,
-    Launched,
-    MoveSchedule,
-)
+from oncekeeper.raft.ledger.answers import Answer, Done
+from oncekeeper.raft.ledger.commands import Command, Fire, Launched, MoveSchedule
 from oncekeeper.raft.ledger.leaps import LEAPS_SINCE
 from oncekeeper.raft.ledger.ledger import Ledger
 from oncekeeper.raft.ledger.records import Firing, Schedule

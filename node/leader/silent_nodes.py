@@ -28,7 +28,8 @@ from attrs import define, field
 from oncekeeper.node.api import OutcomeUnknown, Unavailable
 from oncekeeper.node.effects.proposer import Proposer
 from oncekeeper.node.ports import Clock
-from oncekeeper.raft.ledger.commands import Done, Lapse
+from oncekeeper.raft.ledger.answers import Done
+from oncekeeper.raft.ledger.commands import Lapse
 from oncekeeper.raft.ledger.ledger import Ledger
 from oncekeeper.raft.ledger.sessions import LAPSES_SINCE
 from oncekeeper.raft.ledger.settings import LedgerSettings

@@ -22,7 +22,8 @@ from oncekeeper.log.port import MARKS_SINCE
 from oncekeeper.node.api import OutcomeUnknown, Unavailable
 from oncekeeper.node.effects.proposer import Proposer
 from oncekeeper.node.views.cluster.old_workers import hosts_of_old_workers
-from oncekeeper.raft.ledger.commands import Done, RaiseVersion
+from oncekeeper.raft.ledger.answers import Done
+from oncekeeper.raft.ledger.commands import RaiseVersion
 from oncekeeper.raft.ledger.ledger import Ledger
 from oncekeeper.raft.messages import VERSION
 

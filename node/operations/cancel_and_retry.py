@@ -65,7 +65,8 @@ from oncekeeper.node.operations.proposals import (
 from oncekeeper.node.views.task.dependencies import forgotten_letters
 from oncekeeper.node.views.task.merged_tasks import acting_for
 from oncekeeper.node.views.task.state import BROUGHT_BACK, FINAL, ledger_state
-from oncekeeper.raft.ledger.commands import Cancel, Outcome, Revive
+from oncekeeper.raft.ledger.answers import Outcome
+from oncekeeper.raft.ledger.commands import Cancel, Revive
 from oncekeeper.raft.ledger.state import STOPPED_SINCE
 from oncekeeper.raft.ledger.steering import STEERING_SINCE
 from oncekeeper.runs.names import is_flag_key, run_in, run_of_step

@@ -32,7 +32,8 @@ from oncekeeper.node.operations.proposals import outcomes_of, piecewise, propose
 from oncekeeper.node.views.task.attempts import attempts_and_silent, last_failure
 from oncekeeper.node.views.task.dependencies import forgotten_letters
 from oncekeeper.node.views.task.state import ledger_state
-from oncekeeper.raft.ledger.commands import Close, Outcome
+from oncekeeper.raft.ledger.answers import Outcome
+from oncekeeper.raft.ledger.commands import Close
 from oncekeeper.raft.ledger.versions import NEW_COMMANDS
 from oncekeeper.text.words import in_state
 

@@ -6,7 +6,8 @@ import msgspec
 
 from oncekeeper.node.api import BARRIER_MS, ApiError, NodeApi
 from oncekeeper.node.operations.proposals import propose_one
-from oncekeeper.raft.ledger.commands import Abandon, Done
+from oncekeeper.raft.ledger.answers import Done
+from oncekeeper.raft.ledger.commands import Abandon
 from oncekeeper.text.cutting import quoted
 
 

@@ -8,7 +8,8 @@ from oncekeeper.dedup.ids import TaskId, ids_of
 from oncekeeper.dedup.overruled import OVERRULED_SINCE
 from oncekeeper.node.api import LedgerAndLog
 from oncekeeper.node.operations.proposals import PROPOSE_MS, outcomes_of, propose_one
-from oncekeeper.raft.ledger.commands import Dismiss, Outcome
+from oncekeeper.raft.ledger.answers import Outcome
+from oncekeeper.raft.ledger.commands import Dismiss
 
 
 async def dismiss(node: LedgerAndLog, task_ids: Sequence[TaskId], by: str, reason: str) -> list[TaskId]:

@@ -7,7 +7,8 @@ from collections.abc import Callable, Iterator, Sequence
 from oncekeeper.dedup.ids import Ids, TaskId
 from oncekeeper.log.port import TaskLog
 from oncekeeper.node.api import ApiError, LedgerAndLog, OutcomeUnknown
-from oncekeeper.raft.ledger.commands import Answer, Answered, Command, Outcome, Rejected, Span
+from oncekeeper.raft.ledger.answers import Answer, Answered, Outcome, Rejected, Span
+from oncekeeper.raft.ledger.commands import Command
 
 PROPOSE_MS = 5000
 AT_ONCE = 50  # tasks to look up in the log at a time

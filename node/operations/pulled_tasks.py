@@ -9,7 +9,8 @@ from oncekeeper.node.operations.proposals import propose_all, propose_one, spans
 from oncekeeper.node.operations.rule import rule
 from oncekeeper.node.pools.pulled import PULLED, PulledEnd
 from oncekeeper.node.views.search.suspects import messages_of
-from oncekeeper.raft.ledger.commands import Extend, Outcome, Result, Settle, Settlement, Verdict
+from oncekeeper.raft.ledger.answers import Outcome
+from oncekeeper.raft.ledger.commands import Extend, Result, Settle, Settlement, Verdict
 
 _VERDICTS = {"done": Verdict.EXECUTED, "failed": Verdict.NOT_EXECUTED, "refused": Verdict.NOT_EXECUTED}
 

@@ -59,7 +59,8 @@ from oncekeeper.node.operations.reschedule_rows import (
     was_forwarded,
 )
 from oncekeeper.node.views.task.state import PENDING, ledger_state
-from oncekeeper.raft.ledger.commands import Answer, Answered, Command, Hold, Outcome
+from oncekeeper.raft.ledger.answers import Answer, Answered, Outcome
+from oncekeeper.raft.ledger.commands import Command, Hold
 from oncekeeper.raft.ledger.ledger import Ledger
 
 T = TypeVar("T")

@@ -21,7 +21,8 @@ from oncekeeper.message.times import wall_ms
 from oncekeeper.node.api import ApiError, LedgerAndLog
 from oncekeeper.node.operations.notices import are_wanted, tell_of_rulings
 from oncekeeper.node.operations.proposals import PROPOSE_MS, outcomes_of, piecewise, propose_all
-from oncekeeper.raft.ledger.commands import Outcome, Rule, Verdict
+from oncekeeper.raft.ledger.answers import Outcome
+from oncekeeper.raft.ledger.commands import Rule, Verdict
 from oncekeeper.submits.owned_records import mark_of, noted, submitted_at
 from oncekeeper.worker.messages import HandlerInfo
 

@@ -38,7 +38,8 @@ from oncekeeper.node.operations.shared_submits import SMALL_BYTES, is_small
 from oncekeeper.node.operations.taken_ids import KeyTaken, as_first, check_repeats, stored_before
 from oncekeeper.node.views.cluster.workers import has_remote_workers
 from oncekeeper.node.views.task.state import by_outcome, first_that_is
-from oncekeeper.raft.ledger.commands import Allocated, AllocateIds, Outcome, Rejected
+from oncekeeper.raft.ledger.answers import Allocated, Outcome, Rejected
+from oncekeeper.raft.ledger.commands import AllocateIds
 from oncekeeper.submits.options import check_queue
 from oncekeeper.submits.parent import as_child
 from oncekeeper.submits.value_order import ValueOrder

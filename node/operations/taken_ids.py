@@ -27,7 +27,7 @@ from oncekeeper.log.unbound_numbers import unbound_arguments
 from oncekeeper.message.envelope import TIME_MS_MAX, Message
 from oncekeeper.node.api import ApiError, NodeApi
 from oncekeeper.node.views.task.state import by_outcome
-from oncekeeper.raft.ledger.commands import Outcome
+from oncekeeper.raft.ledger.answers import Outcome
 from oncekeeper.text.cutting import quoted
 from oncekeeper.text.hints import OWN_NAMES
 

@@ -49,7 +49,7 @@ from oncekeeper.node.operations.worker_rights import check_all_queues, check_own
 from oncekeeper.node.views.search.merged_calls import merged_calls
 from oncekeeper.node.views.search.running_celery_tasks import is_running
 from oncekeeper.node.views.task.state import first_that_is
-from oncekeeper.raft.ledger.commands import Outcome
+from oncekeeper.raft.ledger.answers import Outcome
 from oncekeeper.runs.entries import entries_in, summary_in
 from oncekeeper.runs.step_records import KeptError
 from oncekeeper.submits.owned_records import NO_BATCHES, is_note, note_ids

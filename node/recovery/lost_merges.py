@@ -33,7 +33,8 @@ from oncekeeper.message.value_keys import value_keys
 from oncekeeper.message.wire import encode_task
 from oncekeeper.node.coordinator.base.flow_walk import FlowTasks
 from oncekeeper.node.effects.retrying_log import RetryingLog
-from oncekeeper.raft.ledger.commands import NoteLostMerges, Outcome
+from oncekeeper.raft.ledger.answers import Outcome
+from oncekeeper.raft.ledger.commands import NoteLostMerges
 from oncekeeper.raft.ledger.ledger import Ledger
 from oncekeeper.raft.ledger.lost_leads import LostMerge
 

@@ -65,8 +65,8 @@ from oncekeeper.node.recovery.noted_children import noted_children
 from oncekeeper.node.recovery.parked_permits import admissions_of
 from oncekeeper.node.session.generation import LEASE_MS
 from oncekeeper.node.telemetry.stall import NOT_IN_LOG
+from oncekeeper.raft.ledger.answers import Answered, Joined, Outcome
 from oncekeeper.raft.ledger.commands import (
-    Answered,
     Cancel,
     Claim,
     Close,
@@ -74,9 +74,7 @@ from oncekeeper.raft.ledger.commands import (
     DoubtRuns,
     Hold,
     Join,
-    Joined,
     Leave,
-    Outcome,
     Result,
     Revive,
     Rule,

@@ -22,7 +22,9 @@ from oncekeeper.node.remote.admission import Unwelcome, enlisting, name_of, read
 from oncekeeper.node.remote.lease_keeper import LeaseKeeper
 from oncekeeper.node.remote.relay_messages import FarClock
 from oncekeeper.node.views.cluster.old_workers import TOO_OLD
-from oncekeeper.raft.ledger.commands import Command, Effects, Joined, Keep, Leave, Rejected
+from oncekeeper.raft.ledger.answers import Joined, Rejected
+from oncekeeper.raft.ledger.commands import Command, Keep, Leave
+from oncekeeper.raft.ledger.events import Effects
 from oncekeeper.raft.ledger.leases import FEW_QUEUES_MAX, LEASES_SINCE, MANY_QUEUES_SINCE
 from oncekeeper.raft.ledger.ledger import Ledger
 from oncekeeper.worker import remote_messages as r

@@ -18,11 +18,9 @@ from oncekeeper.node.api import OutcomeUnknown, Unavailable
 from oncekeeper.node.links import packed
 from oncekeeper.node.pools.evidence import Evidence
 from oncekeeper.node.session.testimony import testimonies
+from oncekeeper.raft.ledger.answers import Answer, Done
 from oncekeeper.raft.ledger.commands import (
-    Answer,
     Command,
-    Done,
-    Effects,
     Enlist,
     Fact,
     Keep,
@@ -32,6 +30,7 @@ from oncekeeper.raft.ledger.commands import (
     Testify,
     Testimony,
 )
+from oncekeeper.raft.ledger.events import Effects
 from oncekeeper.raft.ledger.ledger import Ledger
 from oncekeeper.raft.ledger.records import WorkerLease
 from oncekeeper.raft.ledger.versions import fact_in

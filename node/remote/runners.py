@@ -21,7 +21,8 @@ from oncekeeper.node.ports import Parts
 from oncekeeper.node.remote.catalog import Catalog
 from oncekeeper.node.remote.gateway import Gateway
 from oncekeeper.node.remote.remote_workers import RemoteWorkers
-from oncekeeper.raft.ledger.commands import Command, Effects
+from oncekeeper.raft.ledger.commands import Command
+from oncekeeper.raft.ledger.events import Effects
 from oncekeeper.raft.ledger.ledger import Ledger
 from oncekeeper.sql.outbox_look import OutboxLook, unwatched
 from oncekeeper.text.cutting import quoted

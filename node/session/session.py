@@ -28,7 +28,8 @@ from oncekeeper.node.api import OutcomeUnknown, Unavailable
 from oncekeeper.node.cluster.config import NodeConfig
 from oncekeeper.node.effects.proposer import Proposer
 from oncekeeper.node.ports import Clock
-from oncekeeper.raft.ledger.commands import Gone, Heartbeat, Join, Joined, Leave, Rejected, Renewed
+from oncekeeper.raft.ledger.answers import Gone, Joined, Rejected, Renewed
+from oncekeeper.raft.ledger.commands import Heartbeat, Join, Leave
 from oncekeeper.raft.ledger.records import Session
 from oncekeeper.raft.ledger.settings import LedgerSettings
 

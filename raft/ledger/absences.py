@@ -15,7 +15,9 @@ ever absent.
 from __future__ import annotations
 
 from oncekeeper.dedup.claims import OpenClaim
-from oncekeeper.raft.ledger.commands import Abandon, Done, Gone, LeaseClosed, ReachChanged, SessionClosed
+from oncekeeper.raft.ledger.answers import Done, Gone
+from oncekeeper.raft.ledger.commands import Abandon
+from oncekeeper.raft.ledger.events import LeaseClosed, ReachChanged, SessionClosed
 from oncekeeper.raft.ledger.records import Session, WorkerLease
 from oncekeeper.raft.ledger.state import LedgerCorrupt, LedgerState
 from oncekeeper.raft.ledger.suspects import open_claims, suspect_claim

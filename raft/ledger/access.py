@@ -7,7 +7,8 @@ is refused as soon as the node has applied the entry, and people can still sign 
 
 from __future__ import annotations
 
-from oncekeeper.raft.ledger.commands import Done, PutAccess
+from oncekeeper.raft.ledger.answers import Done
+from oncekeeper.raft.ledger.commands import PutAccess
 from oncekeeper.raft.ledger.input_checks import check_name, check_number, check_text, reject
 from oncekeeper.raft.ledger.records import Access
 from oncekeeper.raft.ledger.state import LedgerState

@@ -44,21 +44,9 @@ from oncekeeper.dedup.ids import Ids
 from oncekeeper.dedup.pasts import PASTS_SINCE, Past
 from oncekeeper.dedup.suspects import Suspect
 from oncekeeper.raft.ledger.absences import GRACES_SINCE
-from oncekeeper.raft.ledger.commands import (
-    Answered,
-    Claim,
-    Extend,
-    Fact,
-    Freed,
-    Lost,
-    Outcome,
-    Result,
-    Settle,
-    Settlement,
-    Span,
-    Suspected,
-    Testified,
-)
+from oncekeeper.raft.ledger.answers import Answered, Outcome, Span
+from oncekeeper.raft.ledger.commands import Claim, Extend, Fact, Lost, Result, Settle, Settlement
+from oncekeeper.raft.ledger.events import Freed, Suspected, Testified
 from oncekeeper.raft.ledger.fingerprints import bind, bind_all_new, check_fingerprints
 from oncekeeper.raft.ledger.input_checks import check_number, reject
 from oncekeeper.raft.ledger.late_reports import hear_late

@@ -10,7 +10,8 @@ from __future__ import annotations
 
 from typing import Final
 
-from oncekeeper.raft.ledger.commands import Declare, Done
+from oncekeeper.raft.ledger.answers import Done
+from oncekeeper.raft.ledger.commands import Declare
 from oncekeeper.raft.ledger.input_checks import check_name, check_number
 from oncekeeper.raft.ledger.records import NodeCode, WorkerLease
 from oncekeeper.raft.ledger.state import LedgerState

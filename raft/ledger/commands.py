@@ -1,10 +1,9 @@
-"""The commands that the ledger takes, and the answers and events that it returns.
+"""The commands that the ledger takes.
 
 The *ledger* is the replicated record of who may run which task, and how tasks have ended. Everything here is frozen
 data. A ``Proposal`` holds a batch of commands, and is one *entry* of the Raft log; the codec (raft/ledger/codec.py)
-turns it into versioned bytes. Each command gets one answer, in the same order. An answer about many ids is a list
-of ``Span``s: each gives one outcome for a number of neighbouring ids (dedup/ids.py), so that a large batch costs
-few operations.
+turns it into versioned bytes. Each command gets one answer (answers.py, which explains outcomes such as SETTLED),
+and may cause events (events.py).
 
 The commands about sessions, schedules and values are defined in session_commands.py, schedule_commands.py and
 value_commands.py. ``Command`` below lists all of them, and callers import them from here.
@@ -16,7 +15,6 @@ These fields mean the same wherever they occur:
     node         the name of that node or worker; ``incarnation`` grows each time that it registers anew
     fence        the index of the entry that granted a claim; it names that claim
     by, reason   who has asked for it, and why, in words for people
-    now_ms       in an answer: the ledger's time, which only ``Advance`` moves
 
 A *claim* is the right to run a task, and its *holder* is the session or lease that has it. To *settle* is to close
 a claim with a result. A *suspect* is a task in doubt, because its holder was lost, or does not know the result.
@@ -36,7 +34,7 @@ from enum import IntEnum
 
 import msgspec
 
-from oncekeeper.dedup.ids import Ids, TaskId
+from oncekeeper.dedup.ids import Ids
 from oncekeeper.raft.ledger.limits import Limit
 from oncekeeper.raft.ledger.schedule_commands import DeleteSchedule as DeleteSchedule
 from oncekeeper.raft.ledger.schedule_commands import Fire as Fire
@@ -57,38 +55,6 @@ from oncekeeper.raft.ledger.value_commands import ChangeRule as ChangeRule
 from oncekeeper.raft.ledger.value_commands import ForgetLeads as ForgetLeads
 from oncekeeper.raft.ledger.value_commands import NoteLostMerges as NoteLostMerges
 from oncekeeper.raft.ledger.value_commands import NoteStrays as NoteStrays
-
-TESTIMONY = "testimony"  # the value of ``Resolved.by`` when testimony closed the suspect
-
-
-class Outcome(IntEnum):
-    """The answer about one id. The numbers are part of the stored format: never change them."""
-
-    GRANTED = 1  # fence = the claim's fence; detail = the attempt to run, from 1
-    EXECUTED = 2  # it, or the task that stood for it, was executed
-    HELD = 3
-    """A session or lease has claimed it, even an absent one; detail = its number. With detail = 0, ``Admit`` says
-    that a debounced task must wait until a newer one has stopped."""
-    SUSPECT = 4  # fence = the lost claim's fence
-    CANCELLED = 5  # also a dead letter that was closed
-    DEAD = 6  # it is a dead letter
-    STALE = 7
-    """The claim names an attempt other than the next; detail = the next attempt. Or the id belongs to another
-    submit (``Claim.fingerprints``); detail = 0."""
-    EARLY = 8
-    """The task is not due, or this same entry has granted it before; detail = ms to wait."""
-    UNALLOCATED = 9  # a range id that no client was given (AllocateIds)
-    LAPSED = 10  # to a Claim: the holder is not live. To a Settle: it is closed, so this counts as testimony
-    FENCED = 11  # the command is about another claim than the ledger has, or contradicts an earlier report
-    SETTLED = 12  # the command was accepted, and did what it asks for
-    NEW = 13
-    """To a read: the task is new, or waits and is due. To a command: the task has no state that the command could
-    change."""
-    BUSY = 14  # a Cancel, Revive, Close or Hold came while the task is claimed or is a suspect
-    LIMITED = 15
-    """A limit allows no more now, the task lacks a permit, or ``Claim.revision`` is outdated. detail = ms of ledger
-    time to wait; 0: until other tasks have made room."""
-    MERGED = 16  # it never runs, and ends with the task that stands for it. Version 6
 
 
 class Result(IntEnum):
@@ -130,15 +96,6 @@ class Verdict(IntEnum):
     EXECUTED = 1
     NOT_EXECUTED = 2
     HELD = 3  # it stays a suspect until a person decides
-
-
-class Span(msgspec.Struct, frozen=True, array_like=True):
-    """The same answer for ``count`` ids in a row. Outcome says what ``fence`` and ``detail`` mean for each."""
-
-    count: int
-    outcome: Outcome
-    fence: int = 0
-    detail: int = 0
 
 
 # --- commands -------------------------------------------------------------------------------------------------
@@ -475,224 +432,3 @@ class Proposal(msgspec.Struct, frozen=True, array_like=True):
     sequence: int  # from 1, without gaps
     commands: tuple[Command, ...]
     wall_ms: int = 0  # by the proposer's clock; 0 from older programs
-
-
-# --- answers --------------------------------------------------------------------------------------------------
-
-
-class Joined(msgspec.Struct, frozen=True, array_like=True, tag="j"):
-    """The session or lease is open."""
-
-    session: int
-    now_ms: int
-
-
-class Renewed(msgspec.Struct, frozen=True, array_like=True, tag="h"):
-    """The session is live, and was renewed. To a ``Lapse``: another heartbeat came first."""
-
-    now_ms: int
-
-
-class Gone(msgspec.Struct, frozen=True, array_like=True, tag="g"):
-    """The session or lease is not live, or not any more. To ``Abandon``: it is not absent, so it may also be live.
-    To ``Enlist``: the worker's lease has ended, or its incarnation is outdated; ``session`` may be 0 then."""
-
-    session: int
-
-
-class Advanced(msgspec.Struct, frozen=True, array_like=True, tag="a"):
-    now_ms: int
-
-
-class Allocated(msgspec.Struct, frozen=True, array_like=True, tag="i"):
-    """The ``count`` ids from ``start`` on belong to the proposer."""
-
-    start: int
-    count: int
-
-
-class Answered(msgspec.Struct, frozen=True, array_like=True, tag="c"):
-    """An outcome for each id of the command. The counts of the spans add up to the command's number of ids."""
-
-    spans: tuple[Span, ...]
-
-
-class Done(msgspec.Struct, frozen=True, array_like=True, tag="d"):
-    """The command was accepted, and there is nothing more to say about it."""
-
-
-class Stale(msgspec.Struct, frozen=True, array_like=True, tag="f"):
-    """The schedule did not fire, or was not changed or moved, because the proposer's view of it is outdated.
-
-    It has fired for this or a later time already, or it was deleted, paused or changed meanwhile."""
-
-
-class Rejected(msgspec.Struct, frozen=True, array_like=True, tag="r"):
-    """The command breaks a rule, and changed nothing. ``reason`` names the field and the rule."""
-
-    reason: str
-
-
-Answer = Joined | Renewed | Gone | Advanced | Allocated | Answered | Done | Stale | Rejected
-
-
-# --- events: what applying a proposal changed, beyond its answers -----------------------------------------------
-
-
-class SessionOpened(msgspec.Struct, frozen=True, array_like=True, tag="so"):
-    session: int
-    node: str
-    incarnation: int
-
-
-class SessionClosed(msgspec.Struct, frozen=True, array_like=True, tag="sc"):
-    session: int
-    node: str
-    incarnation: int
-    why: str
-    """"left": by ``Leave``. "lapsed": it was silent, also if a person has then closed it (``Abandon``). "replaced":
-    a newer incarnation has joined."""
-
-
-class LeaseOpened(SessionOpened, frozen=True, array_like=True, tag="lo"):
-    """``session`` is the lease of a remote worker, and ``node`` its name."""
-
-
-class LeaseClosed(SessionClosed, frozen=True, array_like=True, tag="lc"):
-    pass
-
-
-class ReachChanged(msgspec.Struct, frozen=True, array_like=True, tag="rc"):
-    """A session or lease has become absent, or is live again (raft/ledger/absences.py)."""
-
-    session: int
-    node: str
-    incarnation: int
-    is_absent: bool
-
-
-class Suspected(msgspec.Struct, frozen=True, array_like=True, tag="su"):
-    """The claims of these tasks have become suspects: nobody knows whether the tasks took effect."""
-
-    ids: Ids
-    fence: int
-    node: str  # the node that had the claim
-    incarnation: int
-    why: str
-    """As in SessionClosed, or "doubt": the holder has settled the claim as DOUBT."""
-
-
-class Testified(msgspec.Struct, frozen=True, array_like=True, tag="te"):
-    """A holder has reported ``fact`` about these tasks."""
-
-    ids: Ids
-    fence: int
-    node: str
-    fact: Fact
-
-
-class Resolved(msgspec.Struct, frozen=True, array_like=True, tag="re"):
-    """A suspect was closed, or is held until a person decides."""
-
-    ids: Ids
-    fence: int
-    verdict: Verdict
-    by: str  # "testimony", or Rule.by
-    reason: str
-
-
-class Freed(msgspec.Struct, frozen=True, array_like=True, tag="fr"):
-    """These ids may be claimed again, some of them only after a delay. The exception is a task that was cancelled
-    during its attempt: it may be named here, but is cancelled now (``Deleted``)."""
-
-    ids: Ids
-
-
-class Deleted(msgspec.Struct, frozen=True, array_like=True, tag="de"):
-    """These tasks are cancelled now: by ``Cancel``, by their expiry, or because the task that stood for them has
-    failed. For a task that was cancelled while it ran, this comes only when it would otherwise wait for another
-    attempt."""
-
-    ids: Ids
-    by: str
-
-
-class LettersClosed(Deleted, frozen=True, array_like=True, tag="lx"):
-    """These dead letters were closed, and count as cancelled."""
-
-    reason: str
-
-
-class LastAttempt(msgspec.Struct, frozen=True, array_like=True, tag="lt"):
-    """These claimed tasks get no further attempt (``Cancel.after_attempt``). Their holder must not start those that
-    still wait for a worker."""
-
-    ids: Ids
-    holder: int  # a session or a lease
-
-
-class QueueChanged(msgspec.Struct, frozen=True, array_like=True, tag="qc"):
-    queue: str
-    paused: bool
-
-
-class LimitChanged(msgspec.Struct, frozen=True, array_like=True, tag="li"):
-    """The limit of this queue or handler was changed, or a claim under it has closed while a session waits for
-    room."""
-
-    scope: str
-
-
-class ValuesFreed(msgspec.Struct, frozen=True, array_like=True, tag="vf"):
-    """These values may have a free permit now."""
-
-    keys: tuple[bytes, ...]
-    """The key of each value."""
-
-
-class TasksMerged(msgspec.Struct, frozen=True, array_like=True, tag="tm"):
-    """The task ``into`` stands for these tasks from now on. With debounce, it may be merged into another later."""
-
-    ids: Ids
-    into: TaskId
-    had_permit: bool = False
-    """With debounce: whether these tasks had the value's permit until now, and ``into`` has replaced them."""
-
-
-class MergeEnded(msgspec.Struct, frozen=True, array_like=True, tag="me"):
-    """The task ``into`` has ended, and so have all tasks that it stood for. If it was not executed, they are
-    cancelled."""
-
-    ids: Ids
-    into: TaskId
-    handler: str
-    """The handler of ``into``."""
-    is_executed: bool
-
-
-class ScheduleChanged(msgspec.Struct, frozen=True, array_like=True, tag="sh"):
-    """The schedule was created, changed, deleted, paused, resumed or moved, or a ``Fire`` was accepted."""
-
-    name: str
-
-
-Event = (
-    SessionOpened | SessionClosed | Suspected | Testified | Resolved | Freed | Deleted | QueueChanged
-    | LastAttempt | LettersClosed | LeaseOpened | LeaseClosed | ReachChanged
-    | LimitChanged | ScheduleChanged | ValuesFreed | TasksMerged | MergeEnded
-)  # fmt: skip
-
-
-class Effects(msgspec.Struct, frozen=True):
-    """What ``Ledger.apply`` returns."""
-
-    index: int
-    """The index of the entry."""
-    proposal: Proposal
-    answers: tuple[Answer, ...]
-    """One for each command of ``proposal``, in their order."""
-    events: tuple[Event, ...]
-    """What the commands have changed. Only the proposer waits for the answers, but all nodes act on these."""
-    repeated: bool = False
-    """Whether the proposal's token was, or may have been, applied before. Then nothing has changed. ``answers`` are
-    those of the first time, or Rejected if these are forgotten or were for another number of commands."""

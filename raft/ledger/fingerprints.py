@@ -13,7 +13,8 @@ from oncekeeper.dedup.claims import Waiting, cut, repeats
 from oncekeeper.dedup.first_submits import FINGERPRINT_BYTES, FIRSTS_SINCE
 from oncekeeper.dedup.ids import Ids, TaskId, ids_of
 from oncekeeper.dedup.runmap import in_spans
-from oncekeeper.raft.ledger.commands import Outcome, Revive
+from oncekeeper.raft.ledger.answers import Outcome
+from oncekeeper.raft.ledger.commands import Revive
 from oncekeeper.raft.ledger.input_checks import reject
 from oncekeeper.raft.ledger.state import LedgerState
 

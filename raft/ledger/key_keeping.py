@@ -14,7 +14,8 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from oncekeeper.raft.ledger.commands import Done, KeepKeys
+from oncekeeper.raft.ledger.answers import Done
+from oncekeeper.raft.ledger.commands import KeepKeys
 from oncekeeper.raft.ledger.input_checks import check_name, check_number
 from oncekeeper.raft.ledger.records import KeyKeeping
 from oncekeeper.raft.ledger.state import LedgerState

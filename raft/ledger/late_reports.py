@@ -27,17 +27,9 @@ from oncekeeper.dedup.claims import Waiting, cut, merged
 from oncekeeper.dedup.ids import Ids
 from oncekeeper.dedup.overruled import OVERRULED_SINCE, LateEffect, Overruled
 from oncekeeper.dedup.suspects import Suspect
-from oncekeeper.raft.ledger.commands import (
-    TESTIMONY,
-    Answered,
-    Dismiss,
-    Fact,
-    Outcome,
-    Resolved,
-    Span,
-    Testified,
-    Verdict,
-)
+from oncekeeper.raft.ledger.answers import Answered, Outcome, Span
+from oncekeeper.raft.ledger.commands import Dismiss, Fact, Verdict
+from oncekeeper.raft.ledger.events import TESTIMONY, Resolved, Testified
 from oncekeeper.raft.ledger.input_checks import check_name, check_text
 from oncekeeper.raft.ledger.state import LedgerState, put
 

@@ -16,7 +16,9 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from oncekeeper.raft.ledger.commands import Done, MoveSchedule, ScheduleChanged, Stale
+from oncekeeper.raft.ledger.answers import Done, Stale
+from oncekeeper.raft.ledger.commands import MoveSchedule
+from oncekeeper.raft.ledger.events import ScheduleChanged
 from oncekeeper.raft.ledger.input_checks import check_name, check_number
 from oncekeeper.raft.ledger.records import Leap, ScheduleClock
 from oncekeeper.raft.ledger.state import LedgerState

@@ -18,8 +18,10 @@ from msgspec.structs import replace
 
 from oncekeeper.dedup.claims import IdIndex
 from oncekeeper.raft.ledger.absences import absent_named, close, resume
+from oncekeeper.raft.ledger.answers import Done, Gone, Joined
 from oncekeeper.raft.ledger.code_versions import RANKS_SINCE, rank_of_worker
-from oncekeeper.raft.ledger.commands import Done, Enlist, Gone, Joined, Keep, LeaseOpened
+from oncekeeper.raft.ledger.commands import Enlist, Keep
+from oncekeeper.raft.ledger.events import LeaseOpened
 from oncekeeper.raft.ledger.input_checks import check_name, check_number, check_text, reject
 from oncekeeper.raft.ledger.records import WorkerLease
 from oncekeeper.raft.ledger.state import LEASES_FROM, LedgerState

@@ -38,9 +38,11 @@ from oncekeeper.raft.ledger import sessions as ledger_sessions
 from oncekeeper.raft.ledger import suspects as ledger_suspects
 from oncekeeper.raft.ledger.absences import abandon
 from oncekeeper.raft.ledger.access import put_access
+from oncekeeper.raft.ledger.answers import Answer, Rejected
 from oncekeeper.raft.ledger.code_versions import declare
 from oncekeeper.raft.ledger.codec import CodecError, decode_proposal, open_snapshot
-from oncekeeper.raft.ledger.commands import Answer, Effects, Proposal, Rejected
+from oncekeeper.raft.ledger.commands import Proposal
+from oncekeeper.raft.ledger.events import Effects, ValuesFreed
 from oncekeeper.raft.ledger.input_checks import BadInput
 from oncekeeper.raft.ledger.invariants import check_invariants
 from oncekeeper.raft.ledger.key_keeping import keep_keys
@@ -190,7 +192,7 @@ class Ledger(ScheduleReads):
         # Tasks may wait for their turn among those of one customer or the like (``per``). Tell the nodes for which
         # of these *values* the commands have made room.
         if state.values.freed:
-            state.events.append(c.ValuesFreed(tuple(state.values.freed)))
+            state.events.append(ValuesFreed(tuple(state.values.freed)))
             state.values.freed.clear()
         events = tuple(state.events)
         state.events.clear()

@@ -21,27 +21,25 @@ from oncekeeper.dedup.claims import Cancelled, Closed, Dead, MergedTask, OpenCla
 from oncekeeper.dedup.ids import RANGE_ID_MAX, Ids
 from oncekeeper.dedup.pasts import Past
 from oncekeeper.dedup.suspects import Suspect
+from oncekeeper.raft.ledger.answers import Allocated, Answered, Done, Outcome, Span
 from oncekeeper.raft.ledger.commands import (
-    Allocated,
     AllocateIds,
-    Answered,
     Cancel,
     Close,
-    Deleted,
-    Done,
-    Freed,
     Hold,
-    LastAttempt,
-    LettersClosed,
-    LimitChanged,
-    Outcome,
     PutClass,
     PutLimit,
     PutQueue,
-    QueueChanged,
     Revive,
-    Span,
     StartIds,
+)
+from oncekeeper.raft.ledger.events import (
+    Deleted,
+    Freed,
+    LastAttempt,
+    LettersClosed,
+    LimitChanged,
+    QueueChanged,
 )
 from oncekeeper.raft.ledger.fingerprints import bind_revived, parked_submits
 from oncekeeper.raft.ledger.input_checks import check_name, check_number, check_text, reject

@@ -30,7 +30,8 @@ from oncekeeper.dedup.overruled import LateEffect
 from oncekeeper.dedup.pasts import NO_PAST, Past
 from oncekeeper.dedup.runmap import RunMap
 from oncekeeper.dedup.suspects import Suspect, SuspectRun, ordered, page
-from oncekeeper.raft.ledger.commands import Heartbeat, Outcome, Span
+from oncekeeper.raft.ledger.answers import Outcome, Span
+from oncekeeper.raft.ledger.commands import Heartbeat
 from oncekeeper.raft.ledger.limits import LimitTable
 from oncekeeper.raft.ledger.overlaps import holds_back, overlap_of
 from oncekeeper.raft.ledger.records import (

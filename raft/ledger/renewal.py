@@ -16,7 +16,8 @@ import msgspec
 
 from oncekeeper.dedup.claims import Cancelled, Dead
 from oncekeeper.dedup.ids import Ids
-from oncekeeper.raft.ledger.commands import Done, Renew
+from oncekeeper.raft.ledger.answers import Done
+from oncekeeper.raft.ledger.commands import Renew
 from oncekeeper.raft.ledger.state import LedgerState
 
 

@@ -16,7 +16,8 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from oncekeeper.raft.ledger.commands import Done, DoubtRuns, TrustRuns
+from oncekeeper.raft.ledger.answers import Done
+from oncekeeper.raft.ledger.commands import DoubtRuns, TrustRuns
 from oncekeeper.raft.ledger.input_checks import check_number
 from oncekeeper.raft.ledger.records import RunDoubt
 from oncekeeper.raft.ledger.state import LedgerState

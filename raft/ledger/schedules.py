@@ -31,18 +31,17 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from oncekeeper.raft.ledger.answers import Done, Stale
 from oncekeeper.raft.ledger.code_versions import RANKS_SINCE
 from oncekeeper.raft.ledger.commands import (
     DeleteSchedule,
-    Done,
     Fire,
     Launched,
     PauseSchedule,
     PutSchedule,
-    ScheduleChanged,
-    Stale,
     Timetable,
 )
+from oncekeeper.raft.ledger.events import ScheduleChanged
 from oncekeeper.raft.ledger.input_checks import check_name, check_number, check_text, reject
 from oncekeeper.raft.ledger.leaps import LEAPS_SINCE, TIME_MS_MAX, clock_of, note_gap
 from oncekeeper.raft.ledger.overlaps import (

@@ -23,19 +23,9 @@ from msgspec.structs import replace
 
 from oncekeeper.dedup.claims import IdIndex
 from oncekeeper.raft.ledger.absences import absent_named, close, lose, lose_silent, resume
-from oncekeeper.raft.ledger.commands import (
-    Advance,
-    Advanced,
-    Done,
-    Gone,
-    Heartbeat,
-    Join,
-    Joined,
-    Lapse,
-    Leave,
-    Renewed,
-    SessionOpened,
-)
+from oncekeeper.raft.ledger.answers import Advanced, Done, Gone, Joined, Renewed
+from oncekeeper.raft.ledger.commands import Advance, Heartbeat, Join, Lapse, Leave
+from oncekeeper.raft.ledger.events import SessionOpened
 from oncekeeper.raft.ledger.input_checks import check_name, check_number, check_text, reject
 from oncekeeper.raft.ledger.records import NodeSeen, Session
 from oncekeeper.raft.ledger.retention import retire

@@ -47,15 +47,9 @@ from oncekeeper.dedup.pasts import NO_PAST, PASTS_SINCE, Past
 from oncekeeper.dedup.runmap import RunMap
 from oncekeeper.dedup.suspects import Suspect
 from oncekeeper.dedup.task_states import TaskStates
-from oncekeeper.raft.ledger.commands import (
-    Deleted,
-    Event,
-    Heartbeat,
-    LimitChanged,
-    MergeEnded,
-    Outcome,
-    Span,
-)
+from oncekeeper.raft.ledger.answers import Outcome, Span
+from oncekeeper.raft.ledger.commands import Heartbeat
+from oncekeeper.raft.ledger.events import Deleted, Event, LimitChanged, MergeEnded
 from oncekeeper.raft.ledger.input_checks import (
     reject,
 )

@@ -21,7 +21,8 @@ from __future__ import annotations
 
 import msgspec
 
-from oncekeeper.raft.ledger.commands import Answer, Answered, Effects, Rejected
+from oncekeeper.raft.ledger.answers import Answer, Answered, Rejected
+from oncekeeper.raft.ledger.events import Effects
 
 UINT64_MAX = 2**64 - 1  # the largest proposer id, and the largest sequence, that the ledger accepts
 _FORGOTTEN = ": older answers are forgotten"

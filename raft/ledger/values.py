@@ -59,21 +59,17 @@ from oncekeeper.dedup.runmap import in_spans
 from oncekeeper.dedup.submits import SubmitOrder, SubmitTimes
 from oncekeeper.dedup.suspects import Suspect
 from oncekeeper.dedup.value_rules import ValueRule
+from oncekeeper.raft.ledger.answers import Answered, Done, Outcome, Span
 from oncekeeper.raft.ledger.commands import (
     Admit,
-    Answered,
     Cancel,
     ChangeRule,
-    Deleted,
-    Done,
     Expire,
     ForgetLeads,
     NoteLostMerges,
     NoteStrays,
-    Outcome,
-    Span,
-    TasksMerged,
 )
+from oncekeeper.raft.ledger.events import Deleted, TasksMerged
 from oncekeeper.raft.ledger.fingerprints import bind, check_fingerprints
 from oncekeeper.raft.ledger.input_checks import check_name, check_number, check_text, reject
 from oncekeeper.raft.ledger.queues import cancel

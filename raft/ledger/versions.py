@@ -41,6 +41,7 @@ import msgspec
 from oncekeeper.dedup.first_submits import FIRSTS_SINCE
 from oncekeeper.dedup.overruled import OVERRULED_SINCE
 from oncekeeper.dedup.pasts import PASTS_SINCE
+from oncekeeper.raft.ledger.answers import Done
 from oncekeeper.raft.ledger.commands import (
     Abandon,
     Admit,
@@ -48,7 +49,6 @@ from oncekeeper.raft.ledger.commands import (
     Close,
     Declare,
     Dismiss,
-    Done,
     DoubtRuns,
     Enlist,
     Expire,

@@ -17,8 +17,9 @@ from oncekeeper.chaos.recording.events import History
 from oncekeeper.chaos.scenarios.gather import Said, operations_of
 from oncekeeper.dedup.ids import Ids
 from oncekeeper.raft.ledger import commands as c
+from oncekeeper.raft.ledger.answers import Answered, Outcome, Span
 from oncekeeper.raft.ledger.codec import encode_proposal
-from oncekeeper.raft.ledger.commands import Fact, Outcome, Result, Verdict
+from oncekeeper.raft.ledger.commands import Fact, Result, Verdict
 from oncekeeper.raft.ledger.state import LEASES_FROM
 
 S = 1_000_000_000
@@ -521,8 +522,8 @@ def test_the_end_of_a_node_must_not_put_the_task_of_a_remote_worker_in_doubt() -
 def test_two_claims_of_one_proposal_keep_their_own_answers() -> None:
     """And the answers count for the first entry of a proposal that was asked twice."""
     proposal = c.Proposal(9, 1, (c.Claim(101, Ids(((1, 2),))), c.Claim(101, Ids(((7, 1),)))))
-    granted = c.Answered((c.Span(1, Outcome.GRANTED, 4, 1), c.Span(1, Outcome.HELD, 0, 102)))
-    executed = c.Answered((c.Span(1, Outcome.EXECUTED),))
+    granted = Answered((Span(1, Outcome.GRANTED, 4, 1), Span(1, Outcome.HELD, 0, 102)))
+    executed = Answered((Span(1, Outcome.EXECUTED),))
     said = [
         Said(5, "n1/1", "call", op=1, commands=proposal.commands),
         Said(6, "n1/1", "call", op=2, commands=(c.Cancel(Ids(((9, 1),))),)),

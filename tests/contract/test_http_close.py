@@ -13,16 +13,8 @@ from oncekeeper.log.port import ParkedTask
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.coordinator.waiting.dependents import look_before
 from oncekeeper.node.history.model import Attempt, Ending
-from oncekeeper.raft.ledger.commands import (
-    Advance,
-    AllocateIds,
-    Cancel,
-    Close,
-    Outcome,
-    RaiseVersion,
-    Result,
-    Revive,
-)
+from oncekeeper.raft.ledger.answers import Outcome
+from oncekeeper.raft.ledger.commands import Advance, AllocateIds, Cancel, Close, RaiseVersion, Result, Revive
 from oncekeeper.raft.ledger.versions import NEWEST
 from tests.contract.test_forgotten_tasks import ONE, RETENTION_MS, append, die, forget, forgetful, in_log
 from tests.support.http_node import NOW_MS, Caller, FakeNode

@@ -26,17 +26,8 @@ from oncekeeper.node.peers import PeerClient
 from oncekeeper.node.views.counts import census, queues
 from oncekeeper.node.views.counts import open_tasks as backlog
 from oncekeeper.node.views.search import search_waiting
-from oncekeeper.raft.ledger.commands import (
-    Admit,
-    Claim,
-    Join,
-    Joined,
-    PutLimit,
-    RaiseVersion,
-    Result,
-    Rule,
-    Verdict,
-)
+from oncekeeper.raft.ledger.answers import Joined
+from oncekeeper.raft.ledger.commands import Admit, Claim, Join, PutLimit, RaiseVersion, Result, Rule, Verdict
 from oncekeeper.raft.ledger.limits import Limit
 from oncekeeper.raft.ledger.value_table import VALUES_SINCE
 from oncekeeper.worker.causes import cause_of_text

@@ -10,9 +10,9 @@ from oncekeeper.dedup.firing_ids import firing_id
 from oncekeeper.dedup.ids import id_text, ids_of
 from oncekeeper.message.envelope import time_text
 from oncekeeper.node.views.cluster.metrics import gather
+from oncekeeper.raft.ledger.answers import Done
 from oncekeeper.raft.ledger.commands import (
     Advance,
-    Done,
     Fire,
     Join,
     Launched,

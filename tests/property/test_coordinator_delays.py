@@ -19,7 +19,8 @@ from oncekeeper.node.operations.reschedule import (
     Rescheduled,
     Untold,
 )
-from oncekeeper.raft.ledger.commands import Advance, Answered, Cancel, Claim, Hold, Outcome
+from oncekeeper.raft.ledger.answers import Answered, Outcome
+from oncekeeper.raft.ledger.commands import Advance, Cancel, Claim, Hold
 from oncekeeper.worker.messages import HandlerInfo
 from tests.support.coordinated import RescheduleCaller, World, handler, run_schedule, settle_all
 from tests.support.seeds import nightly

@@ -18,16 +18,8 @@ import pytest
 
 from oncekeeper.dedup.ids import Ids
 from oncekeeper.raft.ledger import limits
-from oncekeeper.raft.ledger.commands import (
-    Advance,
-    Claim,
-    Done,
-    Outcome,
-    PutLimit,
-    Result,
-    Settle,
-    Settlement,
-)
+from oncekeeper.raft.ledger.answers import Done, Outcome
+from oncekeeper.raft.ledger.commands import Advance, Claim, PutLimit, Result, Settle, Settlement
 from oncekeeper.raft.ledger.limits import Grants, Limit, LimitTable, usual_start_within_ms
 from oncekeeper.raft.ledger.versions import NEWEST
 from tests.support.ledger_driver import Driver, run_of

@@ -12,12 +12,12 @@ from oncekeeper.dedup.ids import Ids
 from oncekeeper.dedup.submits import SubmitTimes
 from oncekeeper.dedup.value_rules import ValueRule
 from oncekeeper.raft.ledger import commands as words
+from oncekeeper.raft.ledger.answers import Answered
 from oncekeeper.raft.ledger.codec import CodecError, decode_proposal, encode_proposal
 from oncekeeper.raft.ledger.commands import (
     Admit,
     Advance,
     AllocateIds,
-    Answered,
     Cancel,
     ChangeRule,
     Claim,

@@ -20,21 +20,18 @@ from oncekeeper.node.coordinator.base.settings import ValueSettings
 from oncekeeper.node.coordinator.waiting.store_answers import answer_of_store
 from oncekeeper.node.coordinator.waiting.value_line import ValueLine
 from oncekeeper.node.coordinator.waiting.value_overflows import STEP_MS, ValueOverflows
+from oncekeeper.raft.ledger.answers import Answered, Outcome, Rejected, Span
 from oncekeeper.raft.ledger.commands import (
     Admit,
     AllocateIds,
-    Answered,
     Claim,
     Close,
     Join,
     Leave,
-    Outcome,
     PutQueue,
-    Rejected,
     Revive,
     Rule,
     Settle,
-    Span,
     Verdict,
 )
 from oncekeeper.raft.ledger.versions import NEWEST

@@ -17,7 +17,8 @@ from oncekeeper.node.coordinator.scheduling.lanes import Lanes
 from oncekeeper.node.coordinator.waiting import value_lines
 from oncekeeper.node.coordinator.waiting.value_holders import ValueHolders
 from oncekeeper.node.coordinator.waiting.value_loads import ValueLoads
-from oncekeeper.raft.ledger.commands import Admit, Cancel, Claim, Outcome, Result, Settle, Settlement
+from oncekeeper.raft.ledger.answers import Outcome
+from oncekeeper.raft.ledger.commands import Admit, Cancel, Claim, Result, Settle, Settlement
 from tests.support.searches import tries
 from tests.support.seeds import divided, nightly, seed_that_finds
 from tests.support.value_storm import STEPS, Storm

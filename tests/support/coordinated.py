@@ -27,25 +27,25 @@ from oncekeeper.node.coordinator.base.settings import CoordinatorSettings, Value
 from oncekeeper.node.coordinator.waiting.dependents import ended_by
 from oncekeeper.node.history.model import Attempt
 from oncekeeper.node.operations.reschedule import Rescheduler, Result
+from oncekeeper.raft.ledger.answers import Allocated, Answer, Joined
 from oncekeeper.raft.ledger.commands import (
     Advance,
-    Allocated,
     AllocateIds,
-    Answer,
     Command,
-    Deleted,
-    Effects,
     Fact,
     Heartbeat,
     Join,
-    Joined,
-    LimitChanged,
     Proposal,
     RaiseVersion,
-    SessionClosed,
-    SessionOpened,
     Testify,
     Testimony,
+)
+from oncekeeper.raft.ledger.events import (
+    Deleted,
+    Effects,
+    LimitChanged,
+    SessionClosed,
+    SessionOpened,
     ValuesFreed,
 )
 from oncekeeper.raft.ledger.ledger import Ledger

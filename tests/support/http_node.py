@@ -46,19 +46,9 @@ from oncekeeper.node.telemetry.node_counts import NodeCounts
 from oncekeeper.node.telemetry.stall import Stall
 from oncekeeper.node.telemetry.task_output import TaskOutputs
 from oncekeeper.node.views.task.served_queues import possible_readers
+from oncekeeper.raft.ledger.answers import Answer, Answered, Joined
 from oncekeeper.raft.ledger.codec import encode_proposal
-from oncekeeper.raft.ledger.commands import (
-    Answer,
-    Answered,
-    Claim,
-    Command,
-    Join,
-    Joined,
-    Proposal,
-    Result,
-    Settle,
-    Settlement,
-)
+from oncekeeper.raft.ledger.commands import Claim, Command, Join, Proposal, Result, Settle, Settlement
 from oncekeeper.raft.ledger.ledger import Ledger
 from oncekeeper.raft.members import Member, Members, MembersChange
 from oncekeeper.sql.outbox_look import OutboxLook

@@ -3,27 +3,21 @@
 from __future__ import annotations
 
 from oncekeeper.dedup.ids import Ids
+from oncekeeper.raft.ledger.answers import Answer, Answered, Done, Joined, Outcome, Span
 from oncekeeper.raft.ledger.codec import seal_pieces
 from oncekeeper.raft.ledger.commands import (
     Advance,
     AllocateIds,
-    Answer,
-    Answered,
     Claim,
     Command,
-    Done,
-    Effects,
-    Event,
     Join,
-    Joined,
-    Outcome,
     Proposal,
     RaiseVersion,
     Result,
     Settle,
     Settlement,
-    Span,
 )
+from oncekeeper.raft.ledger.events import Effects, Event
 from oncekeeper.raft.ledger.ledger import Ledger, LedgerSettings
 from oncekeeper.raft.ledger.versions import NEWEST
 

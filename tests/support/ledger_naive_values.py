@@ -9,7 +9,8 @@ from unittest.mock import ANY
 from oncekeeper.dedup.ids import TaskId, id_text
 from oncekeeper.dedup.value_rules import ValueRule
 from oncekeeper.raft.ledger import value_table
-from oncekeeper.raft.ledger.commands import Admit, Advance, Cancel, Claim, Command, Outcome, Settlement
+from oncekeeper.raft.ledger.answers import Outcome
+from oncekeeper.raft.ledger.commands import Admit, Advance, Cancel, Claim, Command, Settlement
 from tests.support.ledger_naive import NaiveLedger, One, Said
 
 

@@ -12,16 +12,9 @@ from oncekeeper.errors import LogUnusable
 from oncekeeper.log.memory import MemoryLog
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.leader.schedule_firer import ScheduleFirer, firing_id
+from oncekeeper.raft.ledger.answers import Answer, Rejected
 from oncekeeper.raft.ledger.codec import encode_proposal
-from oncekeeper.raft.ledger.commands import (
-    Answer,
-    Command,
-    Proposal,
-    PutSchedule,
-    RaiseVersion,
-    Rejected,
-    Timetable,
-)
+from oncekeeper.raft.ledger.commands import Command, Proposal, PutSchedule, RaiseVersion, Timetable
 from oncekeeper.raft.ledger.ledger import Ledger
 
 START_MS = 1_800_000_000_000

@@ -8,7 +8,7 @@
 
 The words are those of the code. ``n1: ...`` is an effect of that node's coordinator
 (node/coordinator/base/messages.py), and ``ledger: ...`` is a command with its answer, or an event
-(raft/ledger/commands.py). Session n1.2 is that of the second start of n1. Fences are numbered in the order in which
+(raft/ledger/events.py). Session n1.2 is that of the second start of n1. Fences are numbered in the order in which
 the story shows them. Times are relative to now. Zeros and empty texts are left out, and so is what would be the
 same in every story: heartbeats, reads that find nothing, notes for the work history.
 """
@@ -34,6 +34,8 @@ from oncekeeper.node.leader.schedule_firer import ScheduleFirer
 from oncekeeper.node.leader.task_requeuer import append_again, sort_parked
 from oncekeeper.node.operations.cancel_and_retry import _park
 from oncekeeper.raft.ledger import commands as c
+from oncekeeper.raft.ledger.answers import Answer, Answered, Joined, Outcome, Span
+from oncekeeper.raft.ledger.events import Effects, Resolved, SessionClosed, Suspected
 from oncekeeper.raft.ledger.ledger import Ledger, LedgerSettings
 from oncekeeper.raft.ledger.limits import Limit
 from oncekeeper.raft.ledger.versions import NEWEST
@@ -68,10 +70,10 @@ LEFT_OUT_OF_WORK = LEFT_OUT | {
     "of_results",
 }
 DETAILS = {
-    c.Outcome.GRANTED: "attempt",
-    c.Outcome.EARLY: "wait_ms",
-    c.Outcome.HELD: "session",
-    c.Outcome.LIMITED: "wait_ms",
+    Outcome.GRANTED: "attempt",
+    Outcome.EARLY: "wait_ms",
+    Outcome.HELD: "session",
+    Outcome.LIMITED: "wait_ms",
 }
 
 
@@ -280,14 +282,14 @@ class Story(World):
     def new_node(self, name: str, incarnation: int) -> FakeNode:
         return TracedNode(self, name, incarnation)
 
-    def applied(self, effects: c.Effects) -> None:
+    def applied(self, effects: Effects) -> None:
         for command, answer in zip(effects.proposal.commands, effects.answers, strict=True):
-            if isinstance(answer, c.Joined):
+            if isinstance(answer, Joined):
                 self._sessions[answer.session] = f"{command.node}.{command.incarnation}"
             self.tell("ledger", command, answer)
         for event in effects.events:
-            by_testimony = isinstance(event, c.Resolved) and event.by == "testimony"
-            if by_testimony or isinstance(event, c.SessionClosed | c.Suspected):  # the answers say all else
+            by_testimony = isinstance(event, Resolved) and event.by == "testimony"
+            if by_testimony or isinstance(event, SessionClosed | Suspected):  # the answers say all else
                 self.tell("ledger", event)
 
     def tell(self, actor: str, said: object, answer: object = None) -> None:
@@ -296,13 +298,13 @@ class Story(World):
             self.lines.append(told if answer is None else f"{told} -> {self._answer(answer)}")
 
     def _answer(self, answer: object) -> str:
-        if isinstance(answer, c.Answered):
+        if isinstance(answer, Answered):
             return ", ".join(map(self._span, answer.spans))
         if isinstance(answer, tuple):
             return self._field("", answer)
         return f"{type(answer).__name__} {self._fields(answer)}".rstrip()
 
-    def _span(self, span: c.Span) -> str:
+    def _span(self, span: Span) -> str:
         detail = self._field(DETAILS[span.outcome], span.detail) if span.outcome in DETAILS else ""
         return " ".join(filter(None, (span.outcome.name, self._field("fence", span.fence), detail)))
 
@@ -382,7 +384,7 @@ class Story(World):
     async def _barrier(self) -> bool:
         return True
 
-    async def _propose(self, commands: tuple[c.Command, ...]) -> tuple[c.Answer, ...]:
+    async def _propose(self, commands: tuple[c.Command, ...]) -> tuple[Answer, ...]:
         return self.propose(commands)
 
     async def _append(self, batches: Sequence[TaskBatch]) -> None:

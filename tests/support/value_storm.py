@@ -31,6 +31,8 @@ from oncekeeper.node.coordinator.waiting.resumed import is_scan
 from oncekeeper.node.coordinator.waiting.store_answers import answer_of_store
 from oncekeeper.node.coordinator.waiting.value_line import slices_of
 from oncekeeper.raft.ledger import commands as c
+from oncekeeper.raft.ledger.answers import Outcome, Rejected
+from oncekeeper.raft.ledger.events import Deleted, ValuesFreed
 from oncekeeper.raft.ledger.ledger import Ledger
 from oncekeeper.raft.ledger.versions import NEWEST
 from oncekeeper.worker.messages import Ended, Mode
@@ -134,12 +136,12 @@ class StormNode(FakeNode):
         for claim in (each for each in commands if type(each) in refused):
             spans = getattr(answers[id(claim)], "spans", ())
             for ids, _, span in cut(claim.ids, [(each.count, each) for each in spans]):
-                if span.outcome is c.Outcome.GRANTED:
+                if span.outcome is Outcome.GRANTED:
                     world.propose(
                         (c.Settle(claim.session, (c.Settlement(span.fence, ids, c.Result.RELEASED),)),)
                     )
         told = (
-            c.Rejected("not now") if type(each) in refused else answers[id(each)] for each in asked.commands
+            Rejected("not now") if type(each) in refused else answers[id(each)] for each in asked.commands
         )
         self.tickets[len(world.entries)] = m.Answers(asked.ticket, tuple(told))
 
@@ -150,9 +152,9 @@ class StormNode(FakeNode):
             self.applied += 1
             effects = self.replica.apply_proposal(self.applied, proposal)
             for event in effects.events:
-                if isinstance(event, c.Deleted):
+                if isinstance(event, Deleted):
                     news.append(m.TasksCancelled(event.ids))
-                elif isinstance(event, c.ValuesFreed) and self.coordinator.waits_for(event.keys):
+                elif isinstance(event, ValuesFreed) and self.coordinator.waits_for(event.keys):
                     news.append(m.PermitsFreed(event.keys))
             if self.coordinator.has_dependents and (ended := dependents.ended_by(effects)):
                 news.append(m.TasksEnded(ended))
@@ -456,7 +458,7 @@ class Storm(World):
             for line in lines.all():
                 for piece in slices_of(lines.take(line, [*line.present()][:1])):
                     piece.enter(SliceState.SORTING)
-                    intake.wait(piece, draw.choice((10, 2_000)), c.Outcome.HELD)
+                    intake.wait(piece, draw.choice((10, 2_000)), Outcome.HELD)
                     lines.wake(line)
         elif mishap == "copy":  # a program has lost the answer to its submit
             self.append(self.tasks[task_id])

@@ -22,7 +22,8 @@ from oncekeeper.chaos.simulation.machines.process import Process
 from oncekeeper.chaos.simulation.world import LATE_SNAPSHOT, LINE_IS_CUT, LONG_PAUSE
 from oncekeeper.node.api import OutcomeUnknown, Unavailable
 from oncekeeper.node.local_api import LocalNodeApi
-from oncekeeper.raft.ledger.commands import AllocateIds, Rejected
+from oncekeeper.raft.ledger.answers import Rejected
+from oncekeeper.raft.ledger.commands import AllocateIds
 from oncekeeper.worker.messages import Work
 
 CROWD = 400

@@ -36,7 +36,9 @@ from oncekeeper.node.ports import Parts
 from oncekeeper.node.recovery.copied import OldCopy, forget_copied
 from oncekeeper.raft.consensus.base import Limits
 from oncekeeper.raft.ledger import commands as c
+from oncekeeper.raft.ledger.answers import Answer
 from oncekeeper.raft.ledger.codec import decode_proposal
+from oncekeeper.raft.ledger.events import Effects
 from oncekeeper.raft.ledger.ledger import Ledger
 from oncekeeper.raft.members import Members
 from oncekeeper.raft.messages import PAYLOAD, Message, PreVote, TakeOver
@@ -219,7 +221,7 @@ class SimulatedRecorder(NoRecorder):
         self._calls[op] = Call(self._name, op, self._process.world.judge.t_ns, commands)
         return op
 
-    def answered(self, op: int, effects: c.Effects) -> None:
+    def answered(self, op: int, effects: Effects) -> None:
         self._process.world.judge.heard(self._calls.pop(op), effects)
 
 
@@ -346,7 +348,7 @@ def watch_schedules(process: Process, driver: ScheduleFirer) -> None:
 
         await fire_for_recovery(until_ms, storing)
 
-    async def proposing(commands: tuple[c.Command, ...]) -> tuple[c.Answer, ...]:
+    async def proposing(commands: tuple[c.Command, ...]) -> tuple[Answer, ...]:
         world.judge.timetables.proposing(process.name, commands, looked_ms)
         world.happened(f"schedule: {type(commands[0]).__name__}", process)
         return await propose(commands)

@@ -8,6 +8,7 @@ from random import Random
 from oncekeeper.chaos.simulation.users.clients import Clients, SimulatedUser, Unreached
 from oncekeeper.node.local_api import LocalNodeApi
 from oncekeeper.raft.ledger import commands as c
+from oncekeeper.raft.ledger.answers import Done
 
 
 class KeyGiver(SimulatedUser):
@@ -46,7 +47,7 @@ class KeyGiver(SimulatedUser):
         except Unreached:
             return
         judge = self.clients.world.judge
-        if answers != (c.Done(),):
+        if answers != (Done(),):
             judge.violated(3, f"{put} is answered {answers}")
         judge.reached.add("access given" if digest else "access taken")
         self._keys[name] = digest

@@ -38,7 +38,7 @@ from oncekeeper.dedup.ids import NO_IDS, Ids, TaskId, ids_of, united
 from oncekeeper.dedup.runmap import RunMap
 from oncekeeper.log.children import Children
 from oncekeeper.message.flows import parents_in
-from oncekeeper.raft.ledger.commands import Outcome
+from oncekeeper.raft.ledger.answers import Outcome
 from oncekeeper.raft.ledger.reads import LedgerReads
 
 STEP_IDS = 1_024

@@ -2,9 +2,11 @@
 (pure).
 
 The caller gives it settings and reads of the ledger, then events. The coordinator answers each event with effects,
-which the caller performs. For people it shows a view of each partition. The *ledger* (the cluster's replicated
-record of tasks) grants a *claim*, the right to run a task, to a node's *session* (its registration there) or to a
-remote worker. To *settle* a claim is to tell the ledger how the attempt has ended.
+which the caller performs.
+
+The *ledger* (the cluster's replicated record of tasks) grants a *claim*, the right to run a task, to a node's
+*session* (its registration there) or to a remote worker. To *settle* a claim is to tell the ledger how the attempt
+has ended.
 
 The messages about the store, remote workers and the search for misplaced ordered tasks are defined in
 store_requests.py, fleet_messages.py and stray_search.py. ``Event`` and ``Effect`` below list all messages.
@@ -56,7 +58,8 @@ from oncekeeper.node.coordinator.base.stray_search import StraySearch as StraySe
 from oncekeeper.node.coordinator.base.stray_search import StraysSearched as StraysSearched
 from oncekeeper.node.history.model import Attempt
 from oncekeeper.raft.ledger import reads
-from oncekeeper.raft.ledger.commands import Answer, Command, Rejected
+from oncekeeper.raft.ledger.answers import Answer, Rejected
+from oncekeeper.raft.ledger.commands import Command
 from oncekeeper.worker.messages import HandlerInfo, Report, Work
 
 # --- what the coordinator is given ----------------------------------------------------------------------------
@@ -398,29 +401,3 @@ Effect = (
     | Defer | MoveDelayed | LoadDue | FetchDue | EnqueueDue | LookUp | AskOthers | Forward | TellLoad
     | LoadLines | StartWorker | StraySearch | TellOffers | Borrow | FindArguments
 )  # fmt: skip
-
-
-# --- what people see ------------------------------------------------------------------------------------------
-
-
-class PartitionView(msgspec.Struct, frozen=True):
-    """The state of a partition, as its owner knows it (``PartitionStatus`` in node/api.py has the same fields)."""
-
-    partition: int
-    position: int
-    """All tasks below this offset have ended, or are on disk elsewhere: in the store, parked for a person, or moved
-    to another partition."""
-    frontier: int
-    """The offset up to which the partition was read."""
-    waiting: int = 0
-    """With the next three: how many of the tasks that were read or fetched are in each state. ``waiting`` includes
-    those that stay on disk for lack of room. ``suspect``: in doubt. ``running``: all the rest, also if they are
-    being claimed or settled."""
-    delayed: int = 0
-    running: int = 0
-    suspect: int = 0
-    in_hand: int = 0
-    """How many tasks the node has taken from the store into memory. Their rows are still there, so a count of the
-    store includes them, too."""
-    in_hand_untimed: int = 0
-    """Those of them that did not wait for a time, but for a paused queue, a permit or other tasks."""

@@ -25,13 +25,13 @@ from dataclasses import dataclass, field
 from oncekeeper.log.port import Costs, Fetched, Gap
 from oncekeeper.node.coordinator.base import messages as m
 from oncekeeper.node.coordinator.base.left_tasks import LeftStream, LeftTasks
-from oncekeeper.node.coordinator.base.messages import PartitionView
 from oncekeeper.node.coordinator.base.offsets import Offsets
+from oncekeeper.node.coordinator.base.partition_view import PartitionView
 from oncekeeper.node.coordinator.base.settings import CoordinatorSettings
 from oncekeeper.node.coordinator.base.slices import SliceState, StreamName, TaskSlice, is_keyed, stream_name
 from oncekeeper.node.coordinator.base.store_requests import PageLoad
 from oncekeeper.node.coordinator.base.timed_waits import TimedWaits
-from oncekeeper.raft.ledger.commands import Outcome
+from oncekeeper.raft.ledger.answers import Outcome
 
 _WAITING = {Outcome.HELD: SliceState.HELD, None: SliceState.ELSEWHERE}
 """The state of a piece that waits, by the ``why`` of ``Partitions.wait``. For other reasons it is TIMED."""

@@ -28,7 +28,7 @@ from oncekeeper.dedup.ids import Ids, TaskId, ids_of
 from oncekeeper.log.delay_port import WaitRow
 from oncekeeper.log.fingerprints import fingerprints_of
 from oncekeeper.message.envelope import ENQUEUED, TaskBatch
-from oncekeeper.raft.ledger.commands import Span
+from oncekeeper.raft.ledger.answers import Span
 
 T = TypeVar("T")
 GUEST: Final = -1

@@ -34,7 +34,8 @@ from oncekeeper.node.coordinator.waiting.delay_rules import expires_from_ms
 from oncekeeper.node.coordinator.waiting.value_cache import ValueCache
 from oncekeeper.node.coordinator.waiting.value_line import OPEN, InLine, ValueLine, slices_of
 from oncekeeper.node.coordinator.waiting.value_lines import LineGroup, ValueLines
-from oncekeeper.raft.ledger.commands import Admit, Answered, Outcome, Result, Span
+from oncekeeper.raft.ledger.answers import Answered, Outcome, Span
+from oncekeeper.raft.ledger.commands import Admit, Result
 from oncekeeper.raft.ledger.value_table import PERMITS_MAX, SUBMITS_SINCE, VALUES_SINCE
 
 TASKS_MAX = 4_096  # in one proposal

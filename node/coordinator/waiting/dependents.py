@@ -59,7 +59,9 @@ from oncekeeper.node.coordinator.base.messages import FlowsWalked, LedgerReads
 from oncekeeper.node.coordinator.base.partitions import Partitions
 from oncekeeper.node.coordinator.base.slices import Mailbox, SliceState, TaskSlice, is_keyed
 from oncekeeper.node.coordinator.waiting.flows import Flows, flow_of
-from oncekeeper.raft.ledger.commands import Effects, MergeEnded, Outcome, Resolved, Result, Settle
+from oncekeeper.raft.ledger.answers import Outcome
+from oncekeeper.raft.ledger.commands import Result, Settle
+from oncekeeper.raft.ledger.events import Effects, MergeEnded, Resolved
 
 HERE_MS = 2_000
 """How long a dependent waits in memory. Most chains are done by then, and the store would cost them two writes."""

@@ -34,7 +34,7 @@ from oncekeeper.message.envelope import Header
 from oncekeeper.node.coordinator.base import messages as m
 from oncekeeper.node.coordinator.base.pasts import divided
 from oncekeeper.node.coordinator.base.slices import JoinedSlice, SliceState, TaskSlice, is_keyed
-from oncekeeper.raft.ledger.commands import Outcome
+from oncekeeper.raft.ledger.answers import Outcome
 
 
 class Fate(Enum):

@@ -29,7 +29,8 @@ from oncekeeper.node.coordinator.waiting.delays import Delays
 from oncekeeper.node.coordinator.waiting.store_writer import MOVE_STEP_MS
 from oncekeeper.node.coordinator.waiting.value_line import slices_of
 from oncekeeper.node.coordinator.waiting.value_lines import OwnedLines, ValueLines
-from oncekeeper.raft.ledger.commands import ChangeRule, Outcome
+from oncekeeper.raft.ledger.answers import Outcome
+from oncekeeper.raft.ledger.commands import ChangeRule
 from oncekeeper.raft.ledger.value_table import IN_TURNS_SINCE, Permit
 
 STEP_PERMITS = 256  # in one step, during which the event loop does nothing else

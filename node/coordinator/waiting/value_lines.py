@@ -60,7 +60,7 @@ from oncekeeper.node.coordinator.waiting.value_line import (
     may_be_stale,
     slices_of,
 )
-from oncekeeper.raft.ledger.commands import Outcome
+from oncekeeper.raft.ledger.answers import Outcome
 from oncekeeper.raft.ledger.value_table import VALUES_SINCE, Permit
 
 LineGroup = tuple[int, str, str, bool]

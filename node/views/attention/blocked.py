@@ -33,7 +33,7 @@ from oncekeeper.node.coordinator.waiting.flows import Flows, flow_of
 from oncekeeper.node.telemetry.stall import Stall
 from oncekeeper.node.views.task.dependencies import Dependencies
 from oncekeeper.node.views.task.state import first_that_is, state_in_log
-from oncekeeper.raft.ledger.commands import Outcome
+from oncekeeper.raft.ledger.answers import Outcome
 
 ROWS = 4_096
 AWAITED = 500

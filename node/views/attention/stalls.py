@@ -39,7 +39,7 @@ from oncekeeper.log.delay_port import WaitRow, fetch_heads
 from oncekeeper.log.port import Fetched, TaskLog
 from oncekeeper.message.value_keys import value_keys
 from oncekeeper.node.api import LedgerAndLog
-from oncekeeper.node.coordinator.base.messages import PartitionView
+from oncekeeper.node.coordinator.base.partition_view import PartitionView
 from oncekeeper.node.coordinator.base.settings import CoordinatorSettings
 from oncekeeper.node.coordinator.base.slices import SliceState, TaskSlice
 from oncekeeper.node.coordinator.coordinator import Coordinator

@@ -14,7 +14,7 @@ from oncekeeper.log.pages import EVER_MS
 from oncekeeper.log.port import Fetched, TaskLog
 from oncekeeper.node.api import NodeApi, PartitionStatus, cache_of
 from oncekeeper.node.views.task.state import by_outcome
-from oncekeeper.raft.ledger.commands import Outcome
+from oncekeeper.raft.ledger.answers import Outcome
 from oncekeeper.raft.ledger.ledger import Ledger
 
 KEPT_MS = 5000

@@ -31,7 +31,7 @@ from oncekeeper.node.views.task.state import (
     status_of,
 )
 from oncekeeper.node.views.task.task_facts import Awaited, DeadEnd
-from oncekeeper.raft.ledger.commands import Outcome
+from oncekeeper.raft.ledger.answers import Outcome
 from oncekeeper.raft.ledger.value_table import EXPIRED
 from oncekeeper.text.words import in_state
 

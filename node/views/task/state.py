@@ -22,7 +22,7 @@ from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.coordinator.base.slices import is_delayed
 from oncekeeper.node.history.model import Attempt, Ending
 from oncekeeper.node.views.task.merged_tasks import acting_for
-from oncekeeper.raft.ledger.commands import Outcome
+from oncekeeper.raft.ledger.answers import Outcome
 from oncekeeper.raft.ledger.ledger import Ledger
 from oncekeeper.raft.ledger.value_table import Permit
 

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable
 
 from oncekeeper.dedup.ids import TaskId, ids_of
-from oncekeeper.raft.ledger.commands import Outcome
+from oncekeeper.raft.ledger.answers import Outcome
 from oncekeeper.raft.ledger.ledger import Ledger
 
 # When the ledger has changed, all waiting callers are checked together after this time. Checking them after every

@@ -10,7 +10,8 @@ from oncekeeper.chaos.invariants import order_search
 from oncekeeper.chaos.invariants.check import violations
 from oncekeeper.chaos.recording import events as h
 from oncekeeper.chaos.recording import file
-from oncekeeper.raft.ledger.commands import Outcome, Result
+from oncekeeper.raft.ledger.answers import Outcome
+from oncekeeper.raft.ledger.commands import Result
 
 FIRST = Path(__file__).parents[2] / "data" / "history-of-107214b7.jsonl"  # that release has written it
 

@@ -4,7 +4,8 @@ import pytest
 
 from oncekeeper.raft.ledger import commands as c
 from oncekeeper.raft.ledger import late_reports
-from oncekeeper.raft.ledger.commands import Fact, Lost, Outcome, Result, Verdict
+from oncekeeper.raft.ledger.answers import Outcome, Rejected
+from oncekeeper.raft.ledger.commands import Fact, Lost, Result, Verdict
 from oncekeeper.raft.ledger.ledger import Ledger, LedgerSettings
 from tests.support.ledger_driver import Driver, run_of
 
@@ -103,7 +104,7 @@ def test_the_rules_of_version_7_ignore_the_report():
     frozen = Frozen(version=7)
     frozen.by_settlement()
     assert frozen.told == ("waiting", [])
-    assert isinstance(frozen.do(c.Testify("n1", 2, (c.Testimony(1, TASK, Fact.RAN_ON),))), c.Rejected)
+    assert isinstance(frozen.do(c.Testify("n1", 2, (c.Testimony(1, TASK, Fact.RAN_ON),))), Rejected)
 
 
 def test_a_snapshot_has_overruled_claims_and_late_effects():

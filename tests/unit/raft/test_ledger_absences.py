@@ -4,7 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from oncekeeper.raft.ledger import commands as c
-from oncekeeper.raft.ledger.commands import Outcome
+from oncekeeper.raft.ledger.answers import Gone, Outcome, Renewed
 from oncekeeper.raft.ledger.limits import ANY_REVISION, Limit
 from oncekeeper.raft.ledger.versions import NEWEST
 from tests.support.ledger_driver import Driver, run_of
@@ -62,8 +62,8 @@ def test_nothing_runs_beside_the_tasks_of_an_absent_node_and_it_gets_no_others()
 def test_a_node_that_is_back_goes_on_with_its_session_and_its_late_results_count():
     driver, session = silent()
     fence = driver.ledger.describe(1).fence
-    assert isinstance(driver.do(c.Heartbeat(session)), c.Renewed)
-    assert driver.do(c.Abandon(session)) == c.Gone(session)
+    assert isinstance(driver.do(c.Heartbeat(session)), Renewed)
+    assert driver.do(c.Abandon(session)) == Gone(session)
     assert driver.settle(session, fence, run_of(1, 2), c.Result.DONE) == [(2, Outcome.SETTLED)]
     assert (list(driver.ledger.sessions), states(driver)) == ([session], "executed executed claimed")
 
@@ -72,7 +72,7 @@ def test_a_node_that_is_back_goes_on_with_its_session_and_its_late_results_count
 def test_evidence_of_death_ends_all_graces(evidence):
     driver, session = silent()
     driver.do(evidence(session))
-    assert (states(driver), driver.do(c.Heartbeat(session))) == ("suspect suspect suspect", c.Gone(session))
+    assert (states(driver), driver.do(c.Heartbeat(session))) == ("suspect suspect suspect", Gone(session))
 
 
 @pytest.mark.parametrize(
@@ -81,7 +81,7 @@ def test_evidence_of_death_ends_all_graces(evidence):
 def test_only_a_worker_that_knows_of_graces_resumes_its_lease(resumes, after):
     driver, lease = silent(remote=True)
     driver.do(c.Keep((lease,)))
-    assert driver.do(replace(WORKER, name="b/2", continues=lease, resumes=resumes)) == c.Gone(lease)
+    assert driver.do(replace(WORKER, name="b/2", continues=lease, resumes=resumes)) == Gone(lease)
     assert list(driver.ledger.absent) == [lease]
     driver.do(replace(WORKER, continues=lease, resumes=resumes))
     assert (states(driver), lease in driver.ledger.leases) == (after, resumes)

@@ -13,7 +13,8 @@ from oncekeeper.chaos.simulation.mutants.plant import edit, replaced
 from oncekeeper.dedup import byte_reader
 from oncekeeper.dedup.ids import ids_of, keyed_id
 from oncekeeper.raft.ledger import retention
-from oncekeeper.raft.ledger.commands import Advance, Cancel, Claim, RaiseVersion, Rejected, Result
+from oncekeeper.raft.ledger.answers import Rejected
+from oncekeeper.raft.ledger.commands import Advance, Cancel, Claim, RaiseVersion, Result
 from oncekeeper.raft.ledger.ledger import Ledger, LedgerSettings
 from oncekeeper.raft.ledger.snapshot import FrozenState
 from oncekeeper.raft.ledger.versions import NEWEST

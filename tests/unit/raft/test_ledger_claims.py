@@ -3,20 +3,17 @@ from __future__ import annotations
 import pytest
 
 from oncekeeper.dedup.ids import RANGE_ID_MAX, Ids
+from oncekeeper.raft.ledger.answers import Answered, Outcome, Rejected, Span
 from oncekeeper.raft.ledger.commands import (
     Advance,
     AllocateIds,
-    Answered,
     Cancel,
     Claim,
     Join,
-    Outcome,
-    Rejected,
     Result,
     Revive,
     Settle,
     Settlement,
-    Span,
 )
 from oncekeeper.raft.ledger.ledger import LedgerCorrupt, LedgerSettings
 from tests.support.ledger_driver import KEY, Driver, rows, run_of

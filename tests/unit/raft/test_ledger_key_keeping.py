@@ -6,7 +6,8 @@ import pytest
 
 from oncekeeper.dedup.ids import ids_of
 from oncekeeper.node.cluster.settings import KEYS_KEEP_MS, SETTINGS
-from oncekeeper.raft.ledger.commands import Advance, KeepKeys, Rejected, Renew, Result
+from oncekeeper.raft.ledger.answers import Rejected
+from oncekeeper.raft.ledger.commands import Advance, KeepKeys, Renew, Result
 from oncekeeper.raft.ledger.key_keeping import DAY_MS, KEEP_MS_MAX, KEEP_MS_MIN
 from oncekeeper.raft.ledger.ledger import LedgerSettings
 from oncekeeper.raft.ledger.state import LedgerState

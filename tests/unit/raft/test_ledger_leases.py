@@ -5,19 +5,8 @@ from unittest import mock
 import pytest
 
 from oncekeeper.raft.ledger import leases
-from oncekeeper.raft.ledger.commands import (
-    Claim,
-    Enlist,
-    Fact,
-    Gone,
-    Keep,
-    Leave,
-    Outcome,
-    Rejected,
-    Result,
-    Testify,
-    Testimony,
-)
+from oncekeeper.raft.ledger.answers import Gone, Outcome, Rejected
+from oncekeeper.raft.ledger.commands import Claim, Enlist, Fact, Keep, Leave, Result, Testify, Testimony
 from oncekeeper.raft.ledger.versions import NEWEST
 from tests.support.ledger_driver import Driver, run_of
 

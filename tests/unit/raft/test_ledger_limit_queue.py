@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import itertools
 
-from oncekeeper.raft.ledger.commands import Claim, Outcome, PutLimit, Result
+from oncekeeper.raft.ledger.answers import Outcome
+from oncekeeper.raft.ledger.commands import Claim, PutLimit, Result
 from oncekeeper.raft.ledger.ledger import Ledger
 from oncekeeper.raft.ledger.limit_queue import TICKET_MS
 from oncekeeper.raft.ledger.limits import Limit

@@ -7,20 +7,17 @@ from msgspec.structs import replace
 
 from oncekeeper.dedup.firing_ids import firing_id
 from oncekeeper.dedup.ids import Ids
+from oncekeeper.raft.ledger.answers import Done, Outcome, Rejected, Stale
 from oncekeeper.raft.ledger.commands import (
     Advance,
     Cancel,
     DeleteSchedule,
-    Done,
     Fire,
     Launched,
-    Outcome,
     PauseSchedule,
     PutSchedule,
-    Rejected,
     Result,
     Revive,
-    Stale,
     Timetable,
 )
 from oncekeeper.raft.ledger.ledger import Ledger, LedgerSettings

@@ -2,15 +2,9 @@ from __future__ import annotations
 
 import pytest
 
-from oncekeeper.raft.ledger.commands import (
-    Command,
-    Done,
-    PutAccess,
-    PutClass,
-    PutQueue,
-    QueueChanged,
-    Rejected,
-)
+from oncekeeper.raft.ledger.answers import Done, Rejected
+from oncekeeper.raft.ledger.commands import Command, PutAccess, PutClass, PutQueue
+from oncekeeper.raft.ledger.events import QueueChanged
 from oncekeeper.raft.ledger.ledger import Ledger, LedgerSettings
 from oncekeeper.raft.ledger.records import Access, HandlerClass, QueueSetting
 from tests.support.ledger_driver import Driver

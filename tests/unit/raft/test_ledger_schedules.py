@@ -2,15 +2,14 @@ from __future__ import annotations
 
 import pytest
 
+from oncekeeper.raft.ledger.answers import Done, Rejected
 from oncekeeper.raft.ledger.commands import (
     Command,
     DeleteSchedule,
-    Done,
     Fire,
     Launched,
     PauseSchedule,
     PutSchedule,
-    Rejected,
     Timetable,
 )
 from oncekeeper.raft.ledger.ledger import LedgerSettings

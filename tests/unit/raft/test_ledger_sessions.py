@@ -1,20 +1,9 @@
 from __future__ import annotations
 
 from oncekeeper.dedup.ids import Ids
-from oncekeeper.raft.ledger.commands import (
-    Advance,
-    Advanced,
-    Answered,
-    Claim,
-    Join,
-    Joined,
-    Leave,
-    Outcome,
-    Rejected,
-    Result,
-    Span,
-    Suspected,
-)
+from oncekeeper.raft.ledger.answers import Advanced, Answered, Joined, Outcome, Rejected, Span
+from oncekeeper.raft.ledger.commands import Advance, Claim, Join, Leave, Result
+from oncekeeper.raft.ledger.events import Suspected
 from oncekeeper.raft.ledger.ledger import LedgerSettings
 from tests.support.ledger_driver import Driver, run_of
 

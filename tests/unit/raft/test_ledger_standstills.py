@@ -7,7 +7,7 @@ import pytest
 from oncekeeper.node.leader.time_keeper import TimeKeeper
 from oncekeeper.raft.ledger import commands as c
 from oncekeeper.raft.ledger.absences import deadline_ms
-from oncekeeper.raft.ledger.commands import Outcome
+from oncekeeper.raft.ledger.answers import Outcome
 from oncekeeper.raft.ledger.limits import Limit
 from oncekeeper.raft.ledger.versions import NEWEST
 from tests.support.ledger_driver import Driver, run_of

@@ -8,7 +8,7 @@ import pytest
 
 from oncekeeper.dedup.ids import Ids, ids_of
 from oncekeeper.raft.ledger import commands as c
-from oncekeeper.raft.ledger.commands import Outcome
+from oncekeeper.raft.ledger.answers import Outcome, Span
 from tests.support.ledger_driver import Driver
 from tests.support.scheduled import World
 from tests.support.searches import tries
@@ -92,7 +92,7 @@ def test_no_copy_of_a_retried_task_is_granted_before_its_new_time():
     world, session = rescheduled()
     world.ledger.restore(world.ledger.snapshot())
     early, granted = world.apply(c.Claim(session, TWO))[0].spans
-    assert (early, granted.outcome) == (c.Span(1, Outcome.EARLY, 0, 900), Outcome.GRANTED)
+    assert (early, granted.outcome) == (Span(1, Outcome.EARLY, 0, 900), Outcome.GRANTED)
     world.now_ms += 900
     assert (said(world, c.Claim(session, ONE)), new_time(world)) == ([Outcome.GRANTED], 0)
 

@@ -4,15 +4,9 @@ import pytest
 
 from oncekeeper.dedup.ids import Ids
 from oncekeeper.dedup.suspects import Suspect, SuspectRun
-from oncekeeper.raft.ledger.commands import (
-    Cancel,
-    Deleted,
-    Leave,
-    Outcome,
-    Rule,
-    Suspected,
-    Verdict,
-)
+from oncekeeper.raft.ledger.answers import Outcome
+from oncekeeper.raft.ledger.commands import Cancel, Leave, Rule, Verdict
+from oncekeeper.raft.ledger.events import Deleted, Suspected
 from tests.support.ledger_driver import KEY, Driver, run_of
 
 IDS = run_of(1, 10)

@@ -2,15 +2,9 @@ from __future__ import annotations
 
 import pytest
 
-from oncekeeper.raft.ledger.commands import (
-    Allocated,
-    AllocateIds,
-    Claim,
-    Effects,
-    Heartbeat,
-    Proposal,
-    Rejected,
-)
+from oncekeeper.raft.ledger.answers import Allocated, Rejected
+from oncekeeper.raft.ledger.commands import AllocateIds, Claim, Heartbeat, Proposal
+from oncekeeper.raft.ledger.events import Effects
 from oncekeeper.raft.ledger.ledger import Ledger, LedgerSettings
 from tests.support.ledger_driver import Driver, run_of
 

@@ -7,6 +7,7 @@ import pytest
 from oncekeeper.dedup.ids import ids_of
 from oncekeeper.dedup.submits import SubmitTimes
 from oncekeeper.dedup.value_rules import ValueRule
+from oncekeeper.raft.ledger.answers import Outcome, Rejected
 from oncekeeper.raft.ledger.commands import (
     Admit,
     Cancel,
@@ -14,15 +15,13 @@ from oncekeeper.raft.ledger.commands import (
     Claim,
     Close,
     Leave,
-    Outcome,
     PutQueue,
-    Rejected,
     Result,
     Revive,
     Rule,
-    ValuesFreed,
     Verdict,
 )
+from oncekeeper.raft.ledger.events import ValuesFreed
 from oncekeeper.raft.ledger.ledger import Ledger
 from oncekeeper.raft.ledger.value_table import IN_TURNS_SINCE, SUBMITS_SINCE, UNCLAIMED_MAX, VALUES_SINCE
 from tests.support.ledger_driver import Driver

@@ -6,19 +6,9 @@ import msgspec
 import pytest
 
 from oncekeeper.raft.ledger import versions
+from oncekeeper.raft.ledger.answers import Allocated, Done, Joined, Rejected
 from oncekeeper.raft.ledger.codec import CodecError, open_snapshot
-from oncekeeper.raft.ledger.commands import (
-    Allocated,
-    AllocateIds,
-    Done,
-    Heartbeat,
-    Join,
-    Joined,
-    PutClass,
-    RaiseVersion,
-    Rejected,
-    StartIds,
-)
+from oncekeeper.raft.ledger.commands import AllocateIds, Heartbeat, Join, PutClass, RaiseVersion, StartIds
 from oncekeeper.raft.ledger.ledger import Ledger, LedgerSettings, NewerLedger
 from tests.support.ledger_driver import Driver, seal_snapshot
 

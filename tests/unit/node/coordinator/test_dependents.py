@@ -9,13 +9,13 @@ import pytest
 from oncekeeper.dedup.ids import Ids, ids_of, united
 from oncekeeper.node.coordinator.base import messages as m
 from oncekeeper.node.coordinator.waiting import dependents
+from oncekeeper.raft.ledger.answers import Outcome
 from oncekeeper.raft.ledger.claims import AFTER_SINCE
 from oncekeeper.raft.ledger.commands import (
     Cancel,
     Claim,
     Join,
     Leave,
-    Outcome,
     PutQueue,
     Result,
     Revive,

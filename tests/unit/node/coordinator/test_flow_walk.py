@@ -12,7 +12,7 @@ from oncekeeper.dedup.ids import NO_IDS, Ids, TaskId, ids_of
 from oncekeeper.log.children import Children, Listed
 from oncekeeper.message.flows import with_flows
 from oncekeeper.node.coordinator.base.flow_walk import STEP_IDS, Flow, FlowState, FlowWalk
-from oncekeeper.raft.ledger.commands import Outcome, Span
+from oncekeeper.raft.ledger.answers import Outcome, Span
 from oncekeeper.raft.ledger.lost_leads import LostLeads, LostLeadsRow
 from oncekeeper.sql.outbox_look import OutboxLook
 from tests.support.counted_lines import lines_of

@@ -11,7 +11,9 @@ import pytest
 from oncekeeper.dedup.ids import ids_of
 from oncekeeper.node.api import OutcomeUnknown, Unavailable
 from oncekeeper.node.effects.proposer import SPREAD_MAX, Proposer
-from oncekeeper.raft.ledger.commands import AllocateIds, Answered, Cancel, Effects, Outcome, Span
+from oncekeeper.raft.ledger.answers import Answered, Outcome, Span
+from oncekeeper.raft.ledger.commands import AllocateIds, Cancel
+from oncekeeper.raft.ledger.events import Effects
 from oncekeeper.raft.ledger.ledger import Ledger
 from oncekeeper.raft.proposals import Applied, Unknown
 from oncekeeper.raft.proposals import Outcome as Result

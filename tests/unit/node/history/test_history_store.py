@@ -23,24 +23,10 @@ from oncekeeper.node.history.model import (
     recorded,
 )
 from oncekeeper.node.history.store import HistoryLimits, HistoryStore
-from oncekeeper.raft.ledger.commands import (
-    Answered,
-    Cancel,
-    Deleted,
-    Effects,
-    Fact,
-    Freed,
-    Outcome,
-    Proposal,
-    Resolved,
-    Revive,
-    Span,
-    Suspected,
-    Verdict,
-)
-from oncekeeper.raft.ledger.commands import (
-    Testified as WasTestified,  # pytest would collect a name that begins with Test
-)
+from oncekeeper.raft.ledger.answers import Answered, Outcome, Span
+from oncekeeper.raft.ledger.commands import Cancel, Fact, Proposal, Revive, Verdict
+from oncekeeper.raft.ledger.events import Deleted, Effects, Freed, Resolved, Suspected
+from oncekeeper.raft.ledger.events import Testified as WasTestified
 from oncekeeper.worker.causes import Cause
 
 KEY = keyed_id("default", "order-1")

@@ -16,12 +16,12 @@ from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.message.flows import with_flows
 from oncekeeper.message.wire import encode_task
 from oncekeeper.node.leader.memory_renewer import MemoryRenewer
+from oncekeeper.raft.ledger.answers import Outcome
 from oncekeeper.raft.ledger.commands import (
     Cancel,
     Claim,
     Command,
     Join,
-    Outcome,
     PutQueue,
     Renew,
     Result,

@@ -11,7 +11,8 @@ from oncekeeper.log.port import MARKS_SINCE
 from oncekeeper.node.effects.log_access import GroupLog, RemoteLog
 from oncekeeper.node.leader.version_raiser import VersionRaiser
 from oncekeeper.node.remote.admission import enlisting
-from oncekeeper.raft.ledger.commands import Advance, Command, Effects, Heartbeat, Join, Leave, RaiseVersion
+from oncekeeper.raft.ledger.commands import Advance, Command, Heartbeat, Join, Leave, RaiseVersion
+from oncekeeper.raft.ledger.events import Effects
 from oncekeeper.raft.ledger.versions import NEWEST
 from oncekeeper.raft.messages import VERSION
 from tests.support.ledger_driver import Driver

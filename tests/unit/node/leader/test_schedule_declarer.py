@@ -14,6 +14,7 @@ from oncekeeper.node.leader.schedule_declarer import CHANGES_MAX, LoadedCode, Sc
 from oncekeeper.node.remote.catalog import encode_code
 from oncekeeper.node.remote.newest_handlers import newest_handlers
 from oncekeeper.raft.ledger import commands as c
+from oncekeeper.raft.ledger.answers import Stale
 from oncekeeper.raft.ledger.code_versions import RANKS_MAX
 from oncekeeper.schedules import parse
 from tests.support.http_node import handler
@@ -208,7 +209,7 @@ def test_a_leader_that_stood_still_undoes_nothing(deploying):
     seen = deploying.ledger.applied_index
     late = [replace(each, seen_index=seen) for each in changes(deploying.ledger, {}, "former leader", 1)]
     deploying.start("b", code(both="every 4s", new="every 1s"))
-    assert deploying.apply(*late) == (c.Stale(), c.Stale())
+    assert deploying.apply(*late) == (Stale(), Stale())
 
 
 def test_more_schedules_than_fit_into_a_proposal_are_put_at_once():

@@ -15,7 +15,8 @@ from oncekeeper.node.leader.schedule_firer import (
     due,
     firing_id,
 )
-from oncekeeper.raft.ledger.commands import Fire, Join, PauseSchedule, RaiseVersion, Stale
+from oncekeeper.raft.ledger.answers import Stale
+from oncekeeper.raft.ledger.commands import Fire, Join, PauseSchedule, RaiseVersion
 from oncekeeper.schedules import Cron, parse
 from tests.support.scheduled import START_MS, Killed, Leader, World
 from tests.support.searches import tries

@@ -10,7 +10,8 @@ import pytest
 
 from oncekeeper.node.leader import silent_nodes
 from oncekeeper.node.leader.silent_nodes import SilentNodes
-from oncekeeper.raft.ledger.commands import Command, Done, Gone, Heartbeat, Join, Lapse, Renewed
+from oncekeeper.raft.ledger.answers import Done, Gone, Renewed
+from oncekeeper.raft.ledger.commands import Command, Heartbeat, Join, Lapse
 from tests.support.ledger_driver import Driver
 
 

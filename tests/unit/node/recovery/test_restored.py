@@ -37,15 +37,13 @@ from oncekeeper.node.recovery import task_recovery
 from oncekeeper.node.recovery.recovery import IDS_A_SECOND, LEAPS, Recovery
 from oncekeeper.node.session.generation import progress_of
 from oncekeeper.node.system import real_parts
+from oncekeeper.raft.ledger.answers import Allocated, Joined
 from oncekeeper.raft.ledger.codec import encode_proposal
 from oncekeeper.raft.ledger.commands import (
     Advance,
-    Allocated,
     AllocateIds,
     Command,
-    Effects,
     Join,
-    Joined,
     Proposal,
     PutAccess,
     PutSchedule,
@@ -56,6 +54,7 @@ from oncekeeper.raft.ledger.commands import (
     StartIds,
     Timetable,
 )
+from oncekeeper.raft.ledger.events import Effects
 from oncekeeper.raft.ledger.versions import NEWEST
 from oncekeeper.raft.proposals import PAYLOAD_BYTES_MAX
 from tests.support.ledger_driver import Driver

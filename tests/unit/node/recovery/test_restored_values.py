@@ -21,13 +21,13 @@ from oncekeeper.node.coordinator.waiting.dependents import look_before
 from oncekeeper.node.coordinator.waiting.flows import flow_of
 from oncekeeper.node.recovery.task_recovery import TaskRecovery
 from oncekeeper.node.views.task.state import BROUGHT_BACK
+from oncekeeper.raft.ledger.answers import Outcome
 from oncekeeper.raft.ledger.commands import (
     Admit,
     AllocateIds,
     Cancel,
     Claim,
     Leave,
-    Outcome,
     Result,
     Revive,
     Rule,

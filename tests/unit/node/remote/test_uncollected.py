@@ -5,7 +5,8 @@ from unittest.mock import AsyncMock
 
 from oncekeeper.node.agent.held_works import HeldWorks
 from oncekeeper.node.remote.lease_keeper import LeaseKeeper
-from oncekeeper.raft.ledger.commands import Claim, Enlist, Fact, Keep, Outcome, Result
+from oncekeeper.raft.ledger.answers import Outcome
+from oncekeeper.raft.ledger.commands import Claim, Enlist, Fact, Keep, Result
 from oncekeeper.raft.ledger.versions import NEWEST
 from oncekeeper.worker.messages import Ended, Mode, Part, Report, Work
 from oncekeeper.worker.remote_messages import Outcomes, RunWork

@@ -18,15 +18,10 @@ from oncekeeper.node.session.assignment import LedgerAssignment, owned_by, owner
 from oncekeeper.node.session.session import Lease, SessionKeeper
 from oncekeeper.node.session.testimony import testimonies, writers
 from oncekeeper.node.views.task.served_queues import of_all_queues
+from oncekeeper.raft.ledger.answers import Done
 from oncekeeper.raft.ledger.codec import decode_proposal
-from oncekeeper.raft.ledger.commands import (
-    Done,
-    Effects,
-    Fact,
-    Heartbeat,
-    Leave,
-    Testimony,
-)
+from oncekeeper.raft.ledger.commands import Fact, Heartbeat, Leave, Testimony
+from oncekeeper.raft.ledger.events import Effects
 from oncekeeper.raft.ledger.versions import NEWEST
 from oncekeeper.raft.members import Member, Members
 from oncekeeper.raft.proposals import Applied, Outcome

@@ -1,0 +1,33 @@
+"""What the coordinator shows to people of a partition that this node owns (pure).
+
+A *partition* is a part of the task log, in which each task has an *offset*. The *store* is a table of waiting tasks
+beside the log, in which tasks have *rows*. A node *claims* a task before it runs, and *settles* it afterwards. A
+*permit* lets a task run under the limits of one value of ``per``, such as one customer.
+"""
+
+from __future__ import annotations
+
+import msgspec
+
+
+class PartitionView(msgspec.Struct, frozen=True):
+    """The state of a partition, as its owner knows it (``PartitionStatus`` in node/api.py has the same fields)."""
+
+    partition: int
+    position: int
+    """All tasks below this offset have ended, or are on disk elsewhere: in the store, parked for a person, or moved
+    to another partition."""
+    frontier: int
+    """The offset up to which the partition was read."""
+    waiting: int = 0
+    """With the next three: how many of the tasks that were read or fetched are in each state. ``waiting`` includes
+    those that stay on disk for lack of room. ``suspect``: in doubt. ``running``: all the rest, also if they are
+    being claimed or settled."""
+    delayed: int = 0
+    running: int = 0
+    suspect: int = 0
+    in_hand: int = 0
+    """How many tasks the node has taken from the store into memory. Their rows are still there, so a count of the
+    store includes them, too."""
+    in_hand_untimed: int = 0
+    """Those of them that did not wait for a time, but for a paused queue, a permit or other tasks."""

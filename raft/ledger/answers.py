@@ -1,0 +1,117 @@
+"""What the ledger answers to commands.
+
+The *ledger* is the replicated record of who may run which task, and how tasks have ended. An *entry* of the Raft
+log holds a batch of commands (raft/ledger/commands.py). Each command gets one answer, in the same order. An answer
+about many ids is a list of ``Span``s: each gives one outcome for a number of neighbouring ids (dedup/ids.py), so
+that a large batch costs few operations.
+
+A *claim* is the right to run a task, and its *fence* is the index of the entry that granted it. Its *holder* is a
+node's *session* or a remote worker's *lease*; the field ``session`` has the number of either. A holder that has
+gone silent is *absent* while its tasks may still run. A *suspect* is a task in doubt, and *testimony* is its
+holder's report on it. A task's *value* is the arguments that its handler's option ``per`` names, and it needs a
+*permit* under that value's limits. Of *merged* tasks one runs, and *stands for* the others.
+
+A *range id* is a number; other ids are hashes of idempotency keys. ``now_ms`` is the ledger's time, which only
+``Advance`` moves. "Version N" says from which version of the ledger's rules on an outcome occurs.
+"""
+
+from __future__ import annotations
+
+from enum import IntEnum
+
+import msgspec
+
+
+class Outcome(IntEnum):
+    """The answer about one id. The numbers are part of the stored format: never change them."""
+
+    GRANTED = 1  # fence = the claim's fence; detail = the attempt to run, from 1
+    EXECUTED = 2  # it, or the task that stood for it, was executed
+    HELD = 3
+    """A session or lease has claimed it, even an absent one; detail = its number. With detail = 0, ``Admit`` says
+    that a debounced task must wait until a newer one has stopped."""
+    SUSPECT = 4  # fence = the lost claim's fence
+    CANCELLED = 5  # also a dead letter that was closed
+    DEAD = 6  # it is a dead letter
+    STALE = 7
+    """The claim names an attempt other than the next; detail = the next attempt. Or the id belongs to another
+    submit (``Claim.fingerprints``); detail = 0."""
+    EARLY = 8
+    """The task is not due, or this same entry has granted it before; detail = ms to wait."""
+    UNALLOCATED = 9  # a range id that no client was given (AllocateIds)
+    LAPSED = 10  # to a Claim: the holder is not live. To a Settle: it is closed, so this counts as testimony
+    FENCED = 11  # the command is about another claim than the ledger has, or contradicts an earlier report
+    SETTLED = 12  # the command was accepted, and did what it asks for
+    NEW = 13
+    """To a read: the task is new, or waits and is due. To a command: the task has no state that the command could
+    change."""
+    BUSY = 14  # a Cancel, Revive, Close or Hold came while the task is claimed or is a suspect
+    LIMITED = 15
+    """A limit allows no more now, the task lacks a permit, or ``Claim.revision`` is outdated. detail = ms of ledger
+    time to wait; 0: until other tasks have made room."""
+    MERGED = 16  # it never runs, and ends with the task that stands for it. Version 6
+
+
+class Span(msgspec.Struct, frozen=True, array_like=True):
+    """The same answer for ``count`` ids in a row. Outcome says what ``fence`` and ``detail`` mean for each."""
+
+    count: int
+    outcome: Outcome
+    fence: int = 0
+    detail: int = 0
+
+
+class Joined(msgspec.Struct, frozen=True, array_like=True, tag="j"):
+    """The session or lease is open."""
+
+    session: int
+    now_ms: int
+
+
+class Renewed(msgspec.Struct, frozen=True, array_like=True, tag="h"):
+    """The session is live, and was renewed. To a ``Lapse``: another heartbeat came first."""
+
+    now_ms: int
+
+
+class Gone(msgspec.Struct, frozen=True, array_like=True, tag="g"):
+    """The session or lease is not live, or not any more. To ``Abandon``: it is not absent, so it may also be live.
+    To ``Enlist``: the worker's lease has ended, or its incarnation is outdated; ``session`` may be 0 then."""
+
+    session: int
+
+
+class Advanced(msgspec.Struct, frozen=True, array_like=True, tag="a"):
+    now_ms: int
+
+
+class Allocated(msgspec.Struct, frozen=True, array_like=True, tag="i"):
+    """The ``count`` ids from ``start`` on belong to the proposer."""
+
+    start: int
+    count: int
+
+
+class Answered(msgspec.Struct, frozen=True, array_like=True, tag="c"):
+    """An outcome for each id of the command. The counts of the spans add up to the command's number of ids."""
+
+    spans: tuple[Span, ...]
+
+
+class Done(msgspec.Struct, frozen=True, array_like=True, tag="d"):
+    """The command was accepted, and there is nothing more to say about it."""
+
+
+class Stale(msgspec.Struct, frozen=True, array_like=True, tag="f"):
+    """The schedule did not fire, or was not changed or moved, because the proposer's view of it is outdated.
+
+    It has fired for this or a later time already, or it was deleted, paused or changed meanwhile."""
+
+
+class Rejected(msgspec.Struct, frozen=True, array_like=True, tag="r"):
+    """The command breaks a rule, and changed nothing. ``reason`` names the field and the rule."""
+
+    reason: str
+
+
+Answer = Joined | Renewed | Gone | Advanced | Allocated | Answered | Done | Stale | Rejected

@@ -1,0 +1,187 @@
+"""The events by which the ledger tells every node what an entry has changed.
+
+The *ledger* is the replicated record of who may run which task, and how tasks have ended. An *entry* of the Raft
+log holds a batch of commands (raft/ledger/commands.py). Applying it returns ``Effects``: answers for the node that
+proposed it, and events for all nodes.
+
+A *claim* is the right to run a task, and its *fence* is the index of the entry that granted it. Its *holder* is a
+node's *session* or a remote worker's *lease*; the field ``session`` has the number of either. A holder that has
+gone silent is *absent* while its tasks may still run. A *suspect* is a task in doubt, and *testimony* is its
+holder's report on it. A task's *value* is the arguments that its handler's option ``per`` names, and it needs a
+*permit* under that value's limits. Of *merged* tasks one runs, and *stands for* the others.
+
+These fields mean the same wherever they occur:
+
+    ids          the tasks that the event is about
+    node         the name of the holder; ``incarnation`` grows each time that it registers anew
+    by, reason   who has asked for the change, and why, in words for people
+"""
+
+from __future__ import annotations
+
+import msgspec
+
+from oncekeeper.dedup.ids import Ids, TaskId
+from oncekeeper.raft.ledger.answers import Answer
+from oncekeeper.raft.ledger.commands import Fact, Proposal, Verdict
+
+TESTIMONY = "testimony"  # the value of ``Resolved.by`` when testimony closed the suspect
+
+
+class SessionOpened(msgspec.Struct, frozen=True, array_like=True, tag="so"):
+    session: int
+    node: str
+    incarnation: int
+
+
+class SessionClosed(msgspec.Struct, frozen=True, array_like=True, tag="sc"):
+    session: int
+    node: str
+    incarnation: int
+    why: str
+    """"left": by ``Leave``. "lapsed": it was silent, also if a person has then closed it (``Abandon``). "replaced":
+    a newer incarnation has joined."""
+
+
+class LeaseOpened(SessionOpened, frozen=True, array_like=True, tag="lo"):
+    """``session`` is the lease of a remote worker, and ``node`` its name."""
+
+
+class LeaseClosed(SessionClosed, frozen=True, array_like=True, tag="lc"):
+    pass
+
+
+class ReachChanged(msgspec.Struct, frozen=True, array_like=True, tag="rc"):
+    """A session or lease has become absent, or is live again (raft/ledger/absences.py)."""
+
+    session: int
+    node: str
+    incarnation: int
+    is_absent: bool
+
+
+class Suspected(msgspec.Struct, frozen=True, array_like=True, tag="su"):
+    """The claims of these tasks have become suspects: nobody knows whether the tasks took effect."""
+
+    ids: Ids
+    fence: int
+    node: str  # the node that had the claim
+    incarnation: int
+    why: str
+    """As in SessionClosed, or "doubt": the holder has settled the claim as DOUBT."""
+
+
+class Testified(msgspec.Struct, frozen=True, array_like=True, tag="te"):
+    """A holder has reported ``fact`` about these tasks."""
+
+    ids: Ids
+    fence: int
+    node: str
+    fact: Fact
+
+
+class Resolved(msgspec.Struct, frozen=True, array_like=True, tag="re"):
+    """A suspect was closed, or is held until a person decides."""
+
+    ids: Ids
+    fence: int
+    verdict: Verdict
+    by: str  # "testimony", or Rule.by
+    reason: str
+
+
+class Freed(msgspec.Struct, frozen=True, array_like=True, tag="fr"):
+    """These ids may be claimed again, some of them only after a delay. The exception is a task that was cancelled
+    during its attempt: it may be named here, but is cancelled now (``Deleted``)."""
+
+    ids: Ids
+
+
+class Deleted(msgspec.Struct, frozen=True, array_like=True, tag="de"):
+    """These tasks are cancelled now: by ``Cancel``, by their expiry, or because the task that stood for them has
+    failed. For a task that was cancelled while it ran, this comes only when it would otherwise wait for another
+    attempt."""
+
+    ids: Ids
+    by: str
+
+
+class LettersClosed(Deleted, frozen=True, array_like=True, tag="lx"):
+    """These dead letters were closed, and count as cancelled."""
+
+    reason: str
+
+
+class LastAttempt(msgspec.Struct, frozen=True, array_like=True, tag="lt"):
+    """These claimed tasks get no further attempt (``Cancel.after_attempt``). Their holder must not start those that
+    still wait for a worker."""
+
+    ids: Ids
+    holder: int  # a session or a lease
+
+
+class QueueChanged(msgspec.Struct, frozen=True, array_like=True, tag="qc"):
+    queue: str
+    paused: bool
+
+
+class LimitChanged(msgspec.Struct, frozen=True, array_like=True, tag="li"):
+    """The limit of this queue or handler was changed, or a claim under it has closed while a session waits for
+    room."""
+
+    scope: str
+
+
+class ValuesFreed(msgspec.Struct, frozen=True, array_like=True, tag="vf"):
+    """These values may have a free permit now."""
+
+    keys: tuple[bytes, ...]
+    """The key of each value."""
+
+
+class TasksMerged(msgspec.Struct, frozen=True, array_like=True, tag="tm"):
+    """The task ``into`` stands for these tasks from now on. With debounce, it may be merged into another later."""
+
+    ids: Ids
+    into: TaskId
+    had_permit: bool = False
+    """With debounce: whether these tasks had the value's permit until now, and ``into`` has replaced them."""
+
+
+class MergeEnded(msgspec.Struct, frozen=True, array_like=True, tag="me"):
+    """The task ``into`` has ended, and so have all tasks that it stood for. If it was not executed, they are
+    cancelled."""
+
+    ids: Ids
+    into: TaskId
+    handler: str
+    """The handler of ``into``."""
+    is_executed: bool
+
+
+class ScheduleChanged(msgspec.Struct, frozen=True, array_like=True, tag="sh"):
+    """The schedule was created, changed, deleted, paused, resumed or moved, or a ``Fire`` was accepted."""
+
+    name: str
+
+
+Event = (
+    SessionOpened | SessionClosed | Suspected | Testified | Resolved | Freed | Deleted | QueueChanged
+    | LastAttempt | LettersClosed | LeaseOpened | LeaseClosed | ReachChanged
+    | LimitChanged | ScheduleChanged | ValuesFreed | TasksMerged | MergeEnded
+)  # fmt: skip
+
+
+class Effects(msgspec.Struct, frozen=True):
+    """What ``Ledger.apply`` returns."""
+
+    index: int
+    """The index of the entry."""
+    proposal: Proposal
+    answers: tuple[Answer, ...]
+    """One for each command of ``proposal``, in their order."""
+    events: tuple[Event, ...]
+    """What the commands have changed. Only the proposer waits for the answers, but all nodes act on these."""
+    repeated: bool = False
+    """Whether the proposal's token was, or may have been, applied before. Then nothing has changed. ``answers`` are
+    those of the first time, or Rejected if these are forgotten or were for another number of commands."""
