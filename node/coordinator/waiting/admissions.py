@@ -3,7 +3,8 @@ may go on (value_lines.py; pure).
 
 A *line* has the waiting tasks of one value of ``per``, such as one account. A task may start only with a *permit*
 for its value, and is *admitted* when it has one. The handler's *rule* says how many permits a value has. With
-``unique`` or ``debounce`` it *merges* tasks, so that one runs in place of several.
+``unique`` or ``debounce`` it *merges* tasks, so that one runs in place of several. The lines of a *group* take
+turns to ask. Their first tasks agree in partition, handler, queue, and whether they need a new permit (``adds``).
 
 A *settlement* tells the ledger how a task has ended, which may free its permit; a *closing* is one that waits to be
 proposed. The request for the next task's permit goes into the same proposal. If a worker is free, so does its
@@ -121,6 +122,7 @@ _Found = dict[object, Admitting]  # the requests of one proposal, by all that th
 
 
 def _parents(pieces: Iterable[TaskSlice]) -> tuple[TaskId, ...]:
+    """Returns for each task the task that has submitted it, or 0. Empty if all would be 0."""
     parents: list[TaskId] = []
     for piece in pieces:
         parents += [parent_anywhere(piece.batch.submitted_by) or 0] * piece.count

@@ -32,7 +32,8 @@ retry with a shorter delay avoids this: it waits in memory, by the machine's mon
 position cannot pass it meanwhile.
 """
 DUE_LOOK_MS = 10_000
-"""A task that waits in memory for a time of the wall clock is looked at again after at most so long."""
+"""A task that waits in memory for a time of the wall clock is looked at again after at most so long, because
+that clock may be set meanwhile."""
 EARLY_LOOK_MS = 50
 """If the ledger says that it is too early for a task, such as a retry, the node's next look at it is rounded up to
 a multiple of this. So it handles many together.

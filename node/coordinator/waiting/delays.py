@@ -293,6 +293,7 @@ class Delays:
         return self._due_queue.drops()
 
     def next_look_ms(self, now_ms: int, wall_ms: int) -> int | None:
+        """Returns when to call ``poll`` again (monotonic clock, like ``now_ms``). None: no timer is needed."""
         if not self._is_open:
             return None
         at_ms = self._due_queue.next_look_ms(wall_ms)

@@ -397,7 +397,8 @@ class Dependents:
         return awaited is not None and self._end_of(awaited.id) is awaited.end
 
     def _rows_like(self, row: WaitRow) -> Mapping[WaitRow, _Awaited]:
-        # The row's ``due_ms`` is WHEN_EXECUTED_MS + 2 * (key of the awaited task), plus 1 if ``may_have_run``.
+        # The row's ``due_ms`` is WHEN_EXECUTED_MS + 2 * (key of the awaited task), plus 1 if its tasks may have
+        # run so long ago that the ledger has forgotten it (``may_have_run``).
         return self._rows.get((row.due_ms - WHEN_EXECUTED_MS) >> 1, {})
 
     def unknown(self, rows: Iterable[WaitRow]) -> list[WaitRow]:
@@ -408,6 +409,7 @@ class Dependents:
     # --- what the coordinator asks ------------------------------------------------------------------------------
 
     def next_look_ms(self) -> int | None:
+        """Returns when the oldest piece goes to the store (monotonic clock). None: ``_here`` is empty."""
         return next(iter(self._here.values()))[0] if self._here else None
 
     def pieces(self) -> list[TaskSlice]:

@@ -46,6 +46,7 @@ FLOWS_AT_ONCE = 256  # in one WalkFlows
 
 
 def flow_of(batch: TaskBatch) -> Flow | None:
+    """Returns the flow for which the batch waits; None if it waits for none."""
     return Flow(batch.after, batch.if_fails) if parents_in(batch.after) else None
 
 
@@ -62,7 +63,7 @@ class Flows:
         """The same for the walk that is under way."""
 
     def state(self, flow: Flow) -> FlowState | None:
-        """Returns what the last walk has found."""
+        """Returns what the last walk has found. None: there was none, or it is forgotten."""
         return self._states[flow][1] if flow in self._states else None
 
     def before(self, flow: Flow, ids: Ids) -> Before | None:
@@ -98,6 +99,7 @@ class Flows:
         return [WalkFlows(tuple(self._walking))]
 
     def walked(self, event: FlowsWalked, now_ms: int) -> list[TaskSlice]:
+        """Notes what the walk has found, and returns the pieces that have waited for it."""
         for flow, state in event.states.items():
             self._states.pop(flow, None)
             self._states[flow] = now_ms, state

@@ -52,7 +52,7 @@ class HashRange(msgspec.Struct):
         return self.cursor is not None or self.is_due or now_ms >= self.next_sweep_ms
 
     def next_hashes(self) -> tuple[int, int]:
-        """Begins a sweep if there is none. Returns the hashes that it has not gone through."""
+        """Begins a sweep if there is none. Returns the first and the last hash that it has still to read."""
         if self.cursor is None:
             self.cursor = self.first
             self.lines = 0
@@ -61,6 +61,7 @@ class HashRange(msgspec.Struct):
         return self.cursor, self.first + RANGE_SIZE - 1
 
     def swept(self, lines: int, cursor: int | None, now_ms: int, pause_ms_min: int) -> None:
+        """A step of the sweep has found ``lines`` hashes. ``cursor``: where it goes on; None: it is over."""
         self.lines += lines
         self.cursor = cursor
         if cursor is None:

@@ -135,7 +135,7 @@ class LaterSubmits:
                 yield Fate.GOES_ON
 
     def _without_fingerprint(self, task: TaskSlice, number: int, wall_ms: int) -> Fate:
-        """Returns the fate of a task for whose number (its range id) the ledger has no fingerprint."""
+        """Returns the fate of a task for whose number the ledger has no fingerprint."""
         standing = self._ledger.describe(number)
         firsts = self._ledger.firsts
         age_ms = wall_ms - task.ready_ms
@@ -167,6 +167,7 @@ class LaterSubmits:
     # --- searching the log for the first task with a number -----------------------------------------------------
 
     def compare(self, piece: TaskSlice) -> None:
+        """Keeps the piece for the next search. STORING is its state meanwhile, although nothing is stored."""
         piece.enter(SliceState.SORTING)
         piece.enter(SliceState.STORING)
         self._to_search.append(piece)

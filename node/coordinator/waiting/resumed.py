@@ -37,7 +37,7 @@ _END_MS = 2 * WHEN_RESUMED_MS  # above all numbers that stand in place of a due 
 @dataclass(slots=True)
 class _Scan:
     epoch: int
-    """The number of this node's ownership of the partition."""
+    """Changes whenever this node gets the partition anew. A page of another epoch is ignored."""
     after: WaitRow
     """The scan goes on behind this row."""
     page: PageLoad = PageLoad.NONE

@@ -55,7 +55,7 @@ class _Read:
     """The tasks that were read of one partition."""
 
     epoch: int
-    """The number of this node's ownership of the partition."""
+    """Changes whenever this node gets the partition anew. The notes of an earlier epoch are dropped."""
     first_offsets: dict[TaskId, int] = field(factory=dict)
     """The offset of each task's first copy, until the position may pass it."""
     fingerprints: dict[TaskId, bytes] = field(factory=dict)

@@ -44,7 +44,7 @@ from oncekeeper.raft.ledger.answers import Outcome
 
 DEFER_ROWS_MAX = 512
 """Rows of one write to the store. They are made on the event loop, and holding it for long would delay Raft."""
-MOVE_STEP_MS = 100  # a row's new due time is rounded up to this, so that many share one write
+MOVE_STEP_MS = 100  # a row's new due time is rounded up to a multiple of this, so that many share one write
 _LATEST_MS = WHEN_RESUMED_MS - MOVE_STEP_MS
 """A message from another producer may name any year, so its due time is cut to this. Even rounded up, it then stays
 below WHEN_RESUMED_MS, from which on a number means that a task waits for something else."""

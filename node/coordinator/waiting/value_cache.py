@@ -14,7 +14,7 @@ version shows that all nodes can load lines from the store (``may_store``).
 A *sweep* finds the lines that are only in the store. It goes through the range of hashes under which one handler's
 lines are stored. A line's *overflow* has whole batches that hold only its value, and are not listed task by task
 yet. A task's *piece* is the part of its batch that has the task and its neighbours. Tasks with large arguments are
-*heavy*, and ``piece.weight`` is 0 for all others. A *group* is the lines that wait in a row to ask: (partition,
+*heavy*, and ``piece.weight`` is 0 for all others. A *group* is the lines that take turns to ask: (partition,
 handler, queue, whether their next task needs a permit of its own, and is not just merged into another).
 """
 
@@ -125,6 +125,7 @@ class ValueCache:
         return waiting < (1 if is_full else self._settings.ready_max) + more
 
     def _lacks_bytes(self, entry: InLine | None) -> bool:
+        """Whether the task is heavy, and memory is short for tasks of its queue, handler and priority."""
         if entry is None or not entry.piece.weight:
             return False
         return not self._bodies.wants(stream_name(entry.piece.batch), entry.piece.partition)

@@ -3,7 +3,7 @@
 With ``per``, a task may start only with a *permit* for its *value*, such as one customer. The *ledger* (the
 cluster's replicated record of tasks) has all permits. That task is the permit's *holder*. The permit carries the
 *rule* of ``per``, such as a limit or a debounce. If the handler's code has changed the rule's numbers or
-``if_dead``, a permit whose task does not run gets the new rule.
+``if_dead`` (whether a dead task holds up its value), a permit whose task does not run gets the new rule.
 
 A holder is usually in the node's memory, about to run, or the first of its *line* (the waiting tasks of its value).
 In two cases it is not, and its value would wait for ever or too long. The partition's former owner may have asked
@@ -112,6 +112,8 @@ class ValueHolders:
         return permit.was_claimed or not self._ledger.values.wait_ms(permit)
 
     def _seek(self, permit: Permit, now_ms: int) -> None:
+        """Looks for the holder if the pause since the last look is over. Not if it is dead, or not due yet
+        (EARLY)."""
         first_ms, last_ms = self._sought[permit.id] = self._sought_before.get(permit.id, (now_ms, now_ms))
         if now_ms - last_ms < last_ms - first_ms:
             return

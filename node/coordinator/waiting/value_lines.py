@@ -165,7 +165,8 @@ class ValueLines:
     overflows: dict[ValueLine, None] = field(factory=dict, init=False)
     """The lines that have an overflow. They take turns to move it to the store, and the first one is next."""
     queues_of_orders: dict[str, set[str]] = field(factory=dict, init=False)
-    """The queues in which this node has met ordered tasks, by the name of their order."""
+    """The queues in which this node has met ordered tasks, by the name of their *order*. Handlers that name the
+    same order share one line for each value."""
     ending: Mapping[bytes, int] = field(factory=dict, init=False)
     """While the next proposal to the ledger is put together: for each value's key, how many permits it will
     free by reporting that their tasks have succeeded. So a task can ask for its permit in the proposal that ends
@@ -281,6 +282,7 @@ class ValueLines:
             self._finish(self.owned[piece.partition], key, offset)
 
     def each(self, piece: TaskSlice) -> Iterable[tuple[int, bytes, TaskId]]:
+        """Returns each task's offset, the key of its value, and its id. Nothing if the piece has no rule."""
         if (rule := self._rule_of(piece)) is None:
             return ()
         return zip(piece.offsets, value_keys(rule, piece.batch.handler, piece.bodies), piece.ids, strict=True)
@@ -452,7 +454,8 @@ class ValueLines:
         values = self._ledger.values
         batch = head.piece.batch
         permit = values.open_permit(line.key) if head.rule.merges else None
-        # A debounced task takes over the open permit. If that counts for another queue, it needs room in its own.
+        # A debounced task takes over the permit of the task that it replaces. If that permit counts against another
+        # queue's bound on permits, the task needs room in its own queue.
         adds = permit is None or (
             head.rule.debounce_ms > 0 and values.unclaimed_queues.get(permit.id, batch.queue) != batch.queue
         )

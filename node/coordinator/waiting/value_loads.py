@@ -50,7 +50,7 @@ EMPTY_LINES_MAX = 512  # the same while the last load found few rows, so that lo
 HOLDERS_MAX = 16
 """How many tasks one load looks for by id, because they have a permit but are not in memory (value_holders.py)."""
 ABSENT_MS = 10  # how often lines are checked for absent tasks that have left the node
-ABSENT_LINES = 128  # of a partition in one such check
+ABSENT_LINES = 128  # how many lines of each partition one such check looks at
 CROWDED_SWEEP_MS = 1_000
 """A sweep pauses while a handler of its range has no room for more lines in memory. It still makes one step in this
 time, because other handlers or queues may share the range."""
@@ -82,7 +82,7 @@ class ValueLoads:
         return self._absent_ms if any(owned.incomplete for owned in self._running()) else None
 
     def longest_absent(self) -> Iterator[tuple[int, int]]:
-        """Yields each partition that has an absent task that was read, with the lowest such offset."""
+        """Yields (partition, offset of its first absent task), if this node has read the log past that offset."""
         for owned in self._running():
             offset = min((next(line.absent(), ALL) for line in owned.incomplete.values()), default=ALL)
             if offset < self._partitions.read_to(owned.partition):
@@ -99,7 +99,8 @@ class ValueLoads:
             return
         self._absent_ms = self._lines.now_ms + ABSENT_MS
         for owned in self._running():
-            # The end of a write lists its line here again. Until then, checks would only take time from the write.
+            # A line whose tasks are being written to the store returns to ``incomplete`` after the write, if it
+            # still has absent ones. Until then, checks would only take time from the write.
             writing = set(owned.writing.values()) if owned.incomplete else ()
             for line in map(owned.incomplete.pop, [*islice(owned.incomplete, ABSENT_LINES)]):
                 if gone := [*takewhile(partial(self._has_left, owned), line.absent())]:
@@ -173,6 +174,7 @@ class ValueLoads:
         return LineWanted(line.short_hash, line.known_to, kept, line.end)
 
     def _sweep(self, owned: OwnedLines) -> tuple[int, int] | None:
+        """Chooses the range whose sweep makes a step now. Returns its next and its last hash; None: no step."""
         now_ms = self._lines.now_ms
         has_room = self._cache.has_room
         for first, hash_range in owned.hash_ranges.items():

@@ -4,7 +4,7 @@ the coordinator does not call them itself. It returns a LoadLines, which its nod
 A *line* has the waiting tasks of one value of ``per``, such as one customer. The *store* is a table beside the log,
 sorted by due time. In place of a due time, the rows of a line have a short hash of its value (``when_admitted`` in
 oncekeeper/log/delay_port.py, and ``WaitRow.line``). So the store returns them by their offsets, which is the order
-of the line. That hash is even. Tasks that may have run so long ago that the ledger has forgotten it have the odd
+of the line. That hash is even. Tasks that may have run so long ago that the cluster has forgotten it have the odd
 number after it.
 
 A *sweep* goes through a range of hashes, and reads the first tasks of each, to find lines that are not in memory.
