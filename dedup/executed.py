@@ -39,15 +39,15 @@ from oncekeeper.dedup.runmap import extend
 from oncekeeper.dedup.views import in_pieces
 
 RETENTION_MS = 14 * 24 * 3600 * 1000
-"""Only a default of this class. The ledger passes its own setting."""
+"""The default retention of keys. The ledger passes its own setting."""
 GENERATIONS_PER_RETENTION = 4
 
 _MAGIC = b"OKEXEC"
-_VERSION = 1
-_HEADER = struct.Struct("<6sHQQdI")  # magic, version, seed, retention, error rate, generations
+_VERSION = 1  # of this set's snapshot format, not of the ledger
+_HEADER = struct.Struct("<6sHQQdI")  # magic, version, seed, retention in ms, error rate, generation count
 _CHECKSUM = struct.Struct("<I")  # CRC-32 of all before it
 _FREE_PER_CALL = 2000
-"""How many buckets of removed generations one call frees. Freeing all at once would stall the node."""
+"""How many hash buckets of removed generations one call frees. Freeing all at once would stall the node."""
 
 
 class ExecutedSet:

@@ -121,8 +121,8 @@ class FailedMap:
         self._count()
 
     def older(self, before_ms: int, entries_max: int) -> list[tuple[Ids, Failure]]:
-        """Returns up to ``entries_max`` entries of the tasks that ended before this time: runs ascending, then keys
-        ascending, so that all replicas choose the same ones. Those with an equal state come as one batch."""
+        """Returns up to ``entries_max`` entries of the tasks that ended before this time of the ledger's clock:
+        runs, then keys, both ascending, so that all replicas choose alike. Equal states come as one batch."""
         time = max(0, before_ms).to_bytes(TIME_BYTES)
         found: dict[bytes, tuple[list[tuple[int, int]], list[bytes]]] = {}
         runs = list(islice(self._runs.older(time), entries_max))

@@ -32,7 +32,7 @@ RECENT_MS: Final = 86_400_000
 RECENT_MAX: Final = 2_000_000
 """A period of ``RecentArguments`` ends after RECENT_MS, or after so many tasks. Two periods are kept."""
 _NAME_BYTES: Final = 8  # of the hash that stands for an id in RecentArguments
-_BUCKETS: Final = 16_384
+_BUCKETS: Final = 16_384  # of the hash table in RecentArguments
 
 
 class Likeness(Enum):
@@ -85,6 +85,7 @@ class RecentArguments(msgspec.Struct, array_like=True):
 
 
 def _place(task_id: TaskId) -> tuple[int, bytes]:
+    """Returns the number of the id's bucket, and the hash that stands for the id there."""
     digest = mmh3.mmh3_x64_128_digest(task_id if isinstance(task_id, bytes) else b"%d" % task_id)
     return (digest[-1] << 8 | digest[-2]) % _BUCKETS, digest[:_NAME_BYTES]
 

@@ -32,8 +32,8 @@ SERIAL_BYTES = 4
 such an id are a counter, which keeps the order of the client's submits."""
 _SHOWN_CHARS = 80  # how much of a wrong id an error shows
 ORDERED_PARTS_MAX = 1000
-"""Up to so many runs and keys, ``in_order`` keeps the order in which they were named. A task's message may name no
-more in ``after``, the tasks that it waits for (AFTER_MAX in oncekeeper/message/envelope.py)."""
+"""Up to so many runs and keys, ``in_order`` keeps the order in which they were named. It is also the most that a
+task can wait for with ``after`` (AFTER_MAX in oncekeeper/message/envelope.py)."""
 
 TaskId = int | bytes
 

@@ -44,7 +44,7 @@ FILTER_KEYS_MIN = 4096
 """The capacity of a generation's first Bloom filter."""
 FILTER_ERROR_RATE = 0.01
 
-_KEY_MASK = KEY_BYTES - 1
+_KEY_MASK = KEY_BYTES - 1  # ``offset & _KEY_MASK`` is 0 where a key begins in a bucket
 _FILL = 64  # mean number of keys in a bucket above which the next bucket splits
 _CARRY = 5  # an add copies about so many keys to the next filter per new key, and at least a whole bucket
 # The Bloom filter tests a batch of keys one bit (a *probe*) at a time. An exact look-up costs as much as about
@@ -56,7 +56,7 @@ _BUCKETS_PER_PIECE = PIECE_BYTES // (_FILL * KEY_BYTES)
 waiting for long. This many buckets of mean size make one piece."""
 _keys_of = re.compile(b".{%d}" % KEY_BYTES, re.DOTALL).findall  # divides a bucket
 _GENERATION = struct.Struct("<QQQQQ")  # start_ms, newest_ms, count, buckets, carried
-_FILTER = struct.Struct("<QB")  # size of the filter in bytes, whether it is the next filter
+_FILTER = struct.Struct("<QB")  # a filter's size in bytes (0: none follows), whether it is ``_next``
 
 
 class KeyGeneration:

@@ -1,7 +1,7 @@
 """What the ledger remembers of a task's earlier attempts, beyond their number.
 
-The *ledger* is the replicated record of tasks, and *ledger time* is its clock. This record is a task's *past*, and
-nearly all tasks have none. It begins when an attempt is in doubt, as after the loss of its worker or node, or when
+The *ledger* is the replicated record of tasks, and *ledger time* is its clock. Nearly all tasks lack such a
+memory, called a *past*. It begins when an attempt is in doubt, as after the loss of its worker or node, or when
 a program outside of the cluster has fetched (*pulled*) the task and gets more time for it. It ends when the task is
 executed or forgotten. A person's retry clears all but ``runs_apart``.
 """

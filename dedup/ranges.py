@@ -42,12 +42,12 @@ RUNS_MAX = 512
 
 Spans = list[tuple[int, bool]]
 
-_SHIFT = 16
-_LOW = CONTAINER_IDS - 1
-# In a snapshot, each container begins with: its kind (one of the next three), its index, and its number of runs.
+_SHIFT = 16  # ``id >> _SHIFT`` is the index of the id's container
+_LOW = CONTAINER_IDS - 1  # ``id & _LOW`` is its place in that container
+# In a snapshot, each container begins with: its kind (_FULL, _RUNS or _BITMAP), its index, and its number of runs.
 # For _FULL, the last number says how many full containers follow each other from that index on.
 _ENTRY = struct.Struct("<BQQ")
-_COUNT = struct.Struct("<Q")
+_COUNT = struct.Struct("<Q")  # begins the snapshot: how many such entries follow
 _FULL = 0
 _RUNS = 1
 _BITMAP = 2

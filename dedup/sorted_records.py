@@ -33,7 +33,7 @@ PAGE_RECORDS = 32
 BLOCK_RECORDS = 3072
 """How many records a snapshot stores together. This is a part of its format."""
 
-_LENGTH = Struct(">I")
+_LENGTH = Struct(">I")  # in a snapshot: the size of the next block in bytes; 0: no block follows
 _NEVER = b"\xff" * TIME_BYTES
 """A time after all others. It is the earliest time of an empty page."""
 
@@ -58,6 +58,7 @@ class SortedRecords:
 
     @property
     def size(self) -> int:
+        """How many bytes all pages have."""
         return sum(map(len, self._pages))
 
     def get(self, name: bytes) -> bytes | None:

@@ -17,9 +17,9 @@ from typing import Annotated, Literal
 import msgspec
 from msgspec import Meta
 
-RULE_CHARS_MAX = 400
+RULE_CHARS_MAX = 400  # of a rule's text
 ALL_ARGUMENTS = "*"
-WAIT_MS_MAX = 31 * 86_400_000
+WAIT_MS_MAX = 31 * 86_400_000  # the longest debounce, and the longest window of a rate
 _NAME = r"[^\W\d]\w*(?:\.\w+(?:\|\w+)*)*"
 _NAMES = re.compile(rf"\*|{_NAME}(?:,{_NAME})*")
 _Count = Annotated[int, Meta(ge=0, le=1_000_000_000)]

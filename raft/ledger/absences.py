@@ -58,7 +58,7 @@ def lose(state: LedgerState, holder: Holder) -> None:
 
 
 def lose_silent(state: LedgerState) -> None:
-    """Call it when ledger time has moved."""
+    """Applies ``lose`` to each holder that is absent or has expired. Call it when ledger time has moved."""
     live: list[Holder] = [*state.sessions.values(), *state.leases.values()]
     silent = [holder for holder in live if holder.expires_ms <= state.now_ms]
     for holder in sorted([*state.absent.values(), *silent], key=lambda each: each.session):
@@ -101,6 +101,7 @@ def close(state: LedgerState, holder: Holder, why: str) -> None:
 
 
 def _unlist(state: LedgerState, holder: Holder) -> None:
+    """Removes the holder from the tables of live sessions or leases."""
     if isinstance(holder, Session):
         del state.sessions[holder.session], state.session_of[holder.node]
         state.heard.pop(holder.session, None)

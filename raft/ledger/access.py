@@ -13,8 +13,8 @@ from oncekeeper.raft.ledger.input_checks import check_name, check_number, check_
 from oncekeeper.raft.ledger.records import Access
 from oncekeeper.raft.ledger.state import LedgerState
 
-ACCESS_MAX = 1000
-ROLE_CHARS_MAX = 40
+ACCESS_MAX = 1000  # people and programs together
+ROLE_CHARS_MAX = 40  # before version QUEUES_SINCE
 QUEUES_SINCE = 6
 """From this version of the ledger on, a role may be long enough to list the queues that a remote worker may
 serve."""

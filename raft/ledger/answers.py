@@ -29,19 +29,20 @@ class Outcome(IntEnum):
     EXECUTED = 2  # it, or the task that stood for it, was executed
     HELD = 3
     """A session or lease has claimed it, even an absent one; detail = its number. With detail = 0, ``Admit`` says
-    that a debounced task must wait until a newer one has stopped."""
+    that a debounced task must wait until a newer one has stopped, and ``Hold`` that another reschedule of the task
+    is at work."""
     SUSPECT = 4  # fence = the lost claim's fence
     CANCELLED = 5  # also a dead letter that was closed
     DEAD = 6  # it is a dead letter
     STALE = 7
     """The claim names an attempt other than the next; detail = the next attempt. Or the id belongs to another
-    submit (``Claim.fingerprints``); detail = 0."""
+    submit (``Claim.fingerprints``); detail = 0. To a ``Hold``: this reschedule has lost its turn."""
     EARLY = 8
     """The task is not due, or this same entry has granted it before; detail = ms to wait."""
     UNALLOCATED = 9  # a range id that no client was given (AllocateIds)
     LAPSED = 10  # to a Claim: the holder is not live. To a Settle: it is closed, so this counts as testimony
     FENCED = 11  # the command is about another claim than the ledger has, or contradicts an earlier report
-    SETTLED = 12  # the command was accepted, and did what it asks for
+    SETTLED = 12  # the command did what it asks for. To a Hold: fence = the reschedule's turn, or 0
     NEW = 13
     """To a read: the task is new, or waits and is due. To a command: the task has no state that the command could
     change."""

@@ -16,6 +16,7 @@ An answer is a list of *spans*, which ``put`` appends: (count of ids, outcome, f
 attempt for GRANTED and STALE (the command names another attempt), the holder for HELD (claimed by another), and the
 milliseconds to wait for EARLY and LIMITED. It is 0 for a STALE that is about another submit of the id
 (``_claim_parts``), and for a LIMITED that names no time: other tasks or the rule of ``per`` are in the way.
+LAPSED says that the session or lease is not live, and FENCED that the command does not fit the id's last claim.
 
 A session may also claim ids for a remote worker. Then the worker's own registration, its *lease*, holds the claim,
 and any node may settle it in the lease's name (raft/ledger/leases.py).

@@ -113,7 +113,7 @@ class Advance(msgspec.Struct, frozen=True, array_like=True, tag="A"):
     elapsed_ms: int
     """How much time has passed since its last Advance."""
     database_ms: int = 0
-    """Only from nodes without disks: the time of their database's clock. Ledger time stands still while no such
+    """The database's clock if the nodes have no disks; otherwise 0. Ledger time stands still while no such
     node runs, and catches up by this clock (raft/ledger/standstills.py). Version 8."""
     after_ms: int = 0
     """The ``database_ms`` of the last Advance that the proposer has seen. If the ledger has another one by now,
@@ -163,7 +163,7 @@ class Claim(msgspec.Struct, frozen=True, array_like=True, tag="C"):
     """Since when the first task could run (wall clock), less a long time for each level of its priority. Sessions
     that wait for a limit are served in this order. Version 6."""
     rank: int = 0
-    """Orders claims with the same ``since_ms``. Version 6."""
+    """Orders claims with the same ``since_ms``, the lowest first. Version 6."""
     lease: int = 0  # the remote worker that shall hold the claim; 0: the session holds it. Version 6
     needs_permit: bool = False
     """Whether each task is granted only if it has a permit for its value (``Admit``). Version 6."""
@@ -431,4 +431,4 @@ class Proposal(msgspec.Struct, frozen=True, array_like=True):
     proposer: int  # unsigned 64 bits, drawn at random at each start of a proposer
     sequence: int  # from 1, without gaps
     commands: tuple[Command, ...]
-    wall_ms: int = 0  # by the proposer's clock; 0 from older programs
+    wall_ms: int = 0  # the proposer's wall clock; 0 from older programs

@@ -86,7 +86,7 @@ class Resolved(msgspec.Struct, frozen=True, array_like=True, tag="re"):
     ids: Ids
     fence: int
     verdict: Verdict
-    by: str  # "testimony", or Rule.by
+    by: str  # TESTIMONY, or who has decided: "check", "policy:rerun", "human:NAME", ...
     reason: str
 
 
@@ -129,14 +129,14 @@ class LimitChanged(msgspec.Struct, frozen=True, array_like=True, tag="li"):
     """The limit of this queue or handler was changed, or a claim under it has closed while a session waits for
     room."""
 
-    scope: str
+    scope: str  # "queue:NAME" or "handler:NAME"
 
 
 class ValuesFreed(msgspec.Struct, frozen=True, array_like=True, tag="vf"):
     """These values may have a free permit now."""
 
     keys: tuple[bytes, ...]
-    """The key of each value."""
+    """For each value, a 16-byte hash of it and of its handler (for ordered tasks: of their order's name)."""
 
 
 class TasksMerged(msgspec.Struct, frozen=True, array_like=True, tag="tm"):
@@ -160,7 +160,7 @@ class MergeEnded(msgspec.Struct, frozen=True, array_like=True, tag="me"):
 
 
 class ScheduleChanged(msgspec.Struct, frozen=True, array_like=True, tag="sh"):
-    """The schedule was created, changed, deleted, paused, resumed or moved, or a ``Fire`` was accepted."""
+    """The schedule was created, changed, deleted, paused, resumed or moved, or has come due (``Fire``)."""
 
     name: str
 
@@ -183,5 +183,5 @@ class Effects(msgspec.Struct, frozen=True):
     events: tuple[Event, ...]
     """What the commands have changed. Only the proposer waits for the answers, but all nodes act on these."""
     repeated: bool = False
-    """Whether the proposal's token was, or may have been, applied before. Then nothing has changed. ``answers`` are
+    """Whether this same proposal was, or may have been, applied before. Then nothing has changed. ``answers`` are
     those of the first time, or Rejected if these are forgotten or were for another number of commands."""
