@@ -64,7 +64,7 @@ streams, and together they must not fill the room."""
 SLOW_TASKS_MIN = 2
 """A slow stream's least share in each partition: one task to claim, and one more for the limit to refuse. The node
 needs that refusal, because only a refused claim gives it a place among those who wait for the limit."""
-OLD_MS = 86_400_000
+OLD_MS = 86_400_000  # tasks are old after this wait, or sooner if the ledger forgets early (``take_old``)
 OLD_LOOKS = 288
 """How often in OLD_MS a node looks for tasks that have waited so long."""
 OLD_LOOK_MS_MIN = 100  # the least time between two such looks

@@ -363,6 +363,7 @@ class Claimer:
             claiming.pieces.append(part)
 
     def _expires_ms(self, piece: TaskSlice) -> int:
+        """Returns how long the tasks may wait before they are cancelled; 0: for ever."""
         info = self._lanes.info(piece)
         return 0 if info is None else info.expires_ms
 
@@ -393,6 +394,7 @@ class Claimer:
     # --- answers ------------------------------------------------------------------------------------------------
 
     def answered(self, number: int, answers: tuple[object, ...]) -> None:
+        """Passes on the answers to a proposal: one for each command, in the order that ``_propose`` gave them."""
         ticket = self.tickets.pop(number)
         if ticket.claims:
             self._lanes.round_trip.answered(self._state.now_ms - ticket.claims[0].asked_ms)
@@ -441,7 +443,8 @@ class Claimer:
             # go on without it. So it must not wait elsewhere.
             self._line_up.add(piece)
         elif answer is m.LOG_UNCONFIRMED and self._state.partitions.is_ours(piece):
-            # The next claim waits for the log again, so it needs no pause, in which less urgent tasks would pass.
+            # The claim has waited in vain for the log to confirm that it belongs to this ledger. The next claim
+            # waits for that, too, so add no pause, in which less urgent tasks would pass.
             self._intake.back(piece)
         else:
             self._intake.wait(piece, self._settings.held_look_ms, Outcome.HELD)

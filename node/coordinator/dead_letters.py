@@ -34,6 +34,7 @@ from oncekeeper.raft.ledger.lost_fences import LOST_FENCES_SINCE
 from oncekeeper.runs.names import STEP_KEY
 from oncekeeper.worker.messages import HandlerInfo
 
+# The reasons that ``refused`` takes as ``why``. People read them in the dead letter.
 KEY_TAKEN = "this submit was refused, because task {id} has its key and asks for something else"
 ID_TAKEN = "this task was refused, because id {id} belongs to another task"
 ID_USED = (
@@ -41,7 +42,7 @@ ID_USED = (
     "It may be a repeat of that one. If it is none, submit it with a key instead"
 )
 NEVER_GIVEN_OUT = "this task was refused, because id {id} was never given out. Use a key instead"
-_DEAD_KEY = "oncekeeper/dead/"
+_DEAD_KEY = "oncekeeper/dead/"  # how the idempotency key of a dead letter's notice begins
 
 
 def id_of_entry(partition: int, offset: int, raw: bytes) -> bytes:
@@ -257,7 +258,7 @@ class Parking:
         notices: tuple[TaskBatch, ...] = (),
     ) -> m.Park:
         """Parks the tasks of ``put``: a claim to settle once they are stored, or suspects, which have no open
-        claim."""
+        claim. ``kind``: "dead" or "suspect"."""
         piece = put.piece if isinstance(put, Closing) else put
         piece.enter(SliceState.PARKING)
         ticket = next(self._numbers)

@@ -49,6 +49,7 @@ from oncekeeper.worker.held_up import BEHIND_SLOW
 from oncekeeper.worker.messages import Ended, HandlerInfo, Mode, Report
 
 FORGOTTEN = "it is older than the ledger's memory of keyed tasks, so it may have run long ago"
+"""Why a task is in doubt, for people. The ledger forgets after some weeks that an idempotency key was executed."""
 
 
 class Dispatcher:
@@ -80,7 +81,8 @@ class Dispatcher:
         """Starts tasks whose claim was granted, or settles them at once if they must not start.
 
         ``span``: the ledger's answer, whose ``detail`` is the number of the attempt. ``past``: what the ledger
-        remembers of earlier attempts. ``asked_ms``: when this node asked for the claim, by the wall clock."""
+        remembers of earlier attempts. ``asked_ms``: when this node asked for the claim, by the wall clock, and
+        ``session``: its registration in the ledger then."""
         info = self._lanes.info(piece)
         holder = session if piece.seat is None else piece.seat.lease
         closing = Closing(piece, span.fence, holder, span.detail, self._state.wall_ms)
@@ -143,6 +145,7 @@ class Dispatcher:
         return session == self._state.session and fence > self._state.leased_at and not self._state.draining
 
     def _dispatch(self, claim: Closing, info: HandlerInfo, asked_ms: int = 0) -> None:
+        """``asked_ms``: as in ``granted``; 0: unknown, as for tasks that a worker has given back."""
         piece = claim.piece
         holder = claim.session
         s = self._settings
@@ -235,6 +238,7 @@ class Dispatcher:
             return
         self._state.fleet.forget(closing.piece.ids)
         past = past_of(self._ledger, closing.piece) if self._ledger.version >= PASTS_SINCE else None
+        # ``ran_on``: the tasks ran on after they should have been killed. An older ledger cannot record that.
         closing.ran_on &= self._ledger.version >= OVERRULED_SINCE
         for each in closings_of(closing, ended, info, past):
             if each.result is Result.DEAD:

@@ -1,5 +1,5 @@
 """Chooses the *grace* of a claim: how long its tasks may run on after their node or remote worker has lost its
-lease (pure).
+*lease*, its registration in the cluster (pure).
 
 A *claim* is the grant of the *ledger* (the cluster's replicated record of tasks) to run tasks. A longer grace lets
 more tasks finish while the cluster pauses. But if their node is dead, the tasks are put in doubt, and can be
@@ -17,7 +17,7 @@ from oncekeeper.raft.ledger.limits import Scopes
 
 def grace_ms_of(state: CoordinatorState, piece: TaskSlice, scopes: Scopes, rule: ValueRule | None) -> int:
     """``scopes``: the queues and handlers whose limits hold for the tasks. ``rule``: their limits for each customer
-    or other value of ``per``, if any."""
+    or other value of ``per``, if any. A piece without a ``seat`` is for this node's own workers. 0: no grace."""
     ledger = state.ledger
     settings = state.settings
     info = state.lanes.info(piece)

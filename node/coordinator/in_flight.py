@@ -25,7 +25,7 @@ from oncekeeper.raft.ledger.limits import Scopes
 class ClaimedIds:
     """The ids that this node has claimed or is claiming. Each is in here at most once.
 
-    The ledger answers a repeated claim of one session like the first one. So if the log has a task twice, both
+    The ledger answers a repeated claim of the same node like the first one. So if the log has a task twice, both
     copies would be granted and run at the same time; this class lets only one of them be claimed.
     """
 
@@ -79,7 +79,7 @@ class Claiming(msgspec.Struct):
     """How urgent the first task is: since when it is ready (wall clock, made earlier by a priority), and a number
     that breaks ties. The lowest is first among those that wait for the limit. It is unused without limits."""
     lease: int = 0
-    """The lease of the remote worker that shall hold the claim; 0: this node holds it, for its own workers."""
+    """The ledger's number for the remote worker that shall hold the claim; 0: this node holds it."""
     needs_permit: bool = False
     """Whether the tasks have a rule of ``per``, so that the ledger grants each only if it has a permit."""
     grace_ms: int = 0

@@ -138,6 +138,7 @@ class Intake:
             self.settled(piece)
 
     def assign(self, event: m.Assigned) -> None:
+        """This node owns exactly these partitions now. It forgets the waiting tasks of those that it has lost."""
         self._partitions.describe(event.queues, event.costs)
         self._later_submits.are_stored = event.costs.stores_every_submit
         self._forwarding.assign(event.served)
@@ -192,7 +193,8 @@ class Intake:
                 self.route(part, span)
 
     def route(self, piece: TaskSlice, span: Span) -> None:
-        """Sends the piece to where it waits. ``span``: what the ledger says of all its tasks."""
+        """Sends the piece to where it waits. ``span``: what the ledger says of all its tasks. With EARLY,
+        its ``detail`` is how many milliseconds they must still wait."""
         if piece.epoch != GUEST:
             for part in self._of_first_submits(piece, span):
                 self._route_first(part, span)
@@ -284,7 +286,8 @@ class Intake:
 
     def _next_look_ms(self, piece: TaskSlice, early_ms: int) -> int:
         """Returns in how long to look again at tasks that the ledger grants only after ``early_ms``, as for a
-        retry. A reschedule may cut that time short, and it usually ends its own hold within milliseconds."""
+        retry. A reschedule may cut that time short. It also has the ledger refuse its tasks while it works, which
+        usually takes only milliseconds."""
         if is_far_retry(early_ms):
             return DUE_LOOK_MS
         if self._ledger.has_reschedules(piece.ids):
@@ -330,8 +333,8 @@ class Intake:
         Unlike a retry's delay, a hold is no reason to go to the store, however long it is. The reschedule takes a
         row as proof that a task is still delayed, and would then move one that is in its queue already."""
         if not piece.is_delayed and all(map(self._is_rescheduled_far, piece.ids)):
-            # The task has joined its queue by a time that no longer counts, such as that of a reschedule which had
-            # lost its turn. So it is delayed again, and needs a row by which people can see and move it.
+            # The task has joined its queue, but the ledger has a much later time for it, as after two reschedules
+            # that overlapped. So it is delayed again, and needs a row by which people can see and move it.
             return False
         return all(self._ledger.describe(each).why == "held" for each in piece.ids)
 

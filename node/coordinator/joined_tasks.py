@@ -32,10 +32,10 @@ from oncekeeper.message.firings import scheduled_ms
 from oncekeeper.node.coordinator.base.slices import JoinedSlice, TaskSlice
 
 WINDOW_MS = 50
-"""Tasks are joined if they were stored within this time."""
+"""A task joins a slice if it was stored within this time of the slice's first task."""
 AGE_PART = 8
-"""Old tasks are also joined if they were stored within 1 / AGE_PART of their age."""
-JOINED_TASKS_MAX = 1024
+"""In an old backlog, it may also be stored later than that: by up to 1 / AGE_PART of the first task's age."""
+JOINED_TASKS_MAX = 1024  # in one slice
 SPLIT_TASKS_MAX = 16
 """``join_admitted`` does not take a piece apart if it has more tasks than this: it is cheap enough by itself."""
 TASK_BYTES_MAX = 8 << 10
@@ -45,6 +45,7 @@ HEAVY_BYTES_MAX = 1 << 20
 may carry all of them."""
 
 _options_of = attrgetter("queue", "handler", "ttr_ms", "then", "attempt", "tracestate", "priority", "per")
+"""The options that all tasks of a slice must have in common."""
 
 
 class _Group(msgspec.Struct):
@@ -57,7 +58,7 @@ class _Group(msgspec.Struct):
     ``join_admitted`` uses neither."""
     until_ms: int
     weight: int = 0
-    """The bytes of those members' bodies that are large enough to count against the node's memory."""
+    """The bytes of those members' bodies that have over 1 KiB (*heavy* ones). A smaller task's ``weight`` is 0."""
 
 
 def join(

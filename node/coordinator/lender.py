@@ -7,7 +7,7 @@ the ledger, which grants only one claim.
 
 A *wish* asks for tasks of one queue and handler. A *piece* is some neighbouring tasks of one batch. The outcome
 HELD means that a node or remote worker has claimed them. NEW means that they may be claimed, for a first or a later
-attempt.
+attempt. UNALLOCATED means that our replica does not know their ids as given out, perhaps because it lags.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from oncekeeper.raft.ledger.answers import Outcome, Span
 from oncekeeper.raft.ledger.steering import STEERING_SINCE
 
 LOAN_BYTES_MAX: Final = 1 << 20
-"""A loan ends with the task that makes the arguments of its tasks this large."""
+"""Once the arguments of a loan's tasks have so many bytes together, no further task is added."""
 KEPT_MAX: Final = 64
 """The most pieces that are passed over in search of one that may be lent."""
 LOOK_MS_MIN: Final = 50
@@ -56,6 +56,8 @@ class Lender:
     # --- lending ------------------------------------------------------------------------------------------------
 
     def lend(self, wish: Wish) -> Loan:
+        """Answers a wish. The loan has no tasks if this node has registered anew in the ledger (``session``) since
+        its offer, if the queue is paused, or if the two nodes' versions of the handler do not match (``code``)."""
         state = self._state
         info = self._lanes.handlers.get(wish.handler)
         is_ours = wish.session == state.session != 0 and wish.queue not in state.paused
@@ -123,6 +125,7 @@ class Lender:
 
     def _look_at(self, piece: TaskSlice, span: Span, lent_ms: int) -> None:
         state = self._state
+        # The borrower has LOAN_MS to ask for the claim, and the ledger needs some time to answer.
         is_early = state.now_ms < lent_ms + LOAN_MS + ANSWER_TIME_FACTOR * state.gate.answer_ms
         # If a remote worker has the claim, the task goes to the intake below, which has that worker asked for its
         # report.

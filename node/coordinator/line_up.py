@@ -10,8 +10,9 @@ batch) through these steps, and the piece waits at the first one that it cannot 
 4. They go into a *lane*, which has the tasks that wait for one pool of workers, as far as there is room in memory.
 
 Long waits are spent in the *store*, a table of waiting tasks beside the log; ``piece.row`` is set for tasks that
-came from there. A *Confirm* waits until our replica of the ledger is up to date. After any wait, intake.py looks at
-the piece anew. A *guest* (a task that another node has lent) never waits here, because its owner has it, too.
+came from there. A *Confirm* waits until our replica of the ledger is up to date; ``piece.is_sure`` is set after it.
+After any wait, intake.py looks at the piece anew. A *guest* (a task that another node has lent) never waits here,
+because its owner has it, too.
 
 ``may_have_run`` says that tasks with an idempotency key are so old that the ledger may have forgotten their run.
 """
@@ -226,8 +227,8 @@ class LineUp:
             # it timed out.
             return False
         if piece.batch.traceparent and not info.takes:
-            # A worker that tells no parameter types is in another language. It takes only one trace for all tasks
-            # that it gets together.
+            # A worker that tells no parameter types (``takes``) is in another language. It takes only one trace for
+            # all tasks that it gets together.
             return False
         return not (self._lanes.is_slow(handler) or self._gate.is_limited(queue, handler))
 

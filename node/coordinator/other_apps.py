@@ -40,7 +40,7 @@ class _Answer:
     trusted_until_ms: int
     """From this time on, they must be asked again."""
     unsure_since_ms: int
-    """Since when ``known`` has been None without a break."""
+    """Since when ``known`` has been None without a break. Unused if it is not None."""
 
 
 class OtherApps:

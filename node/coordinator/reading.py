@@ -53,7 +53,7 @@ class Reading:
     def was_read(self, event: m.WasRead) -> None:
         if not self._partitions.was_read(event):
             return
-        stream = self._partitions.read_again(event.partition)
+        stream = self._partitions.read_again(event.partition)  # None unless this was a second read
         kept_ms = self._ledger.keys_kept_ms
         old_ms = self._state.wall_ms - kept_ms if kept_ms else 0
         pieces: list[TaskSlice] = []
@@ -92,6 +92,7 @@ class Reading:
                 self._state.effects.append(self._copies.look_up(doubled))
                 admitted = [piece for piece in admitted if not may_have_copies(piece)]
         self._join_and_sort(admitted)
+        # Some ordered tasks may not have entered their lines yet. Keep their places, so that none is overtaken.
         self._lines.list_absent(read)
         self._partitions.had_rules(event.partition, self._lines.entered - entered)
 
@@ -178,6 +179,7 @@ class Reading:
         self._join_and_sort(pieces)
 
     def delays_changed(self, partitions: frozenset[int]) -> None:
+        """Delayed tasks of these partitions were rescheduled, so the due times in memory may be wrong."""
         for piece in self._lanes.take_out(lambda piece: piece.is_delayed and piece.partition in partitions):
             self._delays.again(piece)
         # While a reschedule works, the ledger refuses the tasks concerned, so these have been set to wait. The
@@ -193,6 +195,7 @@ class Reading:
         """Asks for the next reads of the log, and the next reads and writes of the store. ``is_routine``: only
         events of steady work have come (submits, reads, the ledger's answers, workers' reports). Then an idle store
         is not polled, so its periodic reload waits for a later call."""
+        # ``has_met_rules``: this node has seen a task that uses ``per``, or a sign of one.
         skips_store = is_routine and not self._lines.has_met_rules and self._delays.is_idle
         if skips_store and self._partitions.are_read:
             return

@@ -68,7 +68,7 @@ class _Doubt:
     """With ``attempt``: the claim that was lost."""
     attempt: int
     since_ms: int
-    """When this node learned of the doubt. The waits for testimony and for ``absent_ms`` count from here."""
+    """When this node learned of the doubt. The wait for testimony counts from here, as does ``is_early``."""
     look_ms: int
     """When this node looks at the evidence next. While a check runs: when the look was due that has started it."""
     tries: int = 0

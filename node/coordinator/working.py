@@ -32,7 +32,8 @@ class _Running(msgspec.Struct):
     piece: TaskSlice
     work: Work
     session: int
-    """Who holds the tasks' claim: this node's session, or the lease of a remote worker."""
+    """Who holds the tasks' claim: the ledger's number for this node (its *session*) or for a remote worker (its
+    *lease*)."""
     claimed_ms: int
     """When the tasks were handed over, by the wall clock."""
     handed_ms: int
@@ -92,6 +93,7 @@ class Working:
         return m.Dispatch(work, None, piece.seat, is_adopted=True)
 
     def unfollow(self, event: m.Unfollowed) -> list[TaskSlice]:
+        """Stops following tasks on which their remote worker will not report to this node, and returns them."""
         running = self._running[event.number]
         running.remaining -= sum(count for _, count in event.runs)
         if running.remaining == 0:

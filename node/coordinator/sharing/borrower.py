@@ -85,7 +85,7 @@ class Borrower:
     forgotten."""
 
     _looked_ms: int = field(default=-TINY_LOOK_MS, init=False)
-    """When ``wishes`` last looked at all offers."""
+    """When ``wishes`` last ran without ``only_urgent`` (monotonic clock)."""
 
     def __attrs_post_init__(self) -> None:
         self.heard = HeardOffers(self._ledger)
@@ -131,6 +131,7 @@ class Borrower:
             sort_key = _sort_key_of(kinds[kind][0][1], now_ms)
             places[kind] = lane.waiting.place_of(kind[0], sort_key), sort_key
         for kind in sorted(places, key=places.__getitem__):
+            # During a deploy, another node may have another version of the handler. Then its ``code`` differs.
             code = code_of(self._lanes.handlers[kind[1]])
             for owner, offer in kinds[kind]:
                 if offer.code != code:
@@ -168,6 +169,7 @@ class Borrower:
         """Returns the least ``waited_ms`` with which tasks like the offered ones go ahead of those that wait here;
         None if no task here could be claimed."""
         sort_key = _sort_key_of(offer, now_ms)
+        # A queue's *place* is (its level, if priorities decide between queues; its turn). The lowest is next.
         place = lane.waiting.place_of(offer.queue, sort_key)
         # What ``waited_ms`` would be for a task of the offered priority that has only just become ready.
         just_ready_ms = offer.waited_ms - (now_ms - ready_ms_of(sort_key))
@@ -235,6 +237,8 @@ class Borrower:
 
 
 def _sort_key_of(offer: Offer, now_ms: int) -> SortKey:
+    """Returns what orders the offer among this node's waiting tasks, the lowest first: since when it is ready (made
+    earlier by a priority), and a number that breaks ties."""
     return now_ms - offer.waited_ms, 0
 
 

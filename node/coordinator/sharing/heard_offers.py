@@ -2,7 +2,7 @@
 
 A node *offers* the ready tasks of a *kind* (a queue and a handler) for which its workers have no room. To ask for
 some is to send a *wish*. Nodes are named by the number of their *session* in the *ledger* (the cluster's replicated
-record of tasks). An offer's ``waited_ms`` says how urgent it is. Times are by the monotonic clock."""
+record of tasks). An offer's ``waited_ms`` is higher the more urgent it is. Times are by the monotonic clock."""
 
 from __future__ import annotations
 
@@ -93,8 +93,8 @@ class HeardOffers:
     def by_kind(self, own_session: int, now_ms: int) -> dict[Kind, list[tuple[int, Offer]]]:
         """Returns the offers that may be asked for now, with their sessions, the most urgent first.
 
-        Among offers of about equal urgency, each node begins with a different one, so that they do not all ask the
-        same node."""
+        Among offers of about equal urgency (within OLDER_MS), each node begins with a different one, so that they
+        do not all ask the same node."""
         self.look_ms = None
         found: dict[Kind, list[tuple[int, Offer]]] = {}
         for session, offer in self._open(own_session, now_ms):
@@ -108,8 +108,8 @@ class HeardOffers:
         return found
 
     def _open(self, own_session: int, now_ms: int) -> Iterator[tuple[int, Offer]]:
-        # While this node has no lease, it does not know its own session, and takes its own offers for another
-        # node's. Drop these, and those of sessions that have ended.
+        # While this node is not sure that its session is live, ``own_session`` is 0, and it takes its own offers
+        # for another node's. Drop these, and those of sessions that have ended.
         if self._owners.pop(own_session, None) or not self._owners.keys() <= self._ledger.sessions.keys():
             self._tidy()
         for session, owner in self._owners.items():

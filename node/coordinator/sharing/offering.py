@@ -27,14 +27,14 @@ SHORT_WAIT_MS: Final = 150
 than a loan could."""
 SHORT_WAIT_ROUND_TRIPS: Final = 4
 """If the cluster is slow to answer this node's requests to run tasks, the node takes none while it waits, although
-its workers have room. So it must also have taken none for so many of these round trips."""
+its workers have room. So the wait before short tasks are offered is at least so many of these round trips."""
 LENT_US_MIN: Final = 100
 """Tasks that run for less than this cost as much to lend as to run. So they are offered only if this node has
 claimed none of them for SHORT_WAIT_MS."""
 OFFERS_MAX: Final = 64  # in a heartbeat
 LESS_URGENT_MS: Final = 5 * OLDER_MS
 """If the first waiting task is less urgent by this much than the last heartbeat has said, the offer is outdated:
-its urgent task has left."""
+its urgent task has left. (OLDER_MS is the least difference in urgency that matters to a borrower.)"""
 
 
 class Offering:
@@ -51,7 +51,7 @@ class Offering:
         """Whether a loan has shown that the last heartbeat is outdated, because tasks that it offered are gone.
         Then a new heartbeat is sent."""
         self._looked_ms = -LOOK_MS
-        """When ``has_news`` last computed the offers."""
+        """When ``has_news`` last computed the offers (monotonic clock)."""
         self.look_ms: int | None = None
         """When ``has_news`` must be called again (monotonic clock), even if nothing happens until then. None: it
         need not."""
