@@ -195,6 +195,7 @@ class FlowTasks:
         """Those of them that were not given out yet."""
 
     def take(self) -> Ids:
+        """Returns the next tasks, about STEP_IDS of them; none if all were given out."""
         return _take(self._rest)
 
     def add(self, children: Iterable[Ids]) -> None:
@@ -203,7 +204,7 @@ class FlowTasks:
 
 
 class Before(NamedTuple):
-    """What the ledger knows of the tasks before a dependent."""
+    """What the ledger knows of the tasks that a dependent names in ``after``, or of their flows."""
 
     awaited: TaskId | None
     """One of them for which the dependent must wait; None: the dependent may start, or is to be cancelled."""
@@ -212,6 +213,7 @@ class Before(NamedTuple):
 
     @property
     def key(self) -> int:
+        """The index key of ``awaited`` (``key_of``); 0 if no task is awaited."""
         return 0 if self.awaited is None else key_of(self.awaited)
 
 

@@ -19,7 +19,7 @@ RANGES_MAX = 20_000
 """How many ranges are noted for one partition. Beyond that, a stream's last range grows instead, and then also
 covers tasks of other streams."""
 ROWS_MAX = 200_000
-"""How many rows a node notes. Each takes some 300 bytes."""
+"""How many rows a node notes at most. Each takes some 300 bytes."""
 
 
 @dataclass(slots=True)
@@ -32,7 +32,7 @@ class LeftStream:
     tasks: int = 0
     """How many tasks were left."""
     ranges: deque[tuple[int, int]] = field(default_factory=deque)
-    """Ranges of offsets (first, end) that contain all of these tasks. So a read can skip what lies between them."""
+    """Ranges of offsets (first, last + 1) that contain all of these tasks. A read can skip what lies between."""
 
     @property
     def first(self) -> int:

@@ -81,7 +81,7 @@ class Wish(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class LentTasks(msgspec.Struct, frozen=True):
-    """Neighbours in a partition, with all that their owner knows of them."""
+    """Lent tasks that stand next to each other in the log, with all that their owner knows of them."""
 
     partition: int
     offset: int
@@ -115,6 +115,7 @@ class LentTasks(msgspec.Struct, frozen=True):
 
     @property
     def whole_batch(self) -> TaskBatch:
+        """``batch``, with ``key_places`` and ``parents`` put back into its ``after``."""
         after = self.batch.after
         if self.key_places:
             after = MixedIds(after.runs, after.keys, self.key_places)

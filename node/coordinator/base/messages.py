@@ -6,7 +6,7 @@ which the caller performs.
 
 The *ledger* (the cluster's replicated record of tasks) grants a *claim*, the right to run a task, to a node's
 *session* (its registration there) or to a remote worker. To *settle* a claim is to tell the ledger how the attempt
-has ended.
+has ended. If nobody knows that, the task is *in doubt*, and its handler's *check* may tell whether it took effect.
 
 The messages about the store, remote workers and the search for misplaced ordered tasks are defined in
 store_requests.py, fleet_messages.py and stray_search.py. ``Event`` and ``Effect`` below list all messages.
@@ -189,8 +189,8 @@ class PermitsFreed(msgspec.Struct, frozen=True):
 
 
 LOG_UNCONFIRMED = Rejected("the task log has not confirmed that it belongs to this ledger")
-"""The node's own answer to a claim or an admit, after it has waited in vain for the log
-(node/session/generation.py)."""
+"""The node asks the ledger for claims and permits only once the log has confirmed that it belongs to this ledger.
+If the node waits for that in vain, it answers the request itself with this (node/session/generation.py)."""
 
 
 class Answers(msgspec.Struct, frozen=True):
@@ -333,7 +333,8 @@ class Park(msgspec.Struct, frozen=True):
 
 
 class Confirm(msgspec.Struct, frozen=True):
-    """Wait until our replica of the ledger has caught up with all that was acknowledged before."""
+    """Wait until our replica of the ledger has caught up with all that was acknowledged before. The answer is
+    Confirmed."""
 
     ticket: int
 
@@ -357,13 +358,13 @@ class WalkFlows(msgspec.Struct, frozen=True):
 
 
 class AskOthers(msgspec.Struct, frozen=True):
-    """Ask the other nodes which of these handlers their application has."""
+    """Ask the other nodes which of these handlers their application has. The answer is OthersAsked."""
 
     handlers: frozenset[str]
 
 
 class Forward(msgspec.Struct, frozen=True):
-    """Append these tasks to the given partitions, whose owners serve their queues."""
+    """Append these tasks to the given partitions, whose owners serve their queues. The answer is Forwarded."""
 
     ticket: int
     tasks: tuple[tuple[int, TaskBatch], ...]

@@ -2,8 +2,8 @@
 
 Each run of a workflow records what it has done in a history, and such a worker cannot read histories of format 2
 (oncekeeper/runs/entries.py). Remote workers may be upgraded long after the nodes, so the cluster's version does not
-show whether one is left. Their leases do, which name their release. While an old worker that serves the queue has a
-lease, nodes choose nothing that needs format 2, unless the application asks for it.
+show whether one is left. Each worker's *lease* (its registration in the cluster) names its release. While an old
+worker that serves the queue has a lease, nodes choose nothing that needs format 2, unless the application asks.
 """
 
 from __future__ import annotations

@@ -228,9 +228,11 @@ class Partitions:
             self._waiting.add(piece, until_ms, why, value)
 
     def waits_for(self, values: Iterable[bytes]) -> bool:
+        """Whether a piece waits for a limit of one of the values with these keys."""
         return self._waiting.has_any(values)
 
     def take_freed(self, values: Iterable[bytes]) -> list[TaskSlice]:
+        """The limits of these values may have room again. Takes out and returns the pieces that wait for them."""
         return self._waiting.take_of(values)
 
     def take_early(self, numbers: frozenset[int]) -> list[TaskSlice]:
@@ -282,7 +284,7 @@ class Partitions:
         self, number: int, stream: StreamName, pieces: list[TaskSlice], end: int, since_ms: int
     ) -> None:
         """Notes that ``pieces`` are in memory again. They are all that the stream had left in the log below
-        ``end``."""
+        ``end``. ``since_ms``: since when the tasks that stay there could run (wall clock)."""
         partition = self._owned[number]
         for piece in pieces:
             partition.offsets.reopen(piece.offset, piece.count)

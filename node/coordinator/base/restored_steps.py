@@ -26,7 +26,7 @@ runs afterwards."""
 def restored_steps(
     ledger: LedgerReads, piece: TaskSlice, fence: int, attempt: int, info: HandlerInfo
 ) -> list[tuple[int, bool]]:
-    """Returns (count, whether these tasks are such steps) for the parts of a claimed piece.
+    """Divides the claimed tasks of ``piece``, in order, into (count, whether they may have run before a restore).
 
     The answer depends on ``fence``, the number of the claim. So it stays the same for this claim when a person
     trusts the runs afterwards."""

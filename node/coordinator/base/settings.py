@@ -15,7 +15,8 @@ class ValueSettings(msgspec.Struct, frozen=True):
 
     tasks_max: int = 65_536
     """Tasks in memory in all lines. Beyond this, each line keeps one task, and a blocked line none."""
-    line_tasks: int = 256  # tasks of one line in memory; a 16th of it from half of ``tasks_max`` on
+    line_tasks: int = 256
+    """Tasks of one line in memory. Only a 16th of this once all lines together have half of ``tasks_max``."""
     ready_max: int = 4_096
     """Lines of one partition, handler and queue that wait in memory to ask for a permit."""
     admitted_max: int = 512
@@ -24,7 +25,9 @@ class ValueSettings(msgspec.Struct, frozen=True):
     """The same with ``unique`` or ``debounce``, where a task may hold its permit for long before it is claimed."""
     sweep_rows: int = 128  # rows of one step of a sweep (node/coordinator/waiting/hash_range.py)
     sweep_ms: int = 15_000  # the least time between two periodic sweeps
-    idle_ms: int = 5_000  # how long a blocked line stays in memory, and how often the permits are checked
+    idle_ms: int = 5_000
+    """How long a blocked line stays in memory. Also how often the node looks for tasks that have held a permit for
+    this long, in case they are only in the store."""
     read_max: int = 512
     """Tasks of one read, while many tasks have a rule of ``per``. Each may need a new line, and a large read would
     keep the event loop from Raft for too long."""
@@ -59,7 +62,7 @@ class CoordinatorSettings(msgspec.Struct, frozen=True):
     work_tasks_max: int = 1_024
     """How many tasks one Work may have."""
     proposals_max: int = 2
-    """How many proposals may wait for the ledger's answer."""
+    """How many *proposals* (commands that go to the ledger together) may wait for its answer."""
     # Each proposal costs a disk write. So while proposals come steadily (raft/consensus/economy.py), the
     # settlements of successful tasks may wait for the next claim, until this long after the last claim. It is a
     # little more than a busy node usually waits between two reads of the log (node/effects/wake_pacer.py).
@@ -71,12 +74,13 @@ class CoordinatorSettings(msgspec.Struct, frozen=True):
     """Tasks of one partition that were read, and are in memory only: they have not ended, and were not stored
     elsewhere. Beyond this, no new tasks of that partition are read."""
     held_look_ms: int = 100  # how often to look again at tasks that others hold, or after a refused claim
-    testimony_wait_ms: int = 1_500  # how long a task in doubt waits for a report of its former holder
+    testimony_wait_ms: int = 1_500
+    """How long a task in doubt waits for its former holder to come back and report on it. 0 in a container."""
     check_wait_ms: int = 300_000
     """How long a handler's check is asked again if it cannot tell whether a task in doubt took effect. Then a
     person is asked."""
     grace_ms: int = 0
-    """How long a task may usually run on after its holder's lease has ended."""
+    """How long a task may usually run on after its holder's registration in the ledger has ended."""
     grace_ms_max: int = 0
     """The longest such time. A task gets it only if no other node would run the task meanwhile (graces.py)."""
     began_alone: bool = False  # whether the cluster had no other node at the start; False in a container

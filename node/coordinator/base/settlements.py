@@ -42,7 +42,8 @@ class Closing:
     piece: TaskSlice
     fence: int
     session: int
-    """The holder of the claim: this node's session, or the lease of a remote worker."""
+    """The holder of the claim: the number under which this node (*session*) or a remote worker (*lease*) is
+    registered in the ledger."""
     attempt: int  # the number of the attempt, from 1
     claimed_ms: int
     """With ``started_ms`` and ``ended_ms``: the times for the history (wall clock); 0: that did not happen."""

@@ -44,7 +44,7 @@ def stream_name(batch: TaskBatch) -> StreamName:
 
 
 class SliceState(Enum):
-    """What this node does with the tasks of a slice now, as the end of a sentence for people."""
+    """What this node does with the tasks of a slice now. Each text ends a sentence for people: "The node ..."."""
 
     SORTING = "has just read it"
     READY = "has read it, and claims it when a worker is free"
@@ -63,6 +63,7 @@ class SliceState(Enum):
     """It waits for a *flow*: a task with all that it has submitted, to any depth. The node looks for one of these
     that has not ended. The *outbox* is a table in the user's database, with submits that the log lacks so far."""
     IN_LINE = "keeps it in the line of its value"
+    """A value's *line* is its tasks that wait for a permit."""
     FORWARDING = "is moving it to a node that serves its queue"
     IN_DOUBT = "is looking for evidence whether it took effect"
     STORING = "is writing it to the store of delayed tasks, or looks for it there"
@@ -119,7 +120,7 @@ class Seat(NamedTuple):
 
     lease: int
     """The number of the worker's *lease*, its registration in the ledger, under which it holds its claims."""
-    name: str
+    name: str  # the worker's
     lane: str
     """The name of the worker's *pool* (its threads or processes for one kind of handler) in which the tasks run,
     such as "io" or "cpu". Never empty."""

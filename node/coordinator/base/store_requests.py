@@ -24,7 +24,7 @@ from oncekeeper.log.delay_port import Deferral, LogPosition, Reservation, WaitRo
 from oncekeeper.log.port import Fetched, Undecodable
 
 ALL: Final = 1 << 62
-"""An offset behind all tasks."""
+"""An offset above those of all tasks."""
 
 
 class PageLoad(Enum):
@@ -144,10 +144,12 @@ class LinesLoaded(msgspec.Struct, frozen=True):
 
     @property
     def has_dependents(self) -> bool:
+        """Whether one of the reservations is for a task that waits for other tasks."""
         return any(each.row.reason is WaitsFor.TASKS for _, some in self.reserved.values() for each in some)
 
     @property
     def needs_log_end(self) -> bool:
+        """Whether a row lies beyond what the node has read of the log, and so perhaps beyond the log's end."""
         return any(row.offset > self.load.read_to for row, _ in self.found)
 
 
@@ -180,15 +182,15 @@ class DelayedMoved(msgspec.Struct, frozen=True):
 
 
 class LookUp(msgspec.Struct, frozen=True):
-    """Ask the store whether it has rows for these tasks. They are retries, or their message says that they are due.
-    But a reschedule changes only a row. The answer is LookedUp."""
+    """These tasks are retries, or are due by their message. But somebody may have rescheduled them, which only a
+    row shows. So ask the store whether it has rows for them. The answer is LookedUp."""
 
     ticket: int
     read: tuple[Fetched, ...]
     """The tasks, each with its place in the log."""
     by_id: bool = False
     """Ask instead whether the store has an earlier submit of the same ids. The tasks are all of one partition
-    (second_copies.py)."""
+    (node/coordinator/waiting/second_copies.py)."""
     is_wide: bool = False
     """With ``by_id``: look in the other partitions, too."""
 

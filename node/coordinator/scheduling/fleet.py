@@ -34,19 +34,19 @@ from oncekeeper.node.coordinator.base.slices import Seat, TaskSlice
 from oncekeeper.node.coordinator.scheduling.lane import HELD_UP_MS
 
 SLOT: Final = 40
-"""The parts of one slot. So at most this many short tasks are claimed for each slot."""
+"""A slot is divided into this many *parts*. So at most this many short tasks are claimed for each slot."""
 SHORT_PARTS_MAX: Final = 32
 """The most parts that a short task takes. It must be below SLOT, because a task that takes SLOT counts as long."""
 AHEAD_US: Final = 20_000
 """A slot gets as many short tasks as run for about this long together."""
-REST_MS: Final = 200
+REST_MS: Final = 200  # how long a worker that has refused tasks gets no more
 ROTATE_MS: Final = 1_000
 """The slots that cannot be shared equally go to other nodes after so long."""
 HUNGRY_LOOK_MS: Final = 250  # how often a hungry node looks for room again
 WORKERS_A_LOOK: Final = 64
 """How many workers get tasks of one lane in one look. A claim for thousands of workers would keep every node busy
-for longer than its session lasts. And all nodes would take the same slots before they hear that the others are
-hungry."""
+for longer than it may go without a heartbeat. And all nodes would take the same slots before they hear that the
+others are hungry."""
 
 
 class _Group(msgspec.Struct, eq=False):
@@ -208,7 +208,8 @@ class Fleet:
 
     @property
     def look_ms(self) -> int | None:
-        """When a hungry node looks again, because a rest may be over or the shares may have rotated; else None."""
+        """When to look again (monotonic clock), because a rest may be over or the shares may have rotated. None:
+        this node is not hungry."""
         return self._now_ms + HUNGRY_LOOK_MS if self._hungry else None
 
     def seat(

@@ -46,11 +46,11 @@ from oncekeeper.worker.messages import (
 )
 
 RATE_MS = 50.0  # time constant of the exponentially weighted rate, unless a round trip is longer
-GROWTH = 2.0  # the factor of two that the module's docstring explains
+GROWTH = 2.0  # a node claims this many times the tasks that it has finished in the last horizon
 RUN_US_UNKNOWN = 10_000.0  # a first guess of a task's running time, until a worker has reported one
 AHEAD_US = 1_000_000
-"""A lane with slots for tasks that are claimed ahead (``Lane._ahead``) leaves these empty while its tasks run
-longer than this, or were not measured yet."""
+"""A task that is claimed ahead (``Lane._ahead``) waits for a running one to end. So no long task is claimed ahead
+while the lane's tasks run longer than this, or were not measured yet."""
 ISOLATED_WORK_US = 10_000  # running time of one Work of isolated tasks
 ISOLATED_TASKS_MAX = 32  # in one Work
 HELD_UP_MS = 1_000

@@ -217,6 +217,8 @@ class Lanes:
         return lane.handler(handler).outstanding + lane.waiting.tasks(but=paused)
 
     def push(self, piece: TaskSlice, now_ms: int, since_ms: int | None = None) -> None:
+        """Lets the piece wait in its lane. ``since_ms`` is given only under a limit: since when the tasks could run
+        (monotonic clock)."""
         priority = piece.batch.priority
         if priority is None:
             info = self.info(piece)
@@ -478,6 +480,7 @@ class Lanes:
         return {name: (waiting[name], running[name]) for name in sorted(waiting | running)}
 
     def ready_tasks(self, but: frozenset[str]) -> int:
+        """Returns how many tasks wait in all lanes, without those of the queues ``but``."""
         return sum([lane.waiting.tasks(but) for lane in self]) if self.counts else 0
 
     def pieces(self) -> list[TaskSlice]:

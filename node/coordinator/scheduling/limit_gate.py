@@ -49,7 +49,8 @@ CLOCKS_DIFFER_MS = 1_000
 
 
 def declared_limits(handlers: Mapping[str, HandlerInfo]) -> dict[str, Limit]:
-    """Returns the limits that the application declares, by scope. Those of queues have weights and reservations."""
+    """Returns the limits that the application declares, by scope. A rate allows ``starts`` tasks in each
+    ``window_ms``. A queue's limit also has its weight and its reserved slots."""
     found: dict[str, Limit] = {}
     for name, info in handlers.items():
         if info.starts or info.concurrency:
@@ -204,6 +205,7 @@ class LimitGate:
         return self._weights.get(queue, 1)
 
     def scopes(self, queue: str, handler: str) -> Scopes:
+        """Returns the scopes that limit the rate or concurrency of such tasks; empty if none does."""
         return self._ledger.limits.of(queue, handler)
 
     def room(self, queue: str, handler: str, lane: int, sort_key: SortKey) -> int:

@@ -10,8 +10,8 @@ from collections import deque
 ANSWERS = 5
 """The median of so many answers counts, so that those which a failover has delayed change nothing."""
 ROUND_TRIP_MS_MAX = 500
-"""A longer wait counts as this. A node claims its workers' tasks two round trips ahead, and all of them must be
-checked if its machine is lost."""
+"""A node claims enough tasks for two round trips. If its machine is lost, nobody knows which of them have run. To
+keep them few, a longer wait counts as this."""
 
 
 class RoundTrip:

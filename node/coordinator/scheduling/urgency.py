@@ -34,7 +34,7 @@ AS_NEW: Final[SortKey] = (LEVEL_MS // 4, -1)
 that moment. If it kept its age, or went ahead like a delayed task, tasks that poll by retrying would always be
 first."""
 RANKS: Final = 64
-"""How many ranks of queues there are."""
+"""How many ranks of queues there are. In a longer order, the last queues share the last rank."""
 PATIENCE_MS: Final = 10_000
 """How long more urgent tasks may pass a task before it earns credit towards a turn. This time counts once for each
 step of priority between the two, and once if the others only go ahead because they are due."""
@@ -98,8 +98,8 @@ class Overtaking(msgspec.Struct):
     again, but must count only once."""
 
     def passed(self, level: int, by: SortKey, slot_time: float, tasks: object) -> bool:
-        """Returns whether the waiting task, which has ``level``, is owed a turn now. ``tasks``: any value that
-        tells the passing tasks from the next ones."""
+        """Returns whether the waiting task, which has ``level``, is owed a turn now. ``by``: the sort key of the
+        passing tasks. ``tasks``: any value that tells them from the next ones."""
         is_new = tasks != self.last
         self.last = tasks
         if not is_new or ready_ms_of(by) - self.first_ms < _patience_ms(level, level_of(by)):
