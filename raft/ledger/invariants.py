@@ -160,7 +160,7 @@ def _check_schedules(state: LedgerState) -> None:
 
 
 def _check_limits(state: LedgerState) -> None:
-    running: dict[str, int] = {}
+    running: dict[str, int] = {}  # claimed tasks by *scope*: a queue or handler that has a limit
     for ids, scopes in state.limits.charged.items():
         claimed = all(isinstance(value, OpenClaim) for _, value in state.states.spans(ids))
         _require(claimed, f"{ids} count for the limits of {scopes}, and are not claimed")

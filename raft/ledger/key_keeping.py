@@ -1,5 +1,5 @@
 """Decides for how long the idempotency keys of executed tasks are remembered (the setting ``keys_keep_ms``).
-Version 7.
+From version 7 of the ledger's rules on.
 
 A forgotten key cannot be brought back. So each node tells its setting (its *wish*) to the *ledger*, the cluster's
 replicated state, and the longest one counts: one node with a wrong setting makes the cluster forget nothing. A node

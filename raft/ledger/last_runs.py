@@ -35,8 +35,8 @@ class LastRunsRow(msgspec.Struct, frozen=True, array_like=True):
 class LastRuns:
     def __init__(self, row: LastRunsRow) -> None:
         self._expected = OrderedDict(row.expected)
-        """For the values whose task may ask late: the id and the submit of the last executed task, or None if there
-        was none yet. The key is a hash of the value. The value that is forgotten next comes first."""
+        """For the values whose task may ask late: the last executed task's id, submit time and place in the task
+        log; None if none is known. The key is a hash of the value. The value that is forgotten next comes first."""
         self._recent = OrderedDict(row.recent)
         """The same for the other values that have run lately."""
 

@@ -37,8 +37,8 @@ ENTRIES_MAX: Final = 65_536
 """How many overruled claims are kept; consecutive ids count as one. The holders of most are dead, and never
 report."""
 _SILENT = ("lapsed", "replaced")
-"""The reasons for a doubt (``Suspect.why``) after which the holder may still run the task: it went silent, or a
-newer incarnation has joined under its name."""
+"""The reasons for a doubt (``Suspect.why``) after which the holder may still run the task: it went silent, or has
+registered anew, as after a restart."""
 
 
 def overrule(state: LedgerState, ids: Ids, suspect: Suspect, may_repeat: bool) -> None:
@@ -49,8 +49,8 @@ def overrule(state: LedgerState, ids: Ids, suspect: Suspect, may_repeat: bool) -
 
 def hear_late(state: LedgerState, holder: int, fence: int, ids: Ids, fact: Fact) -> None:
     """Takes a holder's last report about those of the ids whose claim was overruled, and ignores all others.
-    ``holder`` and ``fence`` name the claim. The fact RAN_ON means that the task ran past its deadline, without a
-    clear end."""
+    ``holder`` is the number of its registration, and ``fence`` that of the claim. The fact RAN_ON means that the
+    task still ran when it should have been killed, without a clear end."""
     for part, claim in state.overruled.find(holder, fence, merged([ids])):
         state.overruled.remove(part, claim)
         if fact in (Fact.FINISHED, Fact.RAN_ON):

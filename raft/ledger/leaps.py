@@ -1,4 +1,4 @@
-"""Lets a schedule follow a clock that has leapt. Version 8.
+"""Lets a schedule follow a wall clock that has leapt.
 
 A schedule's *last time* is the one up to which it has fired, or left its firings out. It only grows, so that no
 time fires twice. But after a clock was far ahead, that would stop the schedule. So the leader may move the last
@@ -30,7 +30,7 @@ STEP_MS_MAX: Final = 5 * 60_000
 clock has passed its last time."""
 LEAPS_MAX: Final = 16
 """How many leaps of each schedule are remembered."""
-TIME_MS_MAX: Final = 2**47  # the year 6429; Python cannot show years above 9999
+TIME_MS_MAX: Final = 2**47  # the latest wall-clock time in a command: the year 6429 (Python ends at 9999)
 
 
 def clock_of(state: LedgerState, name: str) -> ScheduleClock:

@@ -32,8 +32,9 @@ LEASES_SINCE = 6
 LEASES_MAX = 2_000
 """The most live leases. One batch of a node's commands may report results for each worker, and must stay within
 ``commands_max``."""
-DIGEST_BYTES = 16
+DIGEST_BYTES = 16  # of a code's digest
 QUEUES_MAX = 1024
+"""How many queues a worker may take tasks from (``queues``), or be allowed to declare handlers for (``scope``)."""
 MANY_QUEUES_SINCE = 8
 """The first version of the ledger in which a worker may name QUEUES_MAX queues."""
 FEW_QUEUES_MAX = 64
@@ -41,8 +42,8 @@ FEW_QUEUES_MAX = 64
 
 
 def enlist(state: LedgerState, command: Enlist) -> Joined | Gone:
-    """Gives a remote worker a lease, or renews the one that it has. An absent lease becomes live again only with
-    ``command.resumes``."""
+    """Gives a remote worker a lease, or renews the one that it has. ``command.continues`` is that one's number;
+    0: it asks for a new one. An absent lease becomes live again only with ``command.resumes``."""
     check_name("name", command.name)
     if isinstance(absent := absent_named(state, command.name), WorkerLease):
         if command.incarnation < absent.incarnation or command.continues not in (0, absent.session):

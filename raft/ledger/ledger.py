@@ -77,7 +77,8 @@ _CHECKED = (
     "dead={dead}, cancelled={cancelled}, retrying={retrying}, allocated={allocated}, merged={merged}, "
     "spared={spared}))"
 )
-"""What the checksum of a large state covers. Nodes of different releases compare it, so it must not change."""
+"""The text that ``checksum`` fills in and hashes for a large state. Nodes of different releases compare the result,
+so it must not change."""
 CHECKSUM_ITEMS_MAX = 4000
 """A state with more items than this is large. Its checksum covers only its counts, because a digest of everything
 would hold up the node."""

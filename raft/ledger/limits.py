@@ -46,7 +46,8 @@ from oncekeeper.raft.ledger.limit_queue import Scopes as Scopes
 LIMIT_QUEUE_SINCE = 6
 """From this version of the ledger on, the refused sessions of all scopes wait in one limit queue."""
 LONGEST_START_SINCE = 8
-"""From this version on, the claims of one entry count for a rate as long as the one that may start last."""
+"""From this version on, all claims of one Raft entry count for a rate with their longest ``start_within_ms``.
+Before, that of the last claim counted."""
 SLICES = 50
 """A window has this many slices of time. To save memory, the grants of one slice are kept as one, with the time of
 the last."""
@@ -142,7 +143,7 @@ class LimitTable:
 
     def __init__(self) -> None:
         self.revision = 0
-        """The index of the last entry that changed a limit."""
+        """The index of the last Raft entry that changed a limit; 0: none has."""
         self.by_scope: dict[str, Limit] = {}
         """The limit of each scope that has one."""
         self.usage: dict[str, Usage] = {}

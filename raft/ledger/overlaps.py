@@ -23,7 +23,7 @@ from oncekeeper.raft.ledger.leaps import clock_of
 from oncekeeper.raft.ledger.records import Overlap
 from oncekeeper.raft.ledger.state import LedgerState
 
-OVERLAPS_SINCE: Final = 6
+OVERLAPS_SINCE: Final = 6  # the first version of the ledger's rules that has the option ``overlap``
 OVERLAPS: Final = ("allow", "skip")
 
 
@@ -53,6 +53,7 @@ def holds_back(state: LedgerState, overlap: Overlap) -> bool:
 
 
 def leave_out(state: LedgerState, name: str, overlap: Overlap, at_ms: int) -> None:
+    """Counts the firing that was due at ``at_ms`` (wall clock) as left out, ``behind`` the last task."""
     state.overlaps[name] = replace(
         overlap,
         in_a_row=overlap.in_a_row + 1,

@@ -51,11 +51,11 @@ from oncekeeper.raft.ledger.state import SEEN_ENDS_SINCE, STOPPED_SINCE, LedgerS
 from oncekeeper.raft.ledger.steering import STEERING_SINCE, Turn
 from oncekeeper.raft.ledger.value_table import IN_TURNS_SINCE
 
-KINDS = ("cpu", "io")
+KINDS = ("cpu", "io")  # with LENGTHS: the two parts of a handler's class
 LENGTHS = ("short", "long")
 HOLD_MS_MAX = 60_000
 """The longest hold. It need only last while a reschedule changes the task log."""
-SCOPES = ("queue", "handler")
+SCOPES = ("queue", "handler")  # what can have a limit; its *scope* is "queue:NAME" or "handler:NAME"
 OWNERS = ("code", "hand")  # who has set a limit: the application, or a person
 LIMIT_MAX = 1_000_000_000
 """The most for a limit's ``starts`` (tasks that start within ``window_ms``), ``running`` (tasks that run at once),
@@ -231,7 +231,11 @@ def hold(state: LedgerState, command: Hold) -> Answered:
     """Delays the tasks among ``ids`` that have not started or wait for a retry. ``hold_ms=0`` ends any delay.
 
     A reschedule holds a task, writes its new time to the task log, and ends the hold. ``due_ms`` is that time (wall
-    clock), or 0 for none."""
+    clock), or 0 for none.
+
+    Reschedules of one task take turns. ``turn`` 0 asks for one: the answer has its number in place of a fence, or
+    is HELD while another reschedule works. Later commands name that number, and get STALE if the turn is lost.
+    None: no turn is needed."""
     state.check_ids("ids", command.ids)
     check_number("hold_ms", command.hold_ms, 0, HOLD_MS_MAX)
     new_ms = command.due_ms if state.version >= STEERING_SINCE else 0

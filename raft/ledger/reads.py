@@ -1,6 +1,6 @@
 """Reads of the ledger, the replicated record of who may run which task, and how tasks have ended.
 
-    claim        the right to run a task. Its *fence* is its fencing token
+    claim        the right to run a task. Its *fence* is the index of the Raft entry that granted it
     holder       the *session* of a node, or the *lease* of a remote worker, that has a claim
     incarnation  a number that grows each time that a node or remote worker registers anew
     suspect      a task that may or may not have taken effect. It is *held* if a person must decide
@@ -328,8 +328,8 @@ class LedgerReads:
         return self._state.lost_fences.get(task_id)
 
     def retries(self, ids: Ids) -> list[tuple[int, bool]]:
-        """Returns (count, whether they wait because their holder has settled them as RETRY) for the ids in their
-        order. ``retried`` also finds those that wait again for other reasons."""
+        """Returns (count, whether they wait because their holder has reported a failure in time) for the ids in
+        their order. ``retried`` also finds those that wait again for other reasons."""
         if not self._state.count_by_state[Waiting]:
             return [(len(ids), False)]
         spans = self._state.states.spans(ids)
@@ -385,7 +385,7 @@ class LedgerReads:
         return {fence for held in self._state.suspects.values() for fence in held.numbers()}
 
     def unclaimed(self, until_ms: int) -> Iterator[Ids]:
-        """Yields all suspects, and then the tasks whose next attempt was due by this time, the oldest first.
+        """Yields all suspects, and then the tasks whose next attempt was due by this ledger time, the oldest first.
 
         It also yields some other tasks, so check each with ``describe``. The ledger may change meanwhile."""
         state = self._state

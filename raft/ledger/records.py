@@ -54,8 +54,8 @@ class RunDoubt(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Session(msgspec.Struct, frozen=True, array_like=True):
-    """A live session. Without heartbeats it lapses: when the leader finds the node silent for ``timeout_ms``, or at
-    the latest when ledger time reaches ``expires_ms`` (raft/ledger/sessions.py)."""
+    """A node's session. Without heartbeats it lapses: when the leader finds the node silent for ``timeout_ms``, or
+    at the latest when ledger time reaches ``expires_ms`` (raft/ledger/sessions.py)."""
 
     session: int
     """Its number, usually the index of the entry that has opened it."""
@@ -173,8 +173,8 @@ class Schedule(msgspec.Struct, frozen=True, array_like=True):
     """Firings that were due up to this time never happen. It is when the schedule got its times or was resumed, or
     where the leader has moved it."""
     fired_ms: int = 0
-    """The latest due time that has fired, or was left out because of ``overlap`` or ``catch_up``. It goes back to 0
-    only if the schedule follows a clock that was set back (``Leap``)."""
+    """The latest due time that has fired, or was left out because of ``overlap`` or ``catch_up``; 0: none. It goes
+    back to 0 only if the schedule follows a clock that was set back (``Leap``)."""
     fired: int = 0  # how often it fired
     missed: int = 0
     """How many firings were missed, as while the cluster was down, and not made up for. The timetable's
@@ -191,7 +191,7 @@ class SetAside(msgspec.Struct, frozen=True, array_like=True):
     running. If that code comes back within a day, as in a rollback, the schedule goes on from here. Version 8."""
 
     schedule: Schedule
-    at_ms: int  # ledger time
+    at_ms: int  # when it was set aside (ledger time)
 
 
 class Leap(msgspec.Struct, frozen=True, array_like=True):
@@ -233,7 +233,7 @@ class Overlap(msgspec.Struct, frozen=True, array_like=True):
     without this note could not tell this one from a task that has not started yet."""
     in_a_row: int = 0
     """How many firings were left out because ``task`` had not ended."""
-    held_since_ms: int = 0  # ledger time of the first of these
+    held_since_ms: int = 0  # ledger time of the first of these; 0 if there is none
     skipped: int = 0
     """How many firings were ever left out because an earlier task had not ended."""
     skipped_ms: int = 0  # the time of the last of these (wall clock)

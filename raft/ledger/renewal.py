@@ -36,6 +36,7 @@ def is_fading(state: LedgerState, ids: Ids) -> bool:
 
 
 def _closed_long_ago(state: LedgerState, ids: Ids) -> Iterator[tuple[Ids, int, Dead | Cancelled]]:
+    """Yields (ids, count, state) of the dead and cancelled tasks whose retention is half over."""
     before_ms = state.now_ms - state.settings.closed_retention_ms // 2
     for part, count, value in state.parts(ids):
         if isinstance(value, Dead | Cancelled) and value.at_ms < before_ms:

@@ -30,18 +30,19 @@ tasks may have expired in one minute, and forgetting them together would stall a
 
 
 def retire(state: LedgerState, before_ms: int) -> None:
-    """Forgets what is due, after ledger time has moved on from ``before_ms``."""
+    """Forgets what is due, after ledger time has moved on from ``before_ms``. Most of it happens only once in each
+    *step*, a minute of ledger time."""
     step = state.now_ms // state.FORGET_STEP_MS
     is_new_step = step != before_ms // state.FORGET_STEP_MS
     if is_new_step:
         shrink(state)  # the retention of keys, if the nodes want a shorter one
         note_ends(state)  # of the schedules' last tasks, before these may be forgotten
         state.executed.retire(state.now_ms)
-        state.values.retire(state.executed.generation_starts)
+        state.values.retire(state.executed.generation_starts)  # its counts of the keys just forgotten
         _retire_lost_leads(state)
         _retire_waiting(state, step)
         retire_late(state)  # the notes about attempts that may have gone on after their doubt was resolved
-        state.firsts.retire(state.now_ms)
+        state.firsts.retire(state.now_ms)  # the checksums of executed tasks' submits
     if state.version >= FAILED_APART_SINCE:
         _retire_failed(state, step, FORGOTTEN_AT_ONCE)
     elif is_new_step:

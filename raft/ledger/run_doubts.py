@@ -27,6 +27,7 @@ RUN_DOUBTS_SINCE: Final = 8
 
 
 def doubt_runs(state: LedgerState, command: DoubtRuns) -> Done:
+    """Puts the runs in doubt that were submitted before ``before_ms`` (wall clock). An open doubt only widens."""
     check_number("before_ms", command.before_ms, 1, 2**63 - 1)
     former_ms = state.run_doubt.before_ms if state.run_doubt.is_open else 0
     state.run_doubt = RunDoubt(max(former_ms, command.before_ms))

@@ -25,7 +25,7 @@ class Timetable(msgspec.Struct, frozen=True, array_like=True):
     zone: str  # the IANA name of the time zone; "" for an interval, which needs none
     handler: str
     queue: str
-    body: bytes  # a JSON text
+    body: bytes  # the task's arguments, as JSON
     ttr_ms: int = 0  # the task's time limit; 0: the handler's own
     catch_up: str = "latest"  # which missed firings happen later: "none", "latest", "all"
 
@@ -70,7 +70,7 @@ class MoveSchedule(msgspec.Struct, frozen=True, array_like=True, tag="MS"):
     name: str
     revision: int  # as in Fire
     from_ms: int  # Stale unless the schedule has fired or left out its times exactly up to here
-    to_ms: int
+    to_ms: int  # wall clock; may be before ``from_ms``
 
 
 class PauseSchedule(msgspec.Struct, frozen=True, array_like=True, tag="U"):
@@ -99,7 +99,7 @@ class Fire(msgspec.Struct, frozen=True, array_like=True, tag="F"):
     one."""
     at_ms: int
     runs: bool = True  # False: this time is left out because of ``catch_up``, and no task is made
-    missed: int = 0  # how many earlier firings ``catch_up`` leaves out
+    missed: int = 0  # how many firings ``catch_up`` leaves out here; without ``runs``, this one counts too
     after_ms: int = 0
     """Up to where the schedule had come, as the leader knew it: the last time that has fired or was left out, or a
     later one at which the schedule got its times, was resumed, or to which it was moved. Stale if the ledger has

@@ -25,19 +25,19 @@ class ScheduleReads(LedgerReads):
         return self._state.code_of.get(node)
 
     def running_codes(self, asking: str) -> set[NodeCode]:
-        """Returns the codes of the nodes that have a session, even a silent one, and that of the node which
-        asks."""
+        """Returns the codes of the nodes that are live, or silent but may still run tasks, and that of the node
+        which asks."""
         state = self._state
         nodes = running_nodes(state) | {asking}
         return {state.node_codes[code] for node, code in state.code_of.items() if node in nodes}
 
     @property
     def declared_index(self) -> int:
-        """The index of the last Raft entry in which a leader has changed the application's schedules."""
+        """The index of the last Raft entry in which a leader has changed the application's schedules; 0: none."""
         return self._state.declared_index
 
     def clocks(self) -> dict[str, int | None]:
-        """Returns the wall clock of each node with a live session at its last heartbeat; None if it is unknown."""
+        """Returns the wall clock of each live node at its last heartbeat, in ms; None if it is unknown."""
         state = self._state
         return {each.node: state.clocks.get(number) or None for number, each in state.sessions.items()}
 

@@ -60,11 +60,11 @@ CATCH_UPS: Final = ("none", "latest", "all")
 OWNERS: Final = ("code", "hand")
 """Who has made a schedule: the application's code, or a person. Neither may replace or delete the other's.
 Anybody may pause it."""
-WHEN_BYTES_MAX: Final = 256
-ASIDE_MS: Final = 86_400_000
+WHEN_BYTES_MAX: Final = 256  # of a cron line or interval (``when``), and of a time zone's name
+ASIDE_MS: Final = 86_400_000  # how long a schedule stays set aside, by the ledger's own clock
 AFTER_SINCE: Final = 7
 """From this version on, a firing is refused unless ``Fire.after_ms`` is the schedule's last time, or 0 for any."""
-_MISSED_MAX: Final = 2**40
+_MISSED_MAX: Final = 2**40  # how many missed times one ``Fire`` may report
 _TTR_MS_MAX: Final = 2**40
 """The longest time limit of a schedule's task."""
 

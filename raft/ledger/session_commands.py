@@ -37,9 +37,9 @@ class Heartbeat(msgspec.Struct, frozen=True, array_like=True, tag="H"):
     session: int
     speaks: int = 1
     """As in Join. It is repeated here, because a replica that starts from a snapshot does not have the Join."""
-    checked: int = 0  # the index of its ledger when the node computed ``checksum``; 0: none computed yet
+    checked: int = 0  # the last Raft index that the node had applied when it computed ``checksum``; 0: none
     checksum: bytes = b""
-    """A digest of that ledger, by which the nodes notice if their ledgers differ."""
+    """A digest of its ledger, by which the nodes notice if their ledgers differ."""
     queues: tuple[str, ...] = ()  # as in Join
     offers: bytes = b""
     """The node's ready tasks that other nodes may run for it, encoded. The ledger only passes this on."""

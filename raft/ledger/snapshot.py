@@ -139,9 +139,10 @@ class _Body(msgspec.Struct, frozen=True, array_like=True):
     set_aside: tuple[tuple[str, SetAside], ...] = ()  # schedules whose code has gone, and may come back
     declared_index: int = 0  # the last entry in which the application's schedules were changed
     database_ms: int = 0  # only for nodes without disks: the database's clock when ``now_ms`` last moved
-    worked_ms: int = 0  # only for these: the wall clock then, or at a later claim or settlement
+    worked_ms: int = 0  # only for these: the wall clock then, or when a node last asked for or ended a task
     firsts: FirstSubmitsRow = FirstSubmitsRow()  # a checksum of each id's first submit
-    lost_fences: tuple[tuple[Ids, int], ...] = ()  # each task's first claim that was lost or given back
+    lost_fences: tuple[tuple[Ids, int], ...] = ()
+    """For each task: the Raft index that granted its first attempt that was put in doubt or given back."""
     run_doubt: RunDoubt = RunDoubt()  # which runs of workflows a restore has put in doubt
 
 
@@ -155,7 +156,7 @@ _FIELDS = {
     7: (33, 24),
     8: (48, 24),
 }
-"""How many fields of _Body, and how many of LedgerSettings, are written, by version of the ledger."""
+"""How many fields of _Body, and at most how many of LedgerSettings, are written, by version of the ledger."""
 
 
 BINARY_BYTES_MAX = 2**32 - 1
@@ -174,7 +175,6 @@ class FrozenState:
     """A ledger's state as it was at one moment. Another thread may turn it into bytes."""
 
     def __init__(self, state: LedgerState, fields: dict[str, list[bytes]]) -> None:
-        """``fields``: the bytes of the row's fields, by name. Those of the large tables are replaced later."""
         self._version = state.version
         self._fields = fields
         """The encoded fields of the row, by name, each in parts. Those of the large tables are only
@@ -297,7 +297,8 @@ def freeze(state: LedgerState) -> FrozenState:
 
 
 def _without_grace(value: TaskValue) -> object:
-    """Returns a state as versions before 7 store it: a claim lacks ``grace_ms``, and "o" is its tag."""
+    """Returns a state as versions before 7 store it: a running task (``OpenClaim``, with the tag "o") lacks
+    ``grace_ms``, the time for which it may run on after its node or remote worker has gone silent."""
     return ("o", value.fence, value.session, value.attempt) if isinstance(value, OpenClaim) else value
 
 
@@ -322,7 +323,8 @@ def _binary_head(size: int) -> bytes:
 
 
 def state_from(data: ByteReader, bloom_seed: int, speaks: int) -> LedgerState:
-    """Returns the state in these bytes. Raises CodecError if they hold none, or that of another cluster."""
+    """Returns the state in these bytes. Raises CodecError if they hold none, or that of another cluster.
+    ``speaks``: the highest version of the rules that this program knows."""
     failed = FailedMap()
     try:
         is_apart = data.peek(1) == bytes((_APART_TAG,))

@@ -1,5 +1,4 @@
 """Lets the ledger's clock catch up after it has stood still, because no container ran or reached the database.
-Version 8.
 
 A *container* is a node without a disk, whose *ledger* (the replicated record of tasks) is in the database. *Ledger
 time* moves only by the leader's command ``Advance``. Retries, rates, debounces and the memory of idempotency keys
@@ -29,7 +28,7 @@ from oncekeeper.raft.ledger.state import LedgerState
 
 Holder = TypeVar("Holder", bound=Session | WorkerLease)
 
-STANDSTILLS_SINCE: Final = 8
+STANDSTILLS_SINCE: Final = 8  # the first version of the ledger's rules whose clock catches up
 STANDSTILL_MS: Final = 5_000
 """Only a longer gap between two ``Advance`` commands is a standstill. A change of the leader takes less."""
 RETURN_MS_MAX: Final = 60_000
@@ -64,7 +63,9 @@ def catch_up(state: LedgerState, command: Advance) -> None:
     # the database was away.
     has_outlived = command.timekeeper in state.session_of or absent_named(state, command.timekeeper)
     _prolong_holders(state, leap_ms + (min(away_ms, RETURN_MS_MAX) if has_outlived else 0))
-    for _ in range(2):  # a rate's window begins at the second step after a start
+    # A limit of N starts per window begins to count a start's age only at the second step of the clock after it.
+    # Take both steps now, so that the standstill counts.
+    for _ in range(2):
         state.limits.tick(state.now_ms, state.sessions)
         state.values.tick(state.now_ms)
     state.tokens.prolong(leap_ms)

@@ -4,11 +4,11 @@ The *ledger* is the replicated record of who may run which task, and how tasks h
 its entry in ``states``, such as an OpenClaim. ``LedgerState.values`` is about something else: the arguments that a
 handler's option ``per`` names, such as one customer.
 
-A *claim* is the right to run a task, and its *fence* is its fencing token. Its *holder* is the *session* of a node,
-or the *lease* of a remote worker. A *suspect* is a task in doubt. An *entry* is one proposal, a batch of commands,
-in the replicated log; only in ``entries`` is it an item of ``states``. A *range id* is a task's id that is a
-number, and a *key* is one that is the hash of an idempotency key. A *container* is a node without a disk.
-``Advance`` is the leader's command that moves the ledger's clock.
+A *claim* is the right to run a task, and its *fence* is the index of the entry that granted it. Its *holder* is the
+*session* of a node, or the *lease* of a remote worker. A *suspect* is a task in doubt. An *entry* is one proposal,
+a batch of commands, in the replicated log; only in ``entries`` is it an item of ``states``. A *range id* is a
+task's id that is a number, and a *key* is one that is the hash of an idempotency key. A *container* is a node
+without a disk. ``Advance`` is the leader's command that moves the ledger's clock.
 
 Every id that is neither new nor executed has one value in ``states``; executed ids are in ``executed``; every
 other id is new. An id changes only by ``move``, ``amend``, ``execute`` and ``forget``. They also update the indexes
@@ -82,7 +82,7 @@ TaskValue = task_states.TaskValue
 STOPPED_SINCE = 2
 """The first version of the ledger that remembers which running tasks were cancelled."""
 SEEN_ENDS_SINCE = 7
-"""From this version on, a retry that arrives late does not undo a later cancel."""
+"""From this version on, a person's retry that arrives late does not undo a later cancel."""
 FAILED_APART_SINCE = 7
 """The first version of the ledger in which failed tasks (dedup/failed.py) do not count for ``entries_max``, are
 forgotten a few at a time, and have their own part of a snapshot."""
@@ -142,14 +142,14 @@ class LedgerState:
         """The wall clock of each live session's node at its last heartbeat, by the session's number. So the leader
         can notice a clock that has jumped. No rule may depend on it either."""
         self.wall_ms = 0
-        """The proposer's wall clock, in the proposal that is being applied."""
+        """The proposer's wall clock, in the proposal that is being applied; 0 from older programs."""
         self.settings = settings
         self.index = 0
         """The index of the entry that is being applied, or was applied last."""
         self.now_ms = 0
         """The ledger's own clock ("ledger time"). It begins at 0, and only ``Advance`` moves it."""
         self.timekeeper = ""
-        """The node that proposed the last ``Advance``."""
+        """The node that proposed the last ``Advance``; "" before the first."""
         self.database_ms = 0
         """Only for containers: their database's clock at the last ``Advance``. The ledger's clock stands still
         while no container runs, and afterwards catches up by the database's. 0 for nodes with disks."""
@@ -553,7 +553,8 @@ class LedgerState:
 
 def put(spans: list[Span], count: int, outcome: Outcome, fence: int = 0, detail: int = 0) -> None:
     """Appends an answer for ``count`` ids to a command's answer, which has one *span* for each stretch of ids with
-    the same outcome. The last span is extended if it has the same answer."""
+    the same outcome. The last span is extended if it has the same answer. ``detail`` depends on the outcome: an
+    attempt's number, a holder's number, or milliseconds to wait."""
     if spans:
         last = spans[-1]
         if last.outcome is outcome and last.fence == fence and last.detail == detail:

@@ -25,7 +25,7 @@ from oncekeeper.raft.ledger.answers import Answer, Answered, Rejected
 from oncekeeper.raft.ledger.events import Effects
 
 UINT64_MAX = 2**64 - 1  # the largest proposer id, and the largest sequence, that the ledger accepts
-_FORGOTTEN = ": older answers are forgotten"
+_FORGOTTEN = ": older answers are forgotten"  # ends a refusal's text, by which ``is_forgotten`` knows it
 
 
 def is_forgotten(effects: Effects) -> bool:

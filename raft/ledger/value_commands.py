@@ -50,7 +50,10 @@ class Admit(msgspec.Struct, frozen=True, array_like=True, tag="AD"):
     expires_ms: int = 0
     """The handler's ``expires``: after how long a task that has not started is cancelled; 0: never. Only if the
     rule merges. Version 8."""
-    fingerprints: tuple[bytes, ...] | None = None  # as in Claim. Version 8
+    fingerprints: tuple[bytes, ...] | None = None
+    """The task log may have several submits of one id, and only the first may run. This is a checksum of each task,
+    and the answer is STALE if the ledger knows another for its id. Empty: STALE if it knows any. None: the log has
+    only one submit of each id, so nothing is compared. Version 8."""
 
 
 class ChangeRule(msgspec.Struct, frozen=True, array_like=True, tag="CU"):

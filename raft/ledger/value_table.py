@@ -98,8 +98,8 @@ class Permit(msgspec.Struct, array_like=True, gc=False):
     """The tasks that were merged into this one name it by this number, and not by its id. So with debounce, a newer
     task can take them all over at once. 0: there are none."""
     first_ms: int = 0
-    """With debounce: when the first of the tasks that this one stands for was submitted, itself included (wall
-    clock). Otherwise 0."""
+    """With debounce: when the first of the tasks that this one stands for, itself included, was submitted, or
+    became ready if that was later (wall clock). Otherwise 0."""
     last_ms: int = 0
     """The same for the last of these tasks."""
 
@@ -243,7 +243,7 @@ class ValueTable:
 
     def expires_from_ms(self, task_id: TaskId) -> int:
         """Returns from when the time until expiry (the handler's ``expires``) counts for this task and those that
-        it stands for; 0 if that is not known."""
+        it stands for (wall clock); 0 if that is not known."""
         submit = self.submits.get(task_id)
         return 0 if submit is None else submit.expires_from_ms
 
@@ -486,6 +486,8 @@ class ValueTable:
 
 
 def order_of(permit: Permit, submit: SubmitTimes) -> SubmitOrder:
+    """Returns what tells which of two tasks was submitted first. The offset of a task that was appended to the log
+    again (``has_moved``) does not."""
     return SubmitOrder(permit.id, submit.at_ms, permit.partition, None if submit.has_moved else permit.offset)
 
 

@@ -84,7 +84,7 @@ from oncekeeper.raft.ledger.value_table import (
     order_of,
 )
 
-_KEY = re.compile(b".{%d}" % KEY_BYTES, re.DOTALL)
+_KEY = re.compile(b".{%d}" % KEY_BYTES, re.DOTALL)  # splits ``Admit.keys``, which has the keys end to end
 
 
 def admit(state: LedgerState, command: Admit) -> Answered:
@@ -171,8 +171,8 @@ def note_lost_merges(state: LedgerState, command: NoteLostMerges) -> Done:
 
 
 def note_strays(state: LedgerState, command: NoteStrays) -> Done:
-    """Notes until when nodes must search all partitions for *strays*: ordered or debounced tasks that stand in any
-    partition, and not in that of their value, because their submitter did not know the rule."""
+    """Notes until when nodes must search all partitions for *strays*: ordered or debounced tasks that may stand
+    outside of their value's partition, because their submitter did not know the rule."""
     check_text("order", command.order)
     check_number("ms", command.ms, 0, state.settings.retry_delay_ms_max)
     until_ms = state.values.strays_until_ms
@@ -233,7 +233,6 @@ def _give_permits(state: LedgerState, command: Admit, ids: Ids, at: int) -> list
     rule = command.rule
     tasks = [*ids]
     end = at + len(tasks)
-    # The command has all keys in one string of bytes, end to end.
     keys = _KEY.findall(command.keys, at * KEY_BYTES, end * KEY_BYTES)
     alike = repeat(command.handler), repeat(rule), repeat(command.partition)
     permits: Iterator[Permit] = map(

@@ -99,7 +99,7 @@ programs that know only version 2 would count other majorities (raft/messages.py
    runs. No task is merged into one that was cancelled while it ran, or whose handler has submitted the new one.
    A permit can get new limits after a deploy (raft/ledger/values.py).
    A late retry does not undo a later cancel (``SEEN_ENDS_SINCE``).
-   A request to run tasks can name others that must be executed first (``AFTER_SINCE``).
+   A request to run tasks can name others that must be executed first (raft/ledger/claims.py).
 8  A lost node's report counts also after its task's doubt was resolved (raft/ledger/late_reports.py).
    A task that runs in place of newer ones does not expire before they would, and an older debounced task never
    runs last (``SUBMITS_SINCE``).
