@@ -161,3 +161,23 @@ def test_after_any_moves_the_tasks_that_are_due_start_in_order(seed):
     world.propose((PutQueue("default", False),))
     world.work(50)
     assert world.starts_of(7) == [each for each in ids if each not in delayed]
+
+
+def test_lines_do_not_wait_for_each_other_after_a_move_if_the_submitters_clocks_differ():
+    world = searched_world(nodes=2)
+
+    def put(partition, behind_ms, **options):
+        with patch.object(world.log, "append", lambda some: world.log.append_to([(partition, *some)])):
+            return put_each(world, [""], submitted_ms=world.wall_ms - behind_ms, **options)[0]
+
+    with behind_a_backlog():
+        delayed = put(0, 0, due_ms=world.wall_ms + HOUR_MS)
+        behind_it = put(0, 200)
+        elsewhere = put(1, 100)
+        world.work(3)
+        move(world, delayed, 0)
+        world.nodes["n1"].kill()
+        world.start("n1")  # so only the other node has the old time
+        world.work(3)
+    world.work(10)
+    assert world.starts_of(7) == [elsewhere, delayed, behind_it]

@@ -247,13 +247,16 @@ class StrayIndex:
         if not reschedules or (value := self._values.get(key)) is None:
             return []
         firsts = [heap[0] for heap in value.ready.values() if heap]
+        # If the submitters' clocks differ, a later task may stand before one for which the head waits. Once that
+        # later task is due, it waits for the head. With its old time, the lines would wait for each other.
+        awaited = {each.partition: each.offset for each in firsts if each.submitted_ms <= head.submitted_ms}
         return [
             tasks.place
             for tasks in firsts + [tasks for _, tasks in value.timed]
             if (
                 tasks.offset < head.offset
                 if tasks.partition == head.partition
-                else tasks.submitted_ms <= head.submitted_ms
+                else tasks.submitted_ms <= head.submitted_ms or tasks.offset < awaited.get(tasks.partition, 0)
             )
             and tasks.is_unsure(reschedules)
         ]

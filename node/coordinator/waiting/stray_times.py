@@ -6,8 +6,8 @@ their due times. A head waits for an earlier task that is due, and passes one th
 
 A node hears that tasks were rescheduled, but not which. A new index would hold back all lines for long. So a line
 gets a *check* instead: the next *searches* of the log look up the delayed tasks before its head, and correct the
-index. A check that has ended lets the head go on, even if another reschedule came meanwhile. The head was ready
-before that one, and a stream of reschedules would otherwise hold it back for ever.
+index. A check that has ended lets the head go on, even if another reschedule came meanwhile. A stream of
+reschedules would otherwise hold it back for ever.
 """
 
 from __future__ import annotations
