@@ -409,6 +409,10 @@ class Coordinator:
         too many to go through without giving way to the event loop."""
         return self._state.lines.all()
 
+    def awaits_search(self, line: ValueLine) -> bool:
+        """Whether the line waits until all partitions were searched for earlier tasks of its value."""
+        return line.key in self._state.strays.awaiting_search(line.partition)
+
     def absent_from_lines(self) -> Iterator[tuple[int, int]]:
         """A line cannot go on while one of its tasks is elsewhere in this node. Yields each partition that has such
         a task, with the lowest such offset."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import ExitStack
 from unittest.mock import patch
 
 import pytest
@@ -18,8 +19,9 @@ from oncekeeper.node.coordinator.waiting.stray_index import TIDY_KEPT_MAX, Stray
 from oncekeeper.node.coordinator.waiting.value_loads import ValueLoads
 from oncekeeper.node.pools.events import AtWork
 from oncekeeper.node.telemetry.node_counts import NodeCounts
-from oncekeeper.node.views.attention.stalls import StallWatch
+from oncekeeper.node.views.attention.stalls import SEARCH_DETAIL, StallWatch
 from oncekeeper.raft.ledger.commands import PutQueue
+from tests.property.test_stray_times import slow_answers
 from tests.property.test_strays import put_each, restart, searched_world
 from tests.property.test_value_lines import ORDERED, SlowStoreNode, ValueWorld, never_fails
 from tests.property.test_value_lines_in_pauses import as_node, work_for
@@ -205,3 +207,49 @@ def test_tasks_that_wait_for_a_search_that_never_ends_are_reported_as_stuck(monk
         work_for(world, 1)
         asyncio.run(watch.scan(world.now_ms, world.wall_ms))
     assert [(stall.cause, stall.handlers) for stall in watch.stalls] == [("step", ("app.book",))]
+
+
+def stalls_in_traffic(world, submit):
+    """Returns the result of each scan. Before each, ``submit`` is called, and tasks of the handler have ended."""
+    counts = NodeCounts()
+    node = world.nodes["n1"]
+    watch = StallWatch(as_node(world), node.coordinator, counts, lambda: AtWork(frozenset()), 2000)
+    found = []
+    for _ in range(6):
+        submit()
+        world.work(2)
+        work_for(world, 1)
+        assert len(world.effects) > counts.attempts["default", "app.book", "done"]
+        counts.attempts["default", "app.book", "done"] = len(world.effects)
+        asyncio.run(watch.scan(world.now_ms, world.wall_ms))
+        found.append([(stall.cause, stall.tasks, stall.detail) for stall in watch.stalls])
+    return found
+
+
+@pytest.mark.parametrize("is_paused", [False, True])
+def test_so_they_are_while_newer_tasks_of_their_handler_run(monkeypatch, is_paused):
+    never_fails(monkeypatch)
+    world = searched_world(nodes=1)
+    world.propose((PutQueue("old", is_paused),))
+    put_each(world, [ORDERED.text] * 3, queue="old" if is_paused else "default")
+    with slow_answers(world, lambda answer: True):
+        restart(world)
+        found = stalls_in_traffic(world, lambda: world.put("app.book", [8]))
+    assert found[-1] == ([] if is_paused else [("step", 3, SEARCH_DETAIL)])
+
+
+def test_a_line_that_waits_for_another_search_at_each_scan_is_not_stuck(monkeypatch):
+    never_fails(monkeypatch)
+    world = searched_world(nodes=1)
+    put_each(world, [""])
+    with ExitStack() as search:
+
+        def submit():
+            search.close()
+            world.work(3)
+            search.enter_context(slow_answers(world, lambda answer: True))
+            put_each(world, [ORDERED.text])
+
+        assert stalls_in_traffic(world, submit) == [[]] * 6
+        coordinator = world.nodes["n1"].coordinator
+        assert any(map(coordinator.awaits_search, coordinator.value_lines()))

@@ -68,6 +68,7 @@ LINES_AT_ONCE = 256  # then the event loop does other work
 BYTES_MAX = 1 << 20
 CROWDED = CoordinatorSettings(node="").ready_max // 4
 """With this many tasks in memory, a node may read no more until they have run."""
+SEARCH_DETAIL = "It waits until its node has searched all partitions for earlier tasks of its value."
 
 _ENDS_BY_ITSELF = frozenset(
     {
@@ -125,6 +126,8 @@ class StallWatch:
     _blocked: BlockedTasks = field(factory=BlockedTasks, init=False)
     _paused_values: set[bytes] = field(factory=set, init=False)
     """The keys of the values whose first task was in a paused queue at the last scan."""
+    _awaiting_search: set[tuple[int, int]] = field(factory=set, init=False)
+    """The partition and offset of each slice from ``_in_lines`` whose line waits for a search of all partitions."""
     _held: HeldValues = field(init=False)
     _missing: MissingTasks = field(init=False)
     rest_scans = 0
@@ -218,6 +221,7 @@ class StallWatch:
             by_partition.setdefault(first.partition, []).append(first)
         paused = self._node.ledger.paused_queues()
         self._paused_values = set()
+        self._awaiting_search = set()
         for at, line in enumerate(lines, 1):
             if paused and (head := line.head()) is not None and head.piece.batch.queue in paused:
                 self._paused_values.add(line.key)
@@ -226,6 +230,8 @@ class StallWatch:
                 counts[name := (piece.batch.queue, piece.batch.handler)] += 1
                 if counts[name] <= IN_LINE_MAX or (near and _overlaps(piece, near)):
                     found.append(piece)
+                    if self._coordinator.awaits_search(line) and line.key not in self._paused_values:
+                        self._awaiting_search.add((piece.partition, piece.offset))
                     near[:] = [first for first in near if not _overlaps(first, (piece,))]
             if not at % LINES_AT_ONCE:
                 await asyncio.sleep(0)
@@ -248,8 +254,14 @@ class StallWatch:
         yield from self._of_lost(pieces)
         for (queue, handler, state), some in alike.items():
             if state is SliceState.IN_LINE:
-                some = [piece for piece in some[:IN_LINE_MAX] if self._could_get_permit(piece)]
-                is_well = not some or self._is_stopped(queue) or (self._counts.queue(queue), handler) in moved
+                # Newer tasks may need no search. That they run is no excuse for those that wait for one.
+                has_moved = (self._counts.queue(queue), handler) in moved
+                some = [
+                    piece
+                    for piece in some[:IN_LINE_MAX]
+                    if self._awaits_search(piece) or (not has_moved and self._could_get_permit(piece))
+                ]
+                is_well = not some or self._is_stopped(queue)
             elif state in _NEEDS_A_WORKER and self._lacks_worker(queue, handler):
                 is_well = state is not SliceState.IN_DOUBT and self._is_stopped(queue)
             elif state is SliceState.IN_DOUBT:
@@ -264,6 +276,9 @@ class StallWatch:
             if not is_well:
                 yield self._group((queue, handler, state), some, state)
         yield from self._of_log(firsts, pieces)
+
+    def _awaits_search(self, piece: TaskSlice) -> bool:
+        return (piece.partition, piece.offset) in self._awaiting_search
 
     def _awaits_late_check(self, piece: TaskSlice) -> bool:
         """Whether the time for evidence is over, and the handler's check has not decided the task."""
@@ -333,6 +348,8 @@ class StallWatch:
         tasks = sum(each.count for each in pieces)
         first = id_text(next(iter(piece.ids)))
         detail = f"It {state.value}." if cause == "step" else ""
+        if state is SliceState.IN_LINE and self._awaits_search(piece):
+            detail = SEARCH_DETAIL
         if state is SliceState.IN_LINE and self._node.ledger.version < VALUES_SINCE:
             detail = "Rules for values need a finished upgrade: `oncekeeper cluster upgrade --finish`"
         if state in _NEEDS_A_WORKER and (lack := self._lacks_worker(batch.queue, batch.handler)):
