@@ -25,6 +25,7 @@ from oncekeeper.check_strategy import Answer
 from oncekeeper.client import Client
 from oncekeeper.connection.dev_follower import DevFollower
 from oncekeeper.context import workers
+from oncekeeper.conversion.flags import as_flag
 from oncekeeper.declarations.checked_options import is_async
 from oncekeeper.declarations.hooks import FailureHook, Hook, Middleware, check_middleware, failure_middleware
 from oncekeeper.declarations.includes import check_include, import_included
@@ -288,7 +289,7 @@ class App:
         """By this name a cluster in PostgreSQL knows it. Adapters add that of the project."""
         self._may_submit = False
         """Whether it was checked that the cluster does not belong to another application."""
-        self.submit_now = submit_now
+        self.submit_now = as_flag("submit_now", submit_now)
         self.handlers: dict[str, Handler] = {}
         self.outbox: DatabaseOutbox | None = None
         if outbox is not None:
