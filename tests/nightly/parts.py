@@ -22,9 +22,8 @@ FILES_OF_A_GROUP = 6
 ONLY_COMPUTE = "tests/property/", "tests/chaos/test_simulation.py", "tests/chaos/test_generations.py"
 """These may wait long for a processor, and no clock matters to them. So they have no time limit, and run
 in the background."""
-ALONE = ("celery-tests", "celery-hosted", "tests/cluster/test_ordered_backlog")
-"""Each needs both cores. Celery's tests start several workers, and have time limits that a busy machine misses.
-On a busy machine the backlog goes to the store of waiting tasks, and then takes many times as long."""
+ALONE = ("celery-tests", "celery-hosted")
+"""Each needs both cores. Celery's tests start several workers, and have time limits that a busy machine misses."""
 HEAVY = "oldest-kafka", "tests/kafka/"
 """Their brokers and nodes need more than one core. Three at once starve each other, while other parts leave the
 processors idle."""
