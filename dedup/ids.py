@@ -132,6 +132,16 @@ def parse_id(text: str) -> TaskId:
     )
 
 
+def parse_ids(texts: Sequence[str]) -> Ids:
+    """Returns the ids that the texts stand for. It raises as ``parse_id`` does, and is quicker for many keys."""
+    length = 1 + 2 * KEY_BYTES
+    with suppress(ValueError):
+        keys = [bytes.fromhex(text[1:]) for text in texts if len(text) == length and text[0] == "k"]
+        if sum(map(len, keys)) == KEY_BYTES * len(texts):
+            return Ids((), tuple(keys))
+    return ids_of(map(parse_id, texts))
+
+
 def _shown(text: str) -> str:
     return repr(text if len(text) <= _SHOWN_CHARS else text[:_SHOWN_CHARS] + "…")
 

@@ -13,8 +13,8 @@ import msgspec
 
 from oncekeeper.dedup.ids import (
     Ids,
-    ids_of,
     parse_id,
+    parse_ids,
 )
 from oncekeeper.errors import InvalidTask
 from oncekeeper.message.decoding_errors import UNDECODABLE, explain
@@ -89,7 +89,7 @@ def decode_ids(raw: bytes) -> Ids:
 def _ids_of(row: WireHeader) -> Ids:
     try:
         if row.ids:
-            return ids_of([parse_id(text) for text in row.ids])
+            return parse_ids(row.ids)
         if row.id and row.count and row.count >= 1:
             start = parse_id(row.id)
             if row.count > 1:

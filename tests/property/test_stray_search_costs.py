@@ -75,6 +75,15 @@ def test_strays_behind_a_backlog_pass_none_of_the_tasks_that_the_search_had_left
     assert {value: world.starts_of(value)[1:] for value in later} == later
 
 
+def test_lines_are_not_compared_with_an_empty_index(monkeypatch):
+    never_fails(monkeypatch)
+    world = down_with_backlog(is_stored=False)
+    with patch.object(StrayIndex, "firsts", return_value={}) as firsts:
+        restart(world)
+        world.check_end()
+    assert (firsts.call_count, len(world.effects)) == (0, TASKS)
+
+
 def test_a_search_decodes_each_stored_batch_once_and_not_once_for_each_value():
     log = down_with_backlog(is_stored=True).log
     search = StraySearch({"app.book": DeclaredOrder("account", ORDERED.text, "default")}, {}, True, True)

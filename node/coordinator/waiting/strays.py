@@ -196,11 +196,13 @@ class Strays:
         needs_store = self._may_have_strays(order)
         if not needs_store and (self._has_searched or piece.batch.submitted_ms >= self._started_ms):
             return False
+        partition = piece.partition
+        index = self._indexer.index_for(partition, offset, needs_store)
+        if index is not None and not (index.tasks or self._awaiting_task):
+            return False  # the usual end of a search: it has met no stray, and thousands of lines ask at once
         task_id = piece.id_at(offset)
         if not needs_permit(self._ledger, task_id):
             return False
-        partition = piece.partition
-        index = self._indexer.index_for(partition, offset, needs_store)
         if index is None:
             self._indexer.want(partition, offset + 1)
             self._awaiting_search.setdefault(partition, {})[key] = None

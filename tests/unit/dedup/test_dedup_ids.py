@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from oncekeeper.dedup.ids import KEY_BYTES, RANGE_ID_MAX, Ids, id_text, ids_of, keyed_id, parse_id
+from oncekeeper.dedup.ids import KEY_BYTES, RANGE_ID_MAX, Ids, id_text, ids_of, keyed_id, parse_id, parse_ids
 
 KEY = bytes(range(16))
 
@@ -35,6 +35,19 @@ def test_text_names_the_id_it_came_from(task_id: int | bytes) -> None:
 def test_text_that_names_no_id_is_refused_with_the_text_in_the_message(text: str) -> None:
     with pytest.raises(ValueError, match="must be"):
         parse_id(text)
+    with pytest.raises(ValueError, match="id="):
+        parse_ids([id_text(bytes(KEY_BYTES)), text])
+
+
+@pytest.mark.parametrize("ids", [[bytes(KEY_BYTES), b"\xab" * KEY_BYTES], [7, bytes(KEY_BYTES), 8], []])
+def test_many_ids_are_parsed_like_each_alone(ids) -> None:
+    assert parse_ids([*map(id_text, ids)]) == ids_of(ids)
+
+
+@pytest.mark.parametrize("text", ["k" + "ab" * (KEY_BYTES - 1) + "  ", "x" + "ab" * KEY_BYTES])
+def test_a_text_that_only_has_the_length_of_a_key_is_refused_among_keys(text) -> None:
+    with pytest.raises(ValueError, match="hexadecimal digits"):
+        parse_ids([id_text(bytes(KEY_BYTES)), text])
 
 
 def test_a_batch_is_ordered_by_runs_and_then_keys() -> None:
