@@ -147,16 +147,16 @@ class _Body(msgspec.Struct, frozen=True, array_like=True):
 
 
 _FIELDS = {
-    1: (18, 24),
-    2: (21, 24),
-    3: (21, 24),
-    4: (22, 24),
-    5: (22, 24),
-    6: (29, 24),
-    7: (33, 24),
-    8: (48, 24),
+    1: (18, 22),
+    2: (21, 22),
+    3: (21, 22),
+    4: (22, 22),
+    5: (22, 22),
+    6: (29, 22),
+    7: (33, 22),
+    8: (48, 22),
 }
-"""How many fields of _Body, and at most how many of LedgerSettings, are written, by version of the ledger."""
+"""How many fields of _Body, and how many of LedgerSettings, are written, by version of the ledger."""
 
 
 BINARY_BYTES_MAX = 2**32 - 1
