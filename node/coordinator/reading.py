@@ -160,9 +160,9 @@ class Reading:
             for part in self._delays.take_in_hand(row):
                 piece = whole.part(part.offset - row.offset, part.count)
                 if row.reason is WaitsFor.TIME:
-                    # A load brings a row with a due time only if its task has a permit, and the node has looked for
-                    # it by id. It does so only when the task's wait, such as a debounce, is over by the permit,
-                    # whatever time the row has. So make the row due now.
+                    # Only ``LoadLines.holders`` brings a row with a due time. The task's permit says that its
+                    # debounce is over. The row may have a later time, from an older ``per`` or a wrong clock. So
+                    # make it due now.
                     self._store_writer.hand_on(piece, min(row.due_ms, self._state.wall_ms))
                 else:
                     self._bodies.add(piece)
@@ -195,7 +195,7 @@ class Reading:
         """Asks for the next reads of the log, and the next reads and writes of the store. ``is_routine``: only
         events of steady work have come (submits, reads, the ledger's answers, workers' reports). Then an idle store
         is not polled, so its periodic reload waits for a later call."""
-        # ``has_met_rules``: this node has seen a task that uses ``per``, or a sign of one.
+        # ``has_met_rules``: this node has met a *rule* (a ``per`` option) in a task, the store or the ledger.
         skips_store = is_routine and not self._lines.has_met_rules and self._delays.is_idle
         if skips_store and self._partitions.are_read:
             return

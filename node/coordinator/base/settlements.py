@@ -65,8 +65,8 @@ class Closing:
     """Under a limit of rate: until when the tasks must have started (monotonic clock); 0: at any time. Late
     starts could bunch up, and exceed the rate."""
     grace_ms: int = 0
-    """How long the tasks may run on after the lease of their node or remote worker has ended. Then they are
-    killed, and are in doubt."""
+    """How long the tasks may run on after the lease of their node or remote worker has ended, so that they
+    can finish while the cluster pauses; 0: not at all. Then they are killed, and are in doubt."""
     result: Result = Result.DONE
     """What the ledger is told."""
     delay_ms: int = 0

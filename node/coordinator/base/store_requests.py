@@ -74,7 +74,8 @@ class DueFetched(msgspec.Struct, frozen=True):
 
 
 class EnqueueDue(msgspec.Struct, frozen=True):
-    """Append the tasks of these rows to the end of their queues. The answer is DueEnqueued."""
+    """Append the tasks of these rows to the end of their queues, and delete the rows. It replaces FetchDue for
+    tasks with ``then="enqueue"``. The answer is DueEnqueued."""
 
     rows: tuple[WaitRow, ...]
 
@@ -95,7 +96,8 @@ class LineWanted(msgspec.Struct, frozen=True, gc=False):
     offset: int  # of the first task that is wanted
     tasks_max: int
     end: int = 0
-    """The offset above all tasks that the line has in memory. The line's reservations are wanted up to there."""
+    """The offset above all tasks that the line has had in memory; 0: it has had none. Reservations are wanted
+    up to there or to the last loaded task, whichever is later, but not past a task that is still to be loaded."""
 
 
 class LoadLines(msgspec.Struct, frozen=True):
@@ -108,11 +110,13 @@ class LoadLines(msgspec.Struct, frozen=True):
     sweep: tuple[int, int] | None = None  # the first and the last hash of the sweep; None: no sweep
     read_to: int = ALL  # the offset up to which the node has read the partition from the log
     until_ms: int = 0
-    """The present time (wall clock). Of the reservations that are due after it, only the soonest is wanted."""
+    """The present time (wall clock). Of each line's reservations that are due after it, only the soonest is
+    wanted: while that one waits, all do, and may be overtaken."""
     holders: tuple[tuple[TaskId, int], ...] = ()
     """Tasks that hold a permit, and that the node does not have in memory. The store looks for them by id. Each
-    comes with a time (wall clock): if the task waits in the store for a later time, it is not wanted. Nor is it if
-    it waits for a paused queue."""
+    comes with the end of its permit's debounce (wall clock; about 0 without one). A row that is due later is not
+    wanted, because a person may have rescheduled it. ALL: the node has set the row's time, so any will do. A row
+    that waits for a paused queue is never wanted."""
 
 
 class LinesLoaded(msgspec.Struct, frozen=True):
@@ -169,7 +173,7 @@ class Deferred(msgspec.Struct, frozen=True):
 
 class MoveDelayed(msgspec.Struct, frozen=True):
     """Give rows of the store another due time. Each move is (the tasks' places in the log, new due time, old due
-    time). The answer is DelayedMoved."""
+    time). A task that no longer has the old time is not moved. The answer is DelayedMoved."""
 
     ticket: int
     moves: tuple[tuple[tuple[LogPosition, ...], int, int], ...]
@@ -192,7 +196,8 @@ class LookUp(msgspec.Struct, frozen=True):
     """Ask instead whether the store has an earlier submit of the same ids. The tasks are all of one partition
     (node/coordinator/waiting/second_copies.py)."""
     is_wide: bool = False
-    """With ``by_id``: look in the other partitions, too."""
+    """With ``by_id``: look in the other partitions, too. Set for tasks with keys whose partition may have been
+    chosen by ``per`` or by another producer, and not by the key."""
 
 
 class LookedUp(msgspec.Struct, frozen=True):

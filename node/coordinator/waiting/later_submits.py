@@ -144,7 +144,8 @@ class LaterSubmits:
             # The number had a fingerprint once. After the task's execution the ledger keeps that for at least
             # RECENT_MS (a day), unless millions of such tasks follow. A record that is older than RECENT_MS may be
             # the first submit itself, read again because somebody has set Kafka's consumer group back. A newer one
-            # is taken for a later submit.
+            # is taken for a later submit. If foreign, it may be a repeat. If Oncekeeper has numbered it, a foreign
+            # task has taken its number.
             if standing.state != "executed" or age_ms >= RECENT_MS:
                 return Fate.GOES_ON
             return Fate.INCOMPARABLE if is_foreign else Fate.REFUSED
