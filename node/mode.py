@@ -67,7 +67,9 @@ class RaftMode:
             if clock.monotonic_ms() > tell_ms:
                 tell_ms += 10 * LEADERLESS_MS
                 if status.leader:
-                    _log.warning("this node takes no part yet: it is catching up with %s", status.leader)
+                    _log.warning(
+                        "this node takes no part yet: it is catching up, and %s leads", status.leader
+                    )
                     continue
                 away = ", ".join(name for name, connected in status.links.items() if not connected)
                 _log.warning(
