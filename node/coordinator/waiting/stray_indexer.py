@@ -4,9 +4,10 @@ An *order* is a rule under which the tasks of a *value*, such as one customer, s
 *stray* is a task whose submitter lacked that rule, so it may stand in any partition. The *index* (stray_index.py)
 lists the waiting tasks of all partitions by value. It stays empty until a search meets a stray.
 
-A *search* (stray_search.py) reads, in several *steps*, what the partitions have gained since the last one. Once
-for each index it may also read the *store*, a table beside the log for tasks that wait for long. A search *covers*
-the tasks that were in the log before it began: when it ends, the index has every stray that came before them.
+A *search* (node/coordinator/base/stray_search.py) reads, in several *steps*, what the partitions have gained since
+the last one. Once for each index it may also read the *store*, a table beside the log for tasks that wait for long.
+A search *covers* the tasks that were in the log before it began: when it ends, the index has every stray that came
+before them.
 """
 
 from __future__ import annotations
