@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import subprocess
 import sys
@@ -14,11 +15,20 @@ import redis
 from oncekeeper.node.cluster import first_use
 from oncekeeper.node.cluster.directory import create
 from tests.celery_differential.drawn.drawing import GREEN, PLACES, VERSIONS
-from tests.support.cli_shop import oncekeeper
-from tests.support.places import ALONE, up_and_down
+from tests.support.cli_shop import command
+from tests.support.places import ALONE
 from tests.support.postgres import running_postgres
 from tests.support.programs import ROOT, tool
 from tests.support.redis_server import redis_server
+
+
+def _cluster(folder: Path, *arguments: str) -> dict:
+    """Runs `oncekeeper cluster` in a process of its own. In this one, other cases print meanwhile."""
+    done = subprocess.run(
+        command("cluster", *arguments, "--json"), cwd=folder, capture_output=True, text=True
+    )
+    assert done.returncode == 0, done
+    return json.loads(done.stdout)
 
 
 class Brokers(ExitStack):
@@ -98,8 +108,9 @@ class Brokers(ExitStack):
         (home := self._home / "nodes").mkdir()
         settings = {"coordinate_only": True}
         create(home / "oncekeeper-data", nodes=3, app="", app_dir=home, settings=ALONE, log_settings=settings)
-        self.enter_context(up_and_down(home))
-        return {role: oncekeeper(home, "cluster", "env", "--role", role) for role in ("operate", "worker")}
+        self.callback(_cluster, home, "down", "--timeout", "5")
+        _cluster(home, "up", "--detach")
+        return {role: _cluster(home, "env", "--role", role) for role in ("operate", "worker")}
 
     def _start_forks(self, version: str, pool: str) -> str:
         libraries = [version] * (version != VERSIONS[-1]) + ["eventlet"] * (pool == "eventlet")
