@@ -106,7 +106,9 @@ class CoordinatorState:
         """Does the job of ``copies`` from the first claim on: keeps a later submit of an id from running in place
         of the first. Every log needs it, because another producer may name a number that is in use as its id."""
         self.confirmations = Confirmations(self.numbers)
-        """The tasks that wait until our replica of the ledger is up to date."""
+        """Our replica may lag, and show a task as dead although a person has retried it. So before the node acts on
+        such a state, for example by skipping the task, the task waits here until the replica has all that the
+        ledger had decided when the wait began. Then the node looks at it again."""
         self.dependents = Dependents(ledger, self.partitions)
         """The tasks that wait for other tasks (``after``)."""
         due = DueQueue(DueSettings(), 0)
@@ -137,8 +139,9 @@ class CoordinatorState:
         )
         """Loads lines from the store."""
         self.permit_watch = ValueHolders(settings.values, ledger, self.lanes, self.lines, self.delays)
-        """Looks for tasks that hold a permit but are not claimed, and so keep their whole value waiting. It also
-        gives permits their handler's new rule after a deploy."""
+        """A task that has a permit should be on its way to a worker. But after a change of the partition's owner or
+        of a debounce, it may still sit in its line or in the store, and keep its whole value waiting. This fetches
+        it from there, so that it can run. It also gives permits their handler's new rule after a deploy."""
         self.admissions = Admissions(settings.values, ledger, self.lines, self.line_cache)
         """Asks the ledger for permits."""
         self.forwarding = Forwarder(settings.served, self.numbers, self.fleet.serves)
@@ -148,7 +151,9 @@ class CoordinatorState:
         self.borrower = Borrower(ledger, self.lanes, self.gate, self.numbers, self.forwarding.serves)
         """Borrows the ready tasks of other nodes."""
         self.other_apps = OtherApps()
-        """Knows whether another node has a handler that this one lacks, or has with other arguments."""
+        """During a deploy, this node's code may lack a task's handler, or refuse its arguments. This finds out
+        whether other code, such as another node's newer version, may be able to run it. If so, the task waits. If
+        not, it fails for good."""
         self.claimed_ids = ClaimedIds()
         """The ids that this node has claimed or is claiming."""
         self.working = Working(self.numbers)

@@ -59,7 +59,8 @@ SCOPES = ("queue", "handler")  # what can have a limit; its *scope* is "queue:NA
 OWNERS = ("code", "hand")  # who has set a limit: the application, or a person
 LIMIT_MAX = 1_000_000_000
 """The most for a limit's ``starts`` (tasks that start within ``window_ms``), ``running`` (tasks that run at once),
-and ``reserved`` (worker slots on each node that other queues' long tasks must leave free)."""
+and ``reserved`` (worker slots on each node that other queues' long tasks must leave free). 0 means no limit for the
+first two, and no slots for the third."""
 WINDOW_MS_MAX = 31 * 86_400_000
 WEIGHT_MAX = 1_000
 """The highest weight of a queue. Queues that have work share the workers' time in the ratio of their weights."""
@@ -169,9 +170,10 @@ def revive(state: LedgerState, command: Revive) -> Answered:
         elif isinstance(value, Closed) or _was_cancelled_later(state, command, value):
             put(spans, count, Outcome.CANCELLED)
         elif isinstance(value, Dead | Cancelled):
-            # The ledger's clock advances in ticks. So a cancel that came after the proposer had looked may have the
-            # very time ``seen_ms``, and ``_was_cancelled_later`` misses it. If a cancel falls into the same tick as
-            # a revive, ``state.move`` therefore notes the index of its Raft entry in ``steering.cancels``.
+            # Since the proposer looked, somebody else may have revived the task, and it was cancelled again. The
+            # ledger's clock advances in ticks. If all that fell into one tick, the cancel has the very time
+            # ``seen_ms``, and ``_was_cancelled_later`` misses it. So if a cancel follows any revive within one
+            # tick, ``state.move`` notes the index of its Raft entry in ``steering.cancels``.
             for some, number, index in cut(part, state.steering.cancels.spans(part)):
                 if index is not None and 0 < command.seen_index < index:
                     put(spans, number, Outcome.CANCELLED)
@@ -269,7 +271,10 @@ def hold(state: LedgerState, command: Hold) -> Answered:
         elif isinstance(value, Dead | Cancelled):
             put(spans, count, Outcome.DEAD if isinstance(value, Dead) else Outcome.CANCELLED)
         elif turn is not None and not state.steering.has_turn(part, turn, state.now_ms):
-            if turn and new_ms:  # it may have written its time to the task log after it had lost its turn
+            # This reschedule has lost its turn, but may still have written its time to the task log. If the ledger
+            # kept a later time (see below), the task would be due and yet not start. So the earlier time counts.
+            # ``is_stored=False`` means "not surely in the log": it only lowers a time that the ledger has.
+            if turn and new_ms:
                 state.steering.reschedule(part, new_ms, is_stored=False)
             put(spans, count, Outcome.STALE if turn else Outcome.HELD)
         else:
@@ -281,7 +286,9 @@ def hold(state: LedgerState, command: Hold) -> Answered:
             if new_ms:
                 # The task log may have several messages of this task, some with the old due time. So the ledger
                 # records the new time when the hold ends, and lets none start before it. When the hold begins, the
-                # reschedule may still fail, so the new time can only lower one that a former reschedule recorded.
+                # reschedule may yet die, before or after it writes to the log. So if the ledger has a time already,
+                # it keeps the earlier of the two, and delays the task in neither case. That starts nothing by
+                # itself: nodes still wait for the time in the log.
                 state.steering.reschedule(part, new_ms, is_stored=not command.hold_ms)
             note_turn(part)
             put(spans, count, Outcome.SETTLED, fence)

@@ -149,13 +149,17 @@ class LedgerState:
         self.now_ms = 0
         """The ledger's own clock ("ledger time"). It begins at 0, and only ``Advance`` moves it."""
         self.timekeeper = ""
-        """The node that proposed the last ``Advance``; "" before the first."""
+        """The node that proposed the last ``Advance``; "" before the first. A new leader may have measured time
+        that the former one has added already. So an ``Advance`` from another node normally adds no time, and only
+        makes that node the timekeeper. Otherwise sessions could end too early."""
         self.database_ms = 0
         """Only for containers: their database's clock at the last ``Advance``. The ledger's clock stands still
-        while no container runs, and afterwards catches up by the database's. 0 for nodes with disks."""
+        while no container runs or reaches the database. The next ``Advance`` sees from this how long that has
+        lasted, and catches up (standstills.py). 0 before the first, and for nodes with disks."""
         self.worked_ms = 0
-        """Only for containers: the proposer's wall clock at that ``Advance``, or at a later claim or settlement.
-        The clock catches up only for the time since then, so that a delay which has just begun is not cut short."""
+        """The proposer's wall clock at that ``Advance``, or at a later command that claims tasks or ends attempts.
+        The clock catches up by at most the shorter of two times: that since ``database_ms``, and that since this,
+        each by its own clock. So a delay which has just begun is not cut short. 0 while ``database_ms`` is 0."""
         self.next_id = 1
         """The lowest range id that was not allocated yet."""
         self.last_session = 0
@@ -179,7 +183,9 @@ class LedgerState:
         self.codes: dict[bytes, WorkerCode] = {}
         """The lists of handlers that remote workers have declared, by the digest of each (worker_codes.py)."""
         self.node_codes: dict[bytes, NodeCode] = {}
-        """The versions of applications that nodes run, and the newest of each application, by digest."""
+        """The versions of applications that nodes run, each with its handlers and their schedules, by the digest
+        that ``code_of`` and ``ranks`` use, too. An application's newest version stays even if no node runs it. Its
+        nodes may only be restarting, so the leader must know which schedules to keep in ``set_aside``."""
         self.code_of: dict[str, bytes] = {}
         """The digest that each node has declared last, by the node's name."""
         self.ranks: dict[bytes, int] = {}
@@ -191,14 +197,18 @@ class LedgerState:
         """What keeps a command that arrives late from undoing a person's cancel or reschedule, and which running
         tasks get no further attempt."""
         self.run_doubt = RunDoubt()
-        """Which runs of workflows may have gone further before a restore than their histories say."""
+        """After the task log was restored from a backup, a run of a workflow may start tasks again that it had
+        started before. This has the time before which such runs were submitted. Until a person trusts these runs,
+        nodes put their tasks in doubt instead of starting them, unless they are safe to repeat (run_doubts.py)."""
         self.firsts = FirstSubmits()
-        """A checksum of each id's first submit, so that a later submit of the id with other arguments or options
-        cannot run."""
+        """For ids of which the task log may have several submits: a checksum of the first that asked to run, so
+        that one with other arguments or options cannot. A person's retry replaces it by that of the retried
+        message."""
         self.executed = ExecutedSet(bloom_seed, settings.keyed_retention_ms)
         """The ids of the executed tasks. Keys are forgotten after their retention, range ids never."""
         self.key_keeping = KeyKeeping()
-        """For how long the nodes want executed keys to be remembered."""
+        """For how long each node wants executed keys to be remembered. The longest wish counts. The time in force,
+        ``settings.keyed_retention_ms``, rises to it at once, or sinks to it slowly (key_keeping.py)."""
         self.open: dict[int, IdIndex] = {}
         """The claimed ids of each session or lease, by its number. Each index lists them by fence."""
         self.suspects: dict[str, IdIndex] = {}
@@ -227,25 +237,31 @@ class LedgerState:
         """What is known of a task's earlier attempts, such as how many were lost in crashes. Few tasks have
         this."""
         self.lost_fences: RunMap[int] = RunMap()
-        """The fence of a task's first claim that was lost or given back. It lets a node tell the application only
-        once of a dead letter, even if a crash made the task fail twice (lost_fences.py). Few tasks have this."""
+        """A node tells the application that a task has failed for good, and only then the ledger. If the node dies
+        in between, the claim is put in doubt, or given back by its remote worker, and the task may fail again under
+        a new fence. So this has the fence of a task's first claim that ended in one of these ways. Both notices
+        have it in their idempotency key, so the application gets only one (lost_fences.py). Few tasks have this."""
         self.overruled = OverruledClaims()
         """The claims that were in doubt, and were resolved as "not executed" while their holder was silent. The
         holder may still report that the task has finished."""
         self.late_effects: RunMap[LateEffect] = RunMap()
         """The tasks whose overruled attempt went on after all, so that they may have taken effect twice."""
         self.access: dict[str, Access] = {}
-        """The people and programs that may use the cluster, by name."""
+        """The people and programs that have an access key of their own, by name. The cluster's token, and the
+        tokens of roles, work without being listed here. So an empty table neither opens nor locks the cluster."""
         self.schedules: dict[str, Schedule] = {}
         """The schedules, by name."""
         self.firings: dict[tuple[str, int], Firing] = {}
         """The tasks that schedules have decided to submit, and that may not be in the task log yet, by schedule and
         time."""
         self.overlaps: dict[str, Overlap] = {}
-        """For each schedule, by its name: its last task, and whether it skips its due times until that one has
-        ended."""
+        """For each schedule, by its name: its last task, and its choice for a due time at which that task has not
+        ended: to submit the next one anyway (the default), or to skip that time."""
         self.schedule_clocks: dict[str, ScheduleClock] = {}
-        """How each schedule has followed a wall clock that leapt, by the schedule's name."""
+        """If a wall clock was far ahead and is set right, the leader moves a schedule back, and times that came too
+        early get a task again. By the schedule's name, this has how often that happened, so that these tasks get
+        new ids, and the last jumps in its times, by which the leader recognises a corrected clock (leaps.py). A
+        schedule whose times never jumped is not listed."""
         self.set_aside: dict[str, SetAside] = {}
         """Schedules as they were before they were deleted or got other times, because the code that declares them
         stopped running. It may come back in a rollback. By name."""

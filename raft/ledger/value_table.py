@@ -3,10 +3,10 @@
 A handler's option ``per`` names some of its arguments. What a task has there is its *value*, such as one customer,
 and a ``ValueRule`` limits or orders the tasks of each value. The *ledger*, the replicated record of tasks, grants a
 *claim* (the right to run) for such a task only while the task has a *permit* (raft/ledger/values.py gives it one).
-The ledger knows nothing of the tasks that wait for a permit, so its memory does not grow with their number. A
-*lead* is a task that runs in place of others, which were *merged* into it (``unique``: the first of them runs;
-``debounce``: the last). It *stands for* them. *Ledger time* is the ledger's own clock. A *recovery* rebuilds the
-ledger after its last changes were lost. *The log* is the task log, not Raft's.
+The ledger keeps no list of the tasks that wait for a permit: the nodes do. A *lead* is a task that runs in place of
+others, which were *merged* into it (``unique``: the first of them runs; ``debounce``: the last). It *stands for*
+them. Each merged task has a state in the ledger, but no permit. *Ledger time* is the ledger's own clock. A
+*recovery* rebuilds the ledger after its last changes were lost. *The log* is the task log, not Raft's.
 
     the rule has       the task keeps its permit until
     only limits        its attempt has ended or is in doubt; a retry needs a new permit
@@ -53,10 +53,11 @@ UNCLAIMED_MAX = 32
 """How many tasks of one value may have a permit and wait for a worker, if its rule does not merge. Otherwise one
 value could fill a node's whole list of tasks that wait for workers."""
 PERMITS_MAX = 1_048_576
-"""How many permits all values together may have."""
+"""When all values together have this many permits, further tasks must wait. Only a task that waits for a person (a
+dead letter, or one in doubt) still gets a permit, because no node would ask for it again."""
 STARTS_MAX = 8_388_608
 """How many recent starts the ledger remembers for the rates of all values. Beyond that, values with a rate get no
-permit."""
+permit, with the same exception as for PERMITS_MAX."""
 RUNNING_LOOK_MS = 50
 """After how long a node should look again whether a task may be claimed, if other tasks of its value are in the
 way."""
@@ -64,8 +65,8 @@ RATE_LOOK_MS_MAX = 600_000
 """If the value's rate is used up, a node looks again after a tenth of the mean time between two starts, but after
 this time at the latest."""
 CLOCKS_APART_MS = 5_000
-"""The margin for comparing times of different clocks. Ledger time moves in steps, and this is more than one
-step."""
+"""The margin for comparing times of different clocks: those of two submitters, or a debounce and ledger time.
+Ledger time moves in steps, and this is more than one step."""
 FOR_EVER = -1
 """The key in ``ValueTable.spared`` for tasks whose id is a number (a *range id*). The ledger never forgets that
 these were executed."""
@@ -80,7 +81,8 @@ class Permit(msgspec.Struct, array_like=True, gc=False):
 
     id: TaskId
     key: bytes
-    """The key of the value: a hash of it."""
+    """The key of the value: a hash of it and of the handler's name, so each handler has its own limits for a
+    customer. An ordered rule hashes the order's name instead, so handlers that name one order share the key."""
     handler: str
     rule: ValueRule
     partition: int  # with ``offset``: where the task stood in the log when it got the permit
@@ -93,7 +95,8 @@ class Permit(msgspec.Struct, array_like=True, gc=False):
     is_running: bool = False
     """Whether the task is claimed now."""
     was_claimed: bool = False
-    """Whether it was claimed at any time. If not, it still waits for its first worker."""
+    """Whether the task was claimed under this permit, or was already dead or in doubt when it got it. A retry that
+    needs a new permit begins with False again."""
     merge: int = 0
     """The tasks that were merged into this one name it by this number, and not by its id. So with debounce, a newer
     task can take them all over at once. 0: there are none."""
@@ -161,8 +164,9 @@ class ValueTable:
         self._values: dict[bytes, _Value] = {}
         """The same permits, by the key of their value."""
         self.unclaimed: dict[tuple[int, str, str], int] = {}
-        """How many tasks have a permit and were never claimed, by (partition, handler, queue). Nodes bound each of
-        these numbers, so a paused queue does not use up the room of another. The queue is "" if it is not known."""
+        """How many permits wait for their first claim (``was_claimed`` is False), by (partition, handler, queue).
+        Nodes bound each of these numbers, so a paused queue does not use up the room of another. The queue is "" if
+        it is not known."""
         self.unclaimed_queues = dict(added.unclaimed_queues)
         """The queue of each of these tasks, where it is known. From version 8 on."""
         self.leads: dict[int, Permit] = {}
@@ -178,9 +182,10 @@ class ValueTable:
         self.last_runs = LastRuns(added.last_runs)
         """The last executed task of debounced values, so that an older one does not run after it."""
         self.lost_leads = LostLeads(added.lost_leads)
-        """A recovery may lose the record of a merge. The merged task then counts as executed, although its lead may
-        not be. For each such task, this has the possible leads: the tasks of its value that had not ended, or whose
-        descendants had not. A task that waits for the merged one (``after``) waits for these, too."""
+        """A recovery takes a task for executed if the nodes had read past it in the log, and it waits nowhere else.
+        But it may only have been merged, into a lead that has yet to run. For each such task, this has the possible
+        leads: the tasks of its value that had not ended, or had submitted tasks (directly or not) that had not. A
+        task that waits for the merged one (``after``) waits for these, too."""
         self.strays_until_ms = dict(added.strays_until_ms)
         """All tasks of an ordered or debounced value belong into one partition. But a client that does not know the
         rule may put its task (a *stray*) into any. Nodes must then search all partitions for earlier tasks, which
@@ -228,7 +233,7 @@ class ValueTable:
         return () if value is None else value.permits.values()
 
     def unclaimed_in(self, partition: int, handler: str, queue: str) -> int:
-        """Returns how many tasks have a permit, were never claimed, and may be in this queue."""
+        """Returns how many permits wait for their first claim, of tasks that may be in this queue."""
         return sum([self.unclaimed.get((partition, handler, each), 0) for each in (queue, "")])
 
     def is_in_use(self, key: bytes) -> bool:
@@ -242,8 +247,9 @@ class ValueTable:
         return None if value is None else value.open
 
     def expires_from_ms(self, task_id: TaskId) -> int:
-        """Returns from when the time until expiry (the handler's ``expires``) counts for this task and those that
-        it stands for (wall clock); 0 if that is not known."""
+        """A task is cancelled if it waits for longer than its handler's ``expires``, counted from its submit, or
+        from its due time if that is later. Returns the latest such starting time among this task and those that it
+        stands for (wall clock); 0 if the task is not in ``submits``."""
         submit = self.submits.get(task_id)
         return 0 if submit is None else submit.expires_from_ms
 
@@ -469,8 +475,9 @@ class ValueTable:
             if is_executed:
                 self.last_runs.executed(permit.key, order_of(permit, submit))
             else:
-                # A person may retry this task after a newer one has run. Keep the value's last run for long, so
-                # that the retry is then merged into it, and does not run with older arguments.
+                # A person may retry this task after a newer one has run. It must then count as executed without
+                # running, because its arguments are older. That needs the value's last run. So move the value to a
+                # separate, larger list in ``last_runs``, from which the runs of other values do not push it out.
                 self.last_runs.expect(permit.key)
 
     def _claim(self, permits: list[Permit]) -> None:
