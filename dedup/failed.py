@@ -4,9 +4,10 @@
 The ledger (the replicated record of tasks) remembers them for weeks, so there may be millions. This map from ids to
 states therefore keeps its entries as sorted bytes (dedup/sorted_records.py). An entry is a *key* (an id that is the
 hash of an idempotency key), or a *run* of consecutive *range ids* (numbers) with an equal state. Its *record* is a
-name, by which it is sorted, then the time of the task's end, then the rest of its state. The name of a key's record
-is the key, and that of a run's record is (end, start). So only the first run that ends after an id can hold this
-id. Runs that touch have unequal states, so equal content has exactly one representation.
+name, by which it is sorted, then ``at_ms``, then the rest of its state. ``at_ms`` is when the task ended, or when
+its retention was last renewed (ledger's clock). The name of a key's record is the key, and that of a run's record
+is (end, start). So only the first run that ends after an id can hold this id. Runs that touch have unequal states,
+so equal content has exactly one representation.
 
 Nearly all ids that are looked up are those of new tasks, and need no search. Their range ids lie above all entries.
 For keys, a bitmap has one bit for each possible *prefix* (a key's first bits), and a key whose bit is 0 is not
@@ -121,7 +122,7 @@ class FailedMap:
         self._count()
 
     def older(self, before_ms: int, entries_max: int) -> list[tuple[Ids, Failure]]:
-        """Returns up to ``entries_max`` entries of the tasks that ended before this time of the ledger's clock:
+        """Returns up to ``entries_max`` entries whose ``at_ms`` is before this time, for the ledger to forget:
         runs, then keys, both ascending, so that all replicas choose alike. Equal states come as one batch."""
         time = max(0, before_ms).to_bytes(TIME_BYTES)
         found: dict[bytes, tuple[list[tuple[int, int]], list[bytes]]] = {}

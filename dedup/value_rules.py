@@ -48,7 +48,8 @@ class ValueRule(msgspec.Struct, frozen=True, array_like=True, cache_hash=True, d
     debounce_ms: _Time = 0
     """A task waits so long after its submit. A newer task of its value replaces it meanwhile."""
     debounce_max_ms: _Time = 0
-    """New submits may prolong that wait again and again. It ends at the latest so long after the first of them."""
+    """New submits may prolong that wait again and again. It ends at the latest so long after the first of them.
+    It must be at least ``debounce_ms``, so a debounce always has this bound."""
     defaults: str = ""
     """The function's default arguments, as a JSON object without spaces: what counts for a name in ``per`` if the
     body lacks it. With ALL_ARGUMENTS it has only digests of the defaults, because these may be long or secret. It
@@ -80,7 +81,7 @@ class ValueRule(msgspec.Struct, frozen=True, array_like=True, cache_hash=True, d
 
     def is_like(self, other: ValueRule) -> bool:
         """Whether the rules have the same values and promises: they agree in ``per``, ``ordered``, ``unique``,
-        and in whether they debounce."""
+        and in whether they debounce. If so, a deploy may replace one by the other in a waiting task's permit."""
         kinds = [(rule.per, rule.ordered, rule.unique, bool(rule.debounce_ms)) for rule in (self, other)]
         return kinds[0] == kinds[1]
 

@@ -7,7 +7,7 @@
                                           and the store returns it when it may run (waiting/delays.py)
                      suspect -> (testimony, check, policy: suspects.py) -> ready | settled
 
-The *log* has the submitted tasks, and the *store* beside it those that wait for long. A partition's *position* is
+The *log* has the submitted tasks, and the *store* beside it those that wait on disk. A partition's *position* is
 the offset at which its next owner would begin to read. The *ledger* (the cluster's replicated record of tasks)
 grants the *claim* to run a task, under a number, the *fence*. To *settle* is to tell the ledger how the attempt has
 ended; until then the task is *closing*. A task is *deferred* while it is written to the store. A *piece* or *slice*
@@ -31,9 +31,9 @@ Rules that hold:
 - a task is dispatched only under a fence that the ledger granted during the node's present *lease*, the time for
   which the node is sure without a break that its session is live;
 - this node claims an id at most once at a time (``ClaimedIds`` in node/coordinator/in_flight.py);
-- a position moves over a task only when the ledger has the task executed, dead or cancelled, or when the task was
-  durably parked, or durably stored until it is due. Settle first, then commit: the reverse order loses the task in
-  a crash;
+- a position moves over a task only when the ledger has the task executed, dead, cancelled or merged into another,
+  when it is skipped as a repeated submit, or when it is durable elsewhere: parked, in the store, or forwarded to
+  another partition. Settle first, then commit: the reverse order loses the task in a crash;
 - "executed" is final, but "dead", "cancelled" and "held for a person" are not: somebody may have revived the task
   or ruled on it. Then the task was appended again, and this node may read the new copy while its replica of the
   ledger still has the old state. So the coordinator believes these three only after a ``Confirm``, which waits
@@ -415,7 +415,7 @@ class Coordinator:
 
     def absent_from_lines(self) -> Iterator[tuple[int, int]]:
         """A line cannot go on while one of its tasks is elsewhere in this node. Yields each partition that has such
-        a task, with the lowest such offset."""
+        a task, with the lowest such offset, so that the caller can report a task that the node has lost."""
         return self._state.line_loads.longest_absent()
 
     def outside_of_lines(self) -> Iterator[TaskSlice]:
@@ -448,7 +448,8 @@ class Coordinator:
         return max(self._claimer.tickets, default=0)
 
     def forwarding(self) -> set[TaskSlice]:
-        """Returns the delayed tasks that were due, and are on their way to a node that serves their queue."""
+        """Returns the delayed tasks that were due, and are on their way to a node that serves their queue. A
+        reschedule waits until they have arrived."""
         return {piece for piece in self._state.forwarding.pieces() if piece.batch.due_ms}
 
     def answered_up_to(self, ticket: int) -> bool:

@@ -75,9 +75,10 @@ class Intake:
         self._copies = state.copies
         """Finds second submits of a task that has not been claimed yet, in logs that store every submit."""
         self._later_submits = state.later_submits
-        """Once an id was claimed, compares each task that has it with the ledger's checksum. An equal task goes on,
-        and the ledger lets only one run. One with other options is skipped, and one with other arguments is usually
-        refused. This is needed in any log, because another producer may have invented an id."""
+        """Once an id was claimed, compares each task that has it with the ledger's checksum of the first submit.
+        An equal task goes on, and the ledger lets only one run. One with other options is skipped. One with other
+        arguments becomes a dead letter, unless its submitter accepts such conflicts. This is needed in any log,
+        because a producer other than Oncekeeper's client may have chosen an id that is taken."""
         self._gate = state.gate  # is told which limits of rate and concurrency the handlers declare
         self._backlog = state.backlog  # decides which ready tasks stay in memory
         self._confirmations = state.confirmations  # the pieces that wait for a Confirm
@@ -85,8 +86,9 @@ class Intake:
         """Queues the tasks that are due for a claim, or lets them wait for what else they need."""
 
     def poll(self) -> None:
-        """Sorts pieces again if their time has come, if they were cancelled, or if they have waited in a lane for
-        so long (a day at most) that they must go to the store."""
+        """Sorts pieces again if their time has come, or if they were cancelled. Tasks in a lane go to the store
+        once they have been ready for a day (less if the ledger's retention is short), so that the position moves on
+        before the ledger forgets how later tasks have ended."""
         now_ms = self._state.now_ms
         for piece in (*self._partitions.due(now_ms), *self._lanes.cancelled.take_due(now_ms)):
             self.back(piece)
@@ -99,8 +101,8 @@ class Intake:
         self.sort_now(self._state.permit_watch.found.take())
 
     def session_opened(self) -> None:
-        """Call it when this node has a session in the ledger again. Dependents that were to be cancelled are sorted
-        anew."""
+        """Call it when this node has a *session* (its registration in the ledger) again. Dependents that were to
+        be cancelled, because a task that they await has failed, are sorted anew."""
         for _, pieces in self._dependents.take_cancels():
             for piece in pieces:  # somebody may have retried the failed task while we had no session
                 self.back(piece)
@@ -379,7 +381,7 @@ class Intake:
 
     def wait(self, piece: TaskSlice, wait_ms: int, why: Outcome) -> None:
         """Lets the piece wait in memory. It comes ``back`` after ``wait_ms`` at the latest. ``why``: NEW for a
-        due time, EARLY for a retry's delay, HELD if another holder has the claim or ours was refused."""
+        due time, EARLY for a retry's delay, HELD if a node or worker may have the claim, or ours was refused."""
         self._partitions.wait(piece, self._state.now_ms + wait_ms, why)
 
     def settled(self, piece: TaskSlice) -> None:

@@ -7,7 +7,7 @@ of its key. What the cluster records of a slice costs the more, the more ranges 
 program counts its numbers up, so a joined slice has its tasks in the order of their numbers. Tasks with keys stay
 in the order of the log.
 
-Tasks that wait for long are in the *store*, a table beside the log. Rows of one fetch from there are joined in the
+The *store* is a table of waiting tasks beside the log. Rows of one fetch from there are joined in the
 same way, if they have only waited for a paused queue or for room in memory. ``join_admitted`` has rules of its own.
 
 Joining must not change what users see:
@@ -32,7 +32,8 @@ from oncekeeper.message.firings import scheduled_ms
 from oncekeeper.node.coordinator.base.slices import JoinedSlice, TaskSlice
 
 WINDOW_MS = 50
-"""A task joins a slice if it was stored within this time of the slice's first task."""
+"""A task joins a slice if it was *stored* (appended to the log) within this time of the slice's first task. For
+tasks from the store, the time of the submit counts instead."""
 AGE_PART = 8
 """In an old backlog, it may also be stored later than that: by up to 1 / AGE_PART of the first task's age."""
 JOINED_TASKS_MAX = 1024  # in one slice
@@ -41,8 +42,8 @@ SPLIT_TASKS_MAX = 16
 TASK_BYTES_MAX = 8 << 10
 """Larger tasks are not joined, because a slice keeps all bodies in memory until its last task has ended."""
 HEAVY_BYTES_MAX = 1 << 20
-"""The limit for all bodies of a joined slice. It equals that of a row of the log, because one message to a worker
-may carry all of them."""
+"""The limit for the sum of a joined slice's bodies of over 1 KiB; JOINED_TASKS_MAX bounds smaller ones alike. It
+equals the limit of a row of the log, because one message to a worker may carry all bodies."""
 
 _options_of = attrgetter("queue", "handler", "ttr_ms", "then", "attempt", "tracestate", "priority", "per")
 """The options that all tasks of a slice must have in common."""
@@ -122,7 +123,7 @@ def join(
 def join_admitted(pieces: Sequence[TaskSlice], may_join: Callable[[TaskSlice], bool]) -> list[TaskSlice]:
     """Joins tasks of one partition that have just got *permits*, which let a task start under the order or limits
     of its customer or other value of ``per``. So their order does not matter any more, and they may come from any
-    batches."""
+    batches. But either all of them must have keys, or none."""
     if len(pieces) < 2 or not may_join(pieces[0]):
         return list(pieces)
     found: list[TaskSlice] = []

@@ -1,7 +1,8 @@
 """Reads of the codes and clocks by which the leader keeps the schedules. They change nothing.
 
 A *code* is one version of the application, which declares schedules. The leader makes the cluster's schedules equal
-to those of the newest code that runs, and compares the nodes' wall clocks to notice one that has jumped."""
+to those of each application's newest running code, and of remote workers. It also compares the nodes' wall clocks
+to notice one that has jumped."""
 
 from __future__ import annotations
 
@@ -17,7 +18,8 @@ from oncekeeper.raft.ledger.records import NodeCode, ScheduleClock
 class ScheduleReads(LedgerReads):
     @property
     def node_codes(self) -> Mapping[bytes, NodeCode]:
-        """The codes that nodes have declared last, and the newest one of each application, by digest."""
+        """The codes that nodes have declared last, and the newest one of each application, by digest. That one
+        stays even if no node runs it, so that the leader can tell that it is missing, perhaps for a restart."""
         return MappingProxyType(self._state.node_codes)
 
     def code_of(self, node: str) -> bytes | None:
@@ -33,7 +35,8 @@ class ScheduleReads(LedgerReads):
 
     @property
     def declared_index(self) -> int:
-        """The index of the last Raft entry in which a leader has changed the application's schedules; 0: none."""
+        """The index of the last Raft entry in which a leader has changed the application's schedules; 0: none.
+        The ledger refuses such changes from a leader that had not applied that entry yet."""
         return self._state.declared_index
 
     def clocks(self) -> dict[str, int | None]:

@@ -51,7 +51,7 @@ class Closing:
     ended_ms: int = 0
     run_us: float = 0  # how long each task ran: the mean of the worker's report; 0: unknown
     results: tuple[bytes, ...] | None = None
-    """What each task has returned, as JSON. None: nothing is kept."""
+    """What each task has returned, as JSON. None: all returned null, or the report has no results."""
     error: str = ""
     """What went wrong, as a line for the history."""
     trace: str = ""  # the traceback, if the handler has raised
@@ -65,18 +65,20 @@ class Closing:
     """Under a limit of rate: until when the tasks must have started (monotonic clock); 0: at any time. Late
     starts could bunch up, and exceed the rate."""
     grace_ms: int = 0
-    """How long the tasks may run on after the lease of their node or remote worker has ended, so that they
-    can finish while the cluster pauses; 0: not at all. Then they are killed, and are in doubt."""
+    """How long the tasks may run on after their holder has ceased to be sure that it is still registered, so that
+    they can finish while the cluster pauses; 0: not at all. Then they are killed, and are in doubt."""
     result: Result = Result.DONE
     """What the ledger is told."""
     delay_ms: int = 0
     """With RETRY: how long the tasks wait for their next attempt. With DOUBT: how long an outside program may still
-    run them. Before ``ended`` is called, it has what the worker has reported; 0: nothing."""
+    run them. Before ``ended`` is called: that time as the worker has reported it. If that is 0, a retry gets the
+    usual backoff (``retry_delay_ms``)."""
     culprit: Culprit = Culprit.ITSELF
     """If the worker was lost: what may have caused that. These tasks, any task in their process, the node, or
     a later task, which began after these had returned and before their outcome was reported."""
     ran_on: bool = False
-    """Whether the tasks still ran long after they should have been killed, because their machine was frozen."""
+    """Whether the tasks still ran a second or more after the end of ``grace_ms``, as on a frozen machine. The
+    ledger is told, because it may have let them run again meanwhile."""
     doubt: Lost = Lost.STARTED
     """Why the tasks are in doubt, if ``result`` is DOUBT."""
 

@@ -14,8 +14,9 @@ other how many slots they use, and for which queues they find no room: for those
   just ended would always be first, and the tasks of the other partitions would wait. The shares rotate with the
   ledger's clock, so that a worker with one slot serves all nodes, too.
 
-A long task takes a whole slot. A short one takes a part, so that some wait at the worker while the ledger answers
-for the last ones. Nothing here decides whether a task may run: a wrong guess only costs time.
+A task is *short* if its handler is known to average under 50 to 100 ms (learned_classes.py), and otherwise *long*.
+A long task takes a whole slot. A short one takes a part, so that the worker has the next ones at hand while this
+node claims more. Nothing here decides whether a task may run: a wrong guess only costs time.
 """
 
 from __future__ import annotations
@@ -81,7 +82,8 @@ class Fleet:
         self.workers: dict[int, RemoteWorker] = {}
         """The workers that this node reaches, by their leases."""
         self.by_queue: Counter[str] = Counter()
-        """How many tasks this node has claimed or is claiming for remote workers, until they are back. By queue."""
+        """How many tasks this node has claimed or is claiming for remote workers, until they are back. By queue.
+        The node's status counts them as running."""
         self.has_news = False
         """Whether the result of ``load`` may have changed since the other nodes were told it. The coordinator
         resets this when it tells them."""

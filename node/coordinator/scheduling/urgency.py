@@ -8,10 +8,10 @@ first one that differs decides:
 2. the rank of its queue, if Celery's workers want to empty their queues in an order (``QueueOrder``);
 3. whether it goes ahead of its queue, as a delayed task does when it is due.
 
-Within a level, the task that has been ready for longest is next. The key is a pair: that time, less LEVEL_MS for
-each level, and a number that breaks ties. So the key of a task of level 0 is just its time.
-And where nodes queue up for a limit of rate or concurrency (raft/ledger/limit_queue.py), plain comparison of the
-keys respects the levels.
+Within a level, the task that has been ready for longest is next. The key is a pair: the time at which it became
+ready (monotonic clock), less LEVEL_MS for each level, and a number that breaks ties. So plain comparison of keys
+respects the levels. Where nodes queue up for a limit of rate or concurrency (raft/ledger/limit_queue.py), they
+first convert their keys to the wall clock.
 
 Levels alone would let a steady stream of urgent tasks starve all others. So tasks that are passed again and again
 get a share of the workers (``Overtaking``). It is counted in *slot time*: how long tasks take up a worker's room.
@@ -91,8 +91,9 @@ class Overtaking(msgspec.Struct):
     first_ms: int
     """Since when the first task that passed had been ready (monotonic clock)."""
     credit: float
-    """In microseconds of slot time. It begins negative. Once the patience is over, it grows by the slot time of the
-    tasks that pass. From 0 on, the waiting task is owed a turn."""
+    """In microseconds of slot time. It begins at -PASSES times the slot time of the first pass, or of the last
+    turn (``after``). Once the patience is over, it grows by this task's share of the slot time of those that pass.
+    From 0 on, the waiting task is owed a turn."""
     last: object = None
     """Identifies the tasks that passed last; None: none yet. If a limit refuses these, they come back and pass
     again, but must count only once."""

@@ -6,9 +6,9 @@ none. This node sends such a node a *wish*, and gets a *loan*. A *piece* is some
 named by their *session*, their registration in the ledger. An offer's ``waited_ms`` says how urgent it is: how long
 its first task has waited, plus a large amount for a priority.
 
-A borrowed task is a *guest*. It is claimed within LOAN_MS or forgotten, and then its owner takes it back by itself.
-This node runs a claimed guest and reports its result. All that follows, such as a retry or a doubt, is the job of
-the owner, which has read the task from the log (node/coordinator/lender.py).
+A borrowed task is a *guest*. This node asks for its claim within LOAN_MS of its arrival, or forgets it, and then
+its owner takes it back by itself. This node runs a claimed guest, reports its result, and stores it if it becomes a
+dead letter. A retry or a doubt is left to the owner, which has read it from the log (node/coordinator/lender.py).
 
 A free slot goes to the node's own tasks, unless another node's are more urgent: by their priority, by their queue's
 turn, or because they have waited OLDER_MS longer. While a wish waits for its answer, the slots for it count as
@@ -85,7 +85,8 @@ class Borrower:
     forgotten."""
 
     _looked_ms: int = field(default=-TINY_LOOK_MS, init=False)
-    """When ``wishes`` last ran without ``only_urgent`` (monotonic clock)."""
+    """When ``wishes`` last went through the offers without ``only_urgent`` (monotonic clock). TINY_LOOK_MS
+    counts from then."""
 
     def __attrs_post_init__(self) -> None:
         self.heard = HeardOffers(self._ledger)

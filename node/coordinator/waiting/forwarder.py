@@ -42,7 +42,7 @@ class Forwarder:
         self._moving: dict[int, list[TaskSlice]] = {}
         """The pieces of the write that is under way, by its ticket."""
         self.tasks = 0
-        """How many tasks are on their way."""
+        """How many tasks are in ``_waiting`` and ``_moving``. They reduce the room for reading further tasks."""
         self.unserved: frozenset[str] = frozenset()
         """The queues whose tasks this node has read, and that no live node serves. They count as paused."""
 

@@ -5,7 +5,7 @@ An *order* is a rule under which the tasks of a *value*, such as one customer, s
 lists the waiting tasks of all partitions by value. It stays empty until a search meets a stray.
 
 A *search* (node/coordinator/base/stray_search.py) reads, in several *steps*, what the partitions have gained since
-the last one. Once for each index it may also read the *store*, a table beside the log for tasks that wait for long.
+the last one. Once for each index it may also read the *store*, a table of waiting tasks beside the log.
 A search *covers* the tasks that were in the log before it began: when it ends, the index has every stray that came
 before them.
 """
@@ -48,16 +48,19 @@ class StrayIndexer:
     _covering: dict[int, int] | None = None
     """What ``_covered`` becomes when the running search ends. None: no search is under way."""
     _look_ups: Mapping[LogPosition, bytes] = field(factory=dict, init=False)
-    """The places whose due times the running search reads again, each with the key of its tasks' value."""
+    """The places in the log of tasks that may have been rescheduled, each with the *key* (hash) of their value. The
+    running search reads their due times from the store again."""
     _read_after = 0
-    """``StrayIndex.reschedules`` when the running search began. It may miss what later reschedules have changed."""
+    """How many reschedules the index had counted when the running search began. Once that count is higher, the due
+    times that this search has read may be wrong."""
     _next_step: StraySearch | None = None
     """The step of the search that was not given to the caller yet, if any."""
     _wanted: dict[int, int] = field(factory=dict, init=False)
     """For each partition: the offset that the next search must cover. A task from the store may lie beyond what
     this node has read of the log. Any entry, even 0, makes a search begin."""
     is_outdated = False
-    """Whether the index must not be used any more. The caller drops it before the next search begins."""
+    """Whether the index must not be used any more: the orders have changed, or the caller suspects a stale entry,
+    because a task that others wait for does not move. The caller drops it before the next search begins."""
 
     def know(self, orders: Mapping[str, DeclaredOrder]) -> None:
         self.is_outdated |= orders != self.orders
@@ -111,7 +114,7 @@ class StrayIndexer:
             yield step
 
     def searched(self, event: StraysSearched) -> None:
-        if event.rest.reports_tasks and not self._has_met_stray:  # the search begins again
+        if event.rest.reports_tasks and not self._has_met_stray:  # the first stray: the search starts over
             self._has_met_stray = True
             self._has_store = False
             self._covered = {}
