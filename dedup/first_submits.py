@@ -65,7 +65,7 @@ class RecentArguments(msgspec.Struct, array_like=True):
     start_ms: int = 0
     """When the period began, by the ledger's own clock."""
     count: int = 0
-    """How many tasks were added."""
+    """How many tasks were added. At RECENT_MAX the period ends early, which bounds the memory."""
     buckets: dict[int, bytes] = {}
     """A hash table. Each bucket has its entries end to end: 8 bytes of a hash of the id, and 4 of the checksum."""
 
@@ -108,7 +108,8 @@ class FirstSubmits:
         self.unknown_until = row.unknown_until
         """Some claims (grants to run a task) name no fingerprints: those before version 8, and those of a recovery
         from a backup. This is the index of the last Raft entry that may have granted such a claim. If a task's last
-        claim has at most this index (its *fence*), the task may have run although it has no fingerprint here."""
+        claim has at most this index (its *fence*), the task may have run although it has no fingerprint here. So
+        a node must not conclude from the missing fingerprint that the task's record is a later submit."""
         self.unknown_until_ms = row.unknown_until_ms
         """The same limit as a time (wall clock), for executed tasks: the ledger does not keep their fences. A
         record of such a task that was ready to run by this time may be the one that ran; a newer one is a later

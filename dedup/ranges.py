@@ -12,7 +12,7 @@ answered in *spans*: (how many ids in a row, whether they are in the set). The i
 - many runs: a bitmap of 8 KB.
 
 Adding or reading a run (start, count) takes a bisection and a splice, or an operation on many bits in C. So no
-Python loop depends on ``count``. The limits for going from an array to a bitmap and back are far apart, so a
+Python loop goes through single ids. The limits for going from an array to a bitmap and back are far apart, so a
 container needs hundreds of adds to become a bitmap again. The bytes in a snapshot depend on a container's ids
 alone, not on how it is stored, so equal sets give equal bytes.
 

@@ -17,14 +17,15 @@ from oncekeeper.raft.ledger.limits import Scopes
 
 def grace_ms_of(state: CoordinatorState, piece: TaskSlice, scopes: Scopes, rule: ValueRule | None) -> int:
     """``scopes``: the queues and handlers whose limits hold for the tasks. ``rule``: their limits for each customer
-    or other value of ``per``, if any. A piece without a ``seat`` is for this node's own workers. 0: no grace."""
+    or other value of ``per``, if any. A piece without a ``seat`` is for this node's own workers. Returns 0, no
+    grace, if the ledger's version has no graces yet, or this node does not know the handler."""
     ledger = state.ledger
     settings = state.settings
     info = state.lanes.info(piece)
     if ledger.version < GRACES_SINCE or info is None:
         return 0
     if settings.began_alone and piece.seat is None and len(ledger.sessions) == 1:
-        return settings.grace_ms_max  # no other node could take the tasks over
+        return settings.grace_ms_max  # a cluster of one node: no other could take the tasks over
     # With ``on_doubt="hold"``, a task in doubt would only wait for a person. So it may as well get its whole time
     # limit to finish. Not under a limit of concurrency, where a dead node's task would keep others from starting
     # for that long.

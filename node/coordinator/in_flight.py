@@ -84,9 +84,11 @@ class Claiming(msgspec.Struct):
     """Whether the tasks have a rule of ``per``, so that the ledger grants each only if it has a permit."""
     grace_ms: int = 0
     """The holder of the claim, this node or a remote worker, may fail to renew its registration in the ledger. The
-    tasks may then run on for so long, before they are stopped and put in doubt (graces.py). 0: no extra time."""
+    tasks may run on for this long after it has expired. Then they are stopped and put in doubt (graces.py). 0: no
+    extra time."""
     is_at_once: bool = False
-    """Whether the same proposal asks for the permits of the tasks."""
+    """Whether the same proposal asks for the permits of the tasks. If the claim is refused, they may then have no
+    permit either, and go straight back to wait for one."""
     after: Ids | None = None
     """The tasks for which these wait, if the same proposal settles them. The ledger rejects the claim unless they
     are executed. None: there is no such condition."""
@@ -104,7 +106,8 @@ class Ticket(msgspec.Struct):
     may follow, whose answers do not matter."""
 
     session: int
-    """This node's session, its registration in the ledger, when it made the proposal."""
+    """This node's session, its registration in the ledger, when it made the proposal. If the node has lost it by
+    the time of the answer, it gives the granted tasks back without starting them."""
     settles: list[list[Closing]] = msgspec.field(default_factory=list)
     """The tasks of each Settle."""
     rulings: list[list[TaskSlice]] = msgspec.field(default_factory=list)

@@ -13,6 +13,9 @@ holder's report on it. A task's *value* is the arguments that its handler's opti
 
 A *range id* is a number; other ids are hashes of idempotency keys. ``now_ms`` is the ledger's time, which only
 ``Advance`` moves. "Version N" says from which version of the ledger's rules on an outcome occurs.
+
+A ``Hold`` keeps a task from starting while a person reschedules it. Only one reschedule at a time has the task's
+*turn*, which is a number, and expires.
 """
 
 from __future__ import annotations
@@ -38,9 +41,12 @@ class Outcome(IntEnum):
     """The claim names an attempt other than the next; detail = the next attempt. Or the id belongs to another
     submit (``Claim.fingerprints``); detail = 0. To a ``Hold``: this reschedule has lost its turn."""
     EARLY = 8
-    """The task is not due, or this same entry has granted it before; detail = ms to wait."""
+    """The task is not due, or this same entry has granted and freed it, so that a second claim would get the same
+    fence; detail = ms to wait."""
     UNALLOCATED = 9  # a range id that no client was given (AllocateIds)
-    LAPSED = 10  # to a Claim: the holder is not live. To a Settle: it is closed, so this counts as testimony
+    LAPSED = 10
+    """To a Claim: the holder, or the session that claims for it, is not live. To a Settle: the holder is closed, so
+    this counts as testimony."""
     FENCED = 11  # the command is about another claim than the ledger has, or contradicts an earlier report
     SETTLED = 12  # the command did what it asks for. To a Hold: fence = the reschedule's turn, or 0
     NEW = 13
@@ -106,7 +112,8 @@ class Done(msgspec.Struct, frozen=True, array_like=True, tag="d"):
 class Stale(msgspec.Struct, frozen=True, array_like=True, tag="f"):
     """The schedule did not fire, or was not changed or moved, because the proposer's view of it is outdated.
 
-    It has fired for this or a later time already, or it was deleted, paused or changed meanwhile."""
+    It has fired for this or a later time already, or it was deleted, paused or changed meanwhile. A move to
+    before its last firing also gets this answer while a fired task is still on its way to the task log."""
 
 
 class Rejected(msgspec.Struct, frozen=True, array_like=True, tag="r"):

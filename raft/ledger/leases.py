@@ -3,9 +3,9 @@
 A *lease* is a remote worker's registration in the *ledger* (the replicated record of tasks), as a *session* is a
 node's. It holds *claims* (the right to run tasks) as a session does, but a worker proposes nothing itself: a node
 claims tasks for it, and any node renews it. So the claims of a worker outlive every node. A lease that is not
-renewed in time *lapses*, and is closed. Only if some of its tasks may still run on, it is *absent* until their time
-for that is over (raft/ledger/absences.py). Leases are numbered from LEASES_FROM, so a holder's number tells whether
-it is a lease or a session.
+renewed in time *lapses*. While some of its claims allow their tasks extra time to finish, it is only *absent*, and
+can become live again. Then it is closed (raft/ledger/absences.py). Leases are numbered above LEASES_FROM, so a
+holder's number tells whether it is a lease or a session.
 
 A worker's *incarnation* grows with each lease that it loses. Its *code* is the list of handlers that it declares,
 known by a digest, and a newer code has a higher *rank*. The answer ``Gone`` tells a worker that the lease it asks
@@ -30,8 +30,8 @@ from oncekeeper.raft.ledger.worker_codes import forget_codes, new_code
 LEASES_SINCE = 6
 """The first version of the ledger that knows remote workers."""
 LEASES_MAX = 2_000
-"""The most live leases. One batch of a node's commands may report results for each worker, and must stay within
-``commands_max``."""
+"""The most live leases. A node reports each worker's results in a command of its own, and the ledger refuses a
+batch of more than ``commands_max`` commands (settings.py)."""
 DIGEST_BYTES = 16  # of a code's digest
 QUEUES_MAX = 1024
 """How many queues a worker may take tasks from (``queues``), or be allowed to declare handlers for (``scope``)."""

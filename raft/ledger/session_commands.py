@@ -27,7 +27,8 @@ class Join(msgspec.Struct, frozen=True, array_like=True, tag="J"):
     consumes: bool = True  # whether the node takes part in the ownership of partitions
     http: str = ""  # the address of its HTTP API, for the other nodes
     speaks: int = 1
-    """The highest version of the ledger's rules that the node's program knows."""
+    """The highest version of the ledger's rules that the node's program knows. The Join is rejected if the ledger
+    has a higher one."""
     queues: tuple[str, ...] = ()  # whose tasks the node takes; empty: those of all queues
 
 
@@ -86,8 +87,8 @@ class Lapse(msgspec.Struct, frozen=True, array_like=True, tag="Z"):
     """The leader has found a node silent for its timeout. Its session becomes absent, or closes if none of its
     tasks may still run. Version 5.
 
-    ``expires_ms`` is what the node's last heartbeat has set, as far as the proposer knows. If the ledger has taken
-    another heartbeat since, the session goes on."""
+    ``expires_ms`` is the session's expiry (ledger time), as far as the proposer knows. Each renewal changes it. So
+    if the ledger has another value, the node was heard since, and the session goes on."""
 
     session: int
     expires_ms: int

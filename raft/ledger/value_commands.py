@@ -37,7 +37,8 @@ class Admit(msgspec.Struct, frozen=True, array_like=True, tag="AD"):
     offsets: tuple[int, ...]
     """With ``partition``: where each task stands in the task log."""
     times_ms: tuple[int, ...] = ()
-    """Only with debounce: when each task was submitted, or became ready if that was later (wall clock)."""
+    """Only with debounce: when each task was submitted, or became ready if that was later (wall clock). The
+    debounce counts from this time."""
     parents: tuple[TaskId, ...] = ()
     """For each task, the task whose handler has submitted it, or 0. Empty if none has a parent, or the rule is not
     ``unique="unfinished"``. A task is not merged into its own parent. Version 7."""
@@ -46,10 +47,12 @@ class Admit(msgspec.Struct, frozen=True, array_like=True, tag="AD"):
     unless theirs is paused, too. Version 7 has it only with that rule. From version 8 on, the ledger also counts
     the permits of each queue."""
     submits: tuple[SubmitTimes, ...] = ()
-    """For each task, when it was submitted and whether it has waited; only if the rule merges. Version 8."""
+    """For each task, when it was submitted and whether later submits may have overtaken it. By this the ledger
+    tells which task of a value is newer, and when it expires. Empty unless the rule merges. Version 8."""
     expires_ms: int = 0
-    """The handler's ``expires``: after how long a task that has not started is cancelled; 0: never. Only if the
-    rule merges. Version 8."""
+    """The handler's ``expires``: how long after its submit, or its due time if later, a waiting task is cancelled;
+    0: never. Only if the rule merges. With ``unique``, it keeps a task from being merged into one that has expired,
+    or will before its retry. Version 8."""
     fingerprints: tuple[bytes, ...] | None = None
     """The task log may have several submits of one id, and only the first may run. This is a checksum of each task,
     and the answer is STALE if the ledger knows another for its id. Empty: STALE if it knows any. None: the log has
@@ -65,9 +68,9 @@ class ChangeRule(msgspec.Struct, frozen=True, array_like=True, tag="CU"):
 
 
 class NoteStrays(msgspec.Struct, frozen=True, array_like=True, tag="NS"):
-    """Tells all nodes to search for *strays* of this order, for ``ms`` from now on. Those are ordered tasks whose
-    submitter did not know their rule, so they may stand in any partition. ``ms`` 0 only records that a search was
-    made, and has found none. Version 8."""
+    """Tells all nodes to search for *strays* of this order, for at least the next ``ms`` of the ledger's clock.
+    Those are ordered or debounced tasks whose submitter did not know their rule, so they may stand in any
+    partition. ``ms`` 0 only records that a search was made, and has found none. Version 8."""
 
     order: str
     """The name of the order (``ValueRule.ordered``); for a debounce without one, the handler's name."""

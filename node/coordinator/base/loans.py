@@ -21,8 +21,8 @@ from oncekeeper.worker.messages import HandlerInfo
 
 LOAN_TASKS_MAX: Final = 256  # in one wish
 LOAN_MS: Final = 300
-"""The borrower drops a lent task that it has not asked to claim within this time. The owner waits somewhat longer,
-for the claim's answer, and then queues the task for its own workers again."""
+"""The borrower drops a lent task that it has not asked to claim within this time after the loan arrived. The owner
+also allows for the claim's answer. If the task is still unclaimed then, it queues it for its own workers again."""
 ASK_MS: Final = 2_000
 """How long a node waits for the answer to a wish."""
 OLDER_MS: Final = 1_000

@@ -21,8 +21,9 @@ class PartitionView(msgspec.Struct, frozen=True):
     """The offset up to which the partition was read."""
     waiting: int = 0
     """With the next three: how many of the tasks that were read or fetched are in each state. ``waiting`` includes
-    those that stay on disk for lack of room. ``suspect``: in doubt. ``running``: all the rest, also if they are
-    being claimed or settled."""
+    those that wait for other tasks or a permit, or stay on disk for lack of room. ``delayed``: they wait for a
+    time, as before a retry. ``suspect``: in doubt. ``running``: all other unsettled ones, also if they are being
+    claimed or settled, or run on another node."""
     delayed: int = 0
     running: int = 0
     suspect: int = 0
@@ -30,4 +31,5 @@ class PartitionView(msgspec.Struct, frozen=True):
     """How many tasks the node has taken from the store into memory. Their rows are still there, so a count of the
     store includes them, too."""
     in_hand_untimed: int = 0
-    """Those of them that did not wait for a time, but for a paused queue, a permit or other tasks."""
+    """Those of them that did not wait for a time, but for a paused queue, room in memory, a permit or other
+    tasks."""

@@ -26,7 +26,8 @@ it is ready since it could first have run, because then the nodes compare their 
 (raft/ledger/limit_queue.py).
 
 The tasks of each handler and level wait in a list of their own (``Stream``). If no task of a handler may be claimed
-now, the others go on. A task that higher levels pass for too long is *lifted* to their level.
+now, the others go on. A task that higher levels keep passing is *lifted* to their level, so that it does not
+starve (``Stream.overtaking``).
 
 A ``StreamName`` does not name a ``Stream``. It names the tasks that share one bound on memory
 (node/coordinator/backlog.py): those with the same queue, handler and priority given at the submit, and either
@@ -69,8 +70,9 @@ class Stream(msgspec.Struct, eq=False):
     pieces: deque[TaskSlice] = msgspec.field(default_factory=deque)
     overtaking: Overtaking | None = None
     """The first task's credit towards a lift, in slot time. It begins at -PASSES times the slot time of the first
-    tasks that pass it. Once such passing has gone on for a while (PATIENCE_MS in urgency.py), each further task
-    that passes adds its slot time. At 0 the first task is lifted. None: no task has passed it."""
+    tasks that pass it. Once such passing has gone on for PATIENCE_MS per step of priority (urgency.py), each task
+    that passes adds its slot time, shared among the streams that it passes. At 0 the first task is lifted, and the
+    next one begins at -PASSES times the lifted tasks' slot time. None: no task has passed it."""
 
     @property
     def sort_key(self) -> SortKey:
@@ -78,9 +80,9 @@ class Stream(msgspec.Struct, eq=False):
         return _sort_key_of(self.pieces[0])
 
     def passed(self, by: SortKey, slot_time: float, tasks: object = None) -> None:
-        """Notes that tasks with the sort key ``by`` go before the stream, and lifts its first task if that has
-        happened for too long. ``slot_time``: how long they run. ``tasks``: any value that identifies them, so that
-        they count only once if a limit refuses them and they pass again."""
+        """Notes that tasks with the sort key ``by`` go before the stream, and lifts its first task if its credit
+        reaches 0. ``slot_time``: this stream's share of their slot time. ``tasks``: any value that identifies them,
+        so that they count only once if a limit refuses them and they pass again."""
         if level_of(by) > level_of(self.sort_key):
             if self.overtaking is None:
                 self.overtaking = Overtaking(ready_ms_of(by), -PASSES * slot_time)
@@ -152,7 +154,7 @@ class FairQueues:
         self._queues: dict[str, _Queue] = {}
         """The queues with waiting tasks, by name. An empty queue stays while its start is above ``_served``, so
         that it cannot shed the slot time that it has just used."""
-        self._served = 0.0  # the start of the queue that was served last
+        self._served = 0.0  # the highest start at which a queue was served; an empty queue catches up to it
         self._last_cost = 1.0
         """The slot time of the last task that was taken for this pool. Tasks that another node borrows are assumed
         to take as long."""

@@ -14,11 +14,12 @@ from oncekeeper.node.coordinator.base.loans import OLDER_MS, Kind, Offer, Offers
 from oncekeeper.node.coordinator.base.messages import LedgerReads
 
 WAVE_MS: Final = 20
-"""All idle nodes hear of a new offer at the same moment, and must not all ask for it. So they take ranks. If the
-offer has n tasks, the first n nodes may ask at once, and twice as many after each WAVE_MS. By then the offer has
-usually ended."""
+"""All idle nodes hear of a new offer at the same moment, and must not all ask for it. So they line up by their
+sessions, in an order that rotates with ``Offers.number``. If the offer has n tasks, the first n nodes may ask at
+once, and twice as many after each WAVE_MS. By then the offer has usually ended."""
 REST_MS: Final = 250
-"""After a node has not answered, it is not asked for so long. The time doubles up to REST_MS_MAX."""
+"""How long a node is not asked after an unanswered wish. Each further one in a row doubles it, up to
+REST_MS_MAX."""
 REST_MS_MAX: Final = 10_000
 
 

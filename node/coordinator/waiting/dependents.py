@@ -74,7 +74,7 @@ customer or the like (``per``) are indexed beyond this bound. Such a task does n
 for other tasks, and only the index can show that it still does (``is_waiting``)."""
 _STARTED = frozenset({"retry", "released", "testimony"})
 """The values of ``TaskState.why`` that prove that a node has claimed the task to run it, so that the tasks before
-it had been executed: an attempt failed, the claim was given back, or the node reported on it after a crash. "ruled"
+it had ended: an attempt failed, the claim was given back, or the node reported on it after a crash. "ruled"
 (a check, a policy or a person has said "not executed") is no proof, because a recovery from a backup also asks that
 about dependents that never could start."""
 _NOT_WALKED = Before(0, None)
@@ -82,8 +82,8 @@ _NOT_WALKED = Before(0, None)
 
 
 def look_before(ledger: LedgerReads, batch: TaskBatch) -> Before:
-    """Returns the task that the batch must wait for, and the last task before it that has failed. Each may be
-    None."""
+    """Returns the task that the batch must wait for, and the last task before it that has failed. Each is None if
+    there is none. With ``if_fails="cancel"``, nothing is awaited once a task has failed."""
     after = batch.after
     # A recovery from a backup may have lost the record that a task in ``after`` was merged into another one, which
     # runs in its place. So each such possible *lead* is awaited, too. Not if all these dependents were claimed
@@ -123,7 +123,7 @@ def failed_before(ledger: LedgerReads, batch: TaskBatch) -> Ids:
 
 
 def _could_start(piece: TaskSlice) -> bool:
-    """Whether the tasks before the piece were found executed already. The node checks ``after`` first. Only then
+    """Whether the piece's wait for other tasks was already found over. The node checks ``after`` first. Only then
     may it store the piece to wait for a limit of ``per`` (VALUE), or for a paused queue or room in memory (both
     QUEUE). So such a row proves it."""
     return piece.row is not None and piece.row.reason in (WaitsFor.QUEUE, WaitsFor.VALUE)
@@ -159,7 +159,8 @@ class _Awaited(NamedTuple):
 
     id: TaskId
     end: Outcome | None
-    """How that task had ended when the row was stored: executed, dead or cancelled. None: it had not ended."""
+    """How that task had ended when the row was stored: executed, dead or cancelled. None: it had not ended. If
+    the ledger says otherwise by now, the wait may be over (``is_waiting``)."""
     is_only: bool
     """Whether only the end of this task lets the row's tasks go on. Otherwise the failure of another task or a
     change in their flow may do so, too, and the row is checked at intervals."""
@@ -270,7 +271,7 @@ class Dependents:
         return [(by, pieces) for (by, _), pieces in cancels.items()]
 
     def for_store(self, now_ms: int) -> Iterator[TaskSlice]:
-        """Takes out the pieces that have waited in memory for long, or are too many."""
+        """Takes out the pieces that have waited in memory for HERE_MS, and the oldest ones beyond HERE_MAX."""
         while self._here:
             number = next(iter(self._here))
             if self._here[number][0] > now_ms and self.tasks <= HERE_MAX:

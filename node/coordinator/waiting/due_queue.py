@@ -58,7 +58,7 @@ class DueSettings(msgspec.Struct, frozen=True):
     rows_max: int = 5_000
     """Loads fill the wheel up to this many rows of one partition, and go on when half of them are gone. Newly
     stored rows come on top. Above twice this number, the partition is loaded anew."""
-    fetch_max: int = 4_096  # tasks of one FetchDue or EnqueueDue
+    fetch_max: int = 4_096  # tasks of one FetchDue or EnqueueDue; its last row may exceed this
     fetch_rows_max: int = 256
     """Rows of one FetchDue. The event loop decodes their messages, and must not delay heartbeats."""
 
@@ -189,7 +189,7 @@ class DueQueue:
     def reload(self, partition: int) -> int:
         """Loads a partition anew from its beginning, because rows may have been moved, or the wheel has too many.
 
-        Returns how many of its rows were in the wheel.
+        Returns how many rows it took out of the wheel. That takes time, so the caller spreads large reloads out.
         """
         known = self._known.get(partition)
         if known is None:

@@ -50,7 +50,8 @@ class ResumedTasks:
         self._scans: dict[int, _Scan] = {}
         """The scans that are under way, by partition."""
         self._epochs: dict[int, int] = {}
-        """Our partitions at the last ``assign``, except those of a paused queue, each with its ``_Scan.epoch``."""
+        """Our partitions at the last ``assign``, each with its ``_Scan.epoch``, so that the next one sees which are
+        new. A partition that belongs to a single queue is left out while that queue is paused."""
         self._paused: list[int] = []
         """The number that stands for each paused queue in place of a due time, ascending."""
         self.hash_ranges: Mailbox[tuple[int, int]] = Mailbox()
@@ -113,7 +114,7 @@ class ResumedTasks:
             )
         elif load.until_ms < _END_MS - 1:
             # The page has ended just before a paused queue, so skip that queue. Its rows have two numbers: an even
-            # one, and the next for tasks that may have run long ago.
+            # one, and the next for tasks that may have run so long ago that the cluster has forgotten it.
             scan.after = _before(load.partition, load.until_ms + 3)
         else:
             del self._scans[load.partition]

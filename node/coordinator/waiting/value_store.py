@@ -4,8 +4,8 @@ the coordinator does not call them itself. It returns a LoadLines, which its nod
 A *line* has the waiting tasks of one value of ``per``, such as one customer. The *store* is a table beside the log,
 sorted by due time. In place of a due time, the rows of a line have a short hash of its value (``when_admitted`` in
 oncekeeper/log/delay_port.py, and ``WaitRow.line``). So the store returns them by their offsets, which is the order
-of the line. That hash is even. Tasks that may have run so long ago that the cluster has forgotten it have the odd
-number after it.
+of the line. That hash is even. The odd number after it marks tasks that may have run so long ago that the cluster
+has forgotten it, so that they are put in doubt instead of being run as new.
 
 A *sweep* goes through a range of hashes, and reads the first tasks of each, to find lines that are not in memory.
 A *reservation* keeps the place of an ordered task in its line, while it waits for a time or for other tasks.
@@ -22,14 +22,16 @@ from oncekeeper.node.coordinator.base.store_requests import ALL, LinesLoaded, Li
 from oncekeeper.node.coordinator.waiting.due_queue import part_of
 
 FIRST_TASKS = 16
-"""Tasks in a line's first load, and of each hash in a sweep. Few, because the line may have to wait for long."""
+"""Tasks in a line's first load, and of each hash in a sweep. Few, because they take up memory until their value's
+limit or order lets them run."""
 _offset_of = attrgetter("offset")
 
 
 def load_lines(store: WaitReads, load: LoadLines) -> LinesLoaded:
     """Answers a LoadLines: reads the next tasks of its lines, their reservations, and one step of its sweep. It
-    also looks by id for the ``holders``: tasks that have a permit to run, but are not in memory. In the offsets
-    that say how far a line was read, ALL means that it has no further row."""
+    also looks by id for the ``holders``: tasks that have a permit to run, but are not in memory. Each comes with
+    the latest due time at which its row is wanted (wall clock). In the offsets that say how far a line was read,
+    ALL means that it has no further row."""
     firsts, swept, sweep_from = _sweep(store, load, *load.sweep) if load.sweep else ([], {}, None)
     ends = {each.short_hash: ALL for each in load.lines}
     stored = store.lines(load.partition, [*(ends | swept)])
