@@ -12,8 +12,8 @@ Words that all of its files use:
     lane      a pool of workers, with the tasks that wait for it
     value     what ``per`` names, such as one customer. A task needs a *permit* for its value from the ledger
     line      the tasks of one value that wait for a permit
-    ticket    a number by which an event names the effect that it answers
+    ticket    a number by which an *event* (an input) names the *effect* (a request for I/O) that it answers
 
 ``now_ms`` is the machine's monotonic clock, and ``wall_ms`` its wall clock. A ``look_ms`` is the time at which
-something must be looked at again, so the node sends a Tick then.
+something must be looked at again, usually by the monotonic clock. The node sends the event Tick then.
 """

@@ -49,7 +49,8 @@ from oncekeeper.worker.held_up import BEHIND_SLOW
 from oncekeeper.worker.messages import Ended, HandlerInfo, Mode, Report
 
 FORGOTTEN = "it is older than the ledger's memory of keyed tasks, so it may have run long ago"
-"""Why a task is in doubt, for people. The ledger forgets after some weeks that an idempotency key was executed."""
+"""Why a task is in doubt, for people. The ledger forgets that an idempotency key was executed, by default after 35
+days."""
 
 
 class Dispatcher:
@@ -73,7 +74,7 @@ class Dispatcher:
         self._gate = state.gate  # knows the weight of each queue, by which queues share the workers
         self._intake = intake  # gets the tasks back after their claim, and decides where they wait next
         self.settled_tasks = 0
-        """How many tasks this node has settled as executed or dead."""
+        """How many tasks this node has settled as executed or dead since it started. The node's status shows it."""
 
     def granted(
         self, piece: TaskSlice, span: Span, past: Past, session: int, claiming: Claiming, asked_ms: int
@@ -299,8 +300,8 @@ class Dispatcher:
         self.park("dead", closing.ended(Result.DEAD), reason)
 
     def park(self, kind: str, put: Closing | TaskSlice, reason: str, fence: int = 0) -> None:
-        """Stores the tasks for a person. A *notice*, a task that tells the application, is submitted only if that
-        has a handler for it (see ``notices``).
+        """Stores the tasks for a person. If the application has a handler that wants to be told of them, also
+        submits a task for that handler, a *notice* (see ``notices``).
 
         ``kind``: "dead" or "suspect". ``fence``: for suspects, the claim that was lost."""
         piece = put.piece if isinstance(put, Closing) else put
@@ -326,8 +327,8 @@ class Dispatcher:
     def park_held(self) -> None:
         """Parks the suspects that need a person.
 
-        Those that the ledger already shows as *held* for a person are parked, so the node may forget them, and
-        the partition's next owner need not read them. But the person may have decided since, so the node first
+        Those that the ledger already shows as *held* for a person were parked before, so the node may forget them,
+        and the partition's next owner need not read them. But the person may have decided since, so the node first
         makes sure that its replica is up to date."""
         for piece, reason, fence in self._suspects.to_park.take():
             self.park("suspect", piece, reason, fence)

@@ -28,10 +28,12 @@ from oncekeeper.raft.ledger.steering import STEERING_SINCE
 LOAN_BYTES_MAX: Final = 1 << 20
 """Once the arguments of a loan's tasks have so many bytes together, no further task is added."""
 KEPT_MAX: Final = 64
-"""The most pieces that are passed over in search of one that may be lent."""
+"""The search for a loan's tasks stops once it has passed over so many pieces that may not be lent, or so many that
+can no longer be claimed."""
 LOOK_MS_MIN: Final = 50
 LOOK_MS_MAX: Final = 250
-"""With LOOK_MS_MIN: the bounds of the time between two looks at a lent task. It grows with the age of the loan."""
+"""With LOOK_MS_MIN: the bounds of the wait until a lent task is next looked up in the ledger. The wait is a quarter
+of the loan's age, and its end is rounded down to a multiple of LOOK_MS_MIN."""
 
 
 class Lender:
@@ -57,7 +59,8 @@ class Lender:
 
     def lend(self, wish: Wish) -> Loan:
         """Answers a wish. The loan has no tasks if this node has registered anew in the ledger (``session``) since
-        its offer, if the queue is paused, or if the two nodes' versions of the handler do not match (``code``)."""
+        it offered the tasks, if the queue is paused, or if the two nodes' versions of the handler do not match
+        (``code``)."""
         state = self._state
         info = self._lanes.handlers.get(wish.handler)
         is_ours = wish.session == state.session != 0 and wish.queue not in state.paused

@@ -34,8 +34,8 @@ from oncekeeper.raft.ledger.input_checks import check_name, check_text
 from oncekeeper.raft.ledger.state import LedgerState, put
 
 ENTRIES_MAX: Final = 65_536
-"""How many overruled claims are kept; consecutive ids count as one. The holders of most are dead, and never
-report."""
+"""Once a minute, the overruled claims are cut down to this many; consecutive ids count as one. The holders of most
+are dead, and never report."""
 _SILENT = ("lapsed", "replaced")
 """The reasons for a doubt (``Suspect.why``) after which the holder may still run the task: it went silent, or has
 registered anew, as after a restart."""

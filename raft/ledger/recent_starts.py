@@ -23,7 +23,8 @@ _KEY = struct.Struct(f"{KEY_BYTES}s")
 
 class StartGroup(msgspec.Struct, array_like=True):
     """The starts that were granted between two steps of ledger time, under rates with the same window. ``first``
-    and ``fence`` are the indexes of the first and the last entry that granted one."""
+    and ``fence`` are the indexes of the first and the last entry that granted one; ``take_back`` finds the group by
+    them."""
 
     window_ms: int
     """The length of the rate's window."""
@@ -32,12 +33,12 @@ class StartGroup(msgspec.Struct, array_like=True):
     keys: bytearray
     """The key of the value of each start, end to end."""
     within_ms: int = 0
-    """A node may start a task up to so long after it has asked. So these starts count for that much longer than the
-    window."""
+    """A node may start one of these tasks up to so long after it has asked for the grant. So these starts count for
+    that much longer than the window."""
     steps: int = 0
     """How many steps of ledger time have passed since the grants, up to 2. The window begins only at the second,
     because both steps may add time from before the grants."""
-    at_ms: int = 0  # the time of the last of these steps
+    at_ms: int = 0  # the ledger time of the last of these steps; 0 before the first
 
     def each_key(self) -> Iterator[bytes]:
         return (key for (key,) in _KEY.iter_unpack(self.keys))
@@ -50,7 +51,8 @@ class RecentStarts:
         self._counts: Counter[bytes] = Counter()
         """How many starts count for each value, by its key."""
         self.total = 0
-        """How many starts count in all."""
+        """How many starts count in all. To bound the memory, further tasks with such a rate must wait while this
+        has reached STARTS_MAX (value_table.py)."""
         for group in groups:
             self._groups.setdefault(group.window_ms, deque()).append(group)
             self._counts.update(group.each_key())

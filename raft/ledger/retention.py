@@ -38,7 +38,7 @@ def retire(state: LedgerState, before_ms: int) -> None:
         shrink(state)  # the retention of keys, if the nodes want a shorter one
         note_ends(state)  # of the schedules' last tasks, before these may be forgotten
         state.executed.retire(state.now_ms)
-        state.values.retire(state.executed.generation_starts)  # its counts of the keys just forgotten
+        state.values.retire(state.executed.generation_starts)  # its counts of merged tasks among those keys
         _retire_lost_leads(state)
         _retire_waiting(state, step)
         retire_late(state)  # the notes about attempts that may have gone on after their doubt was resolved
@@ -60,9 +60,9 @@ def _retire_lost_leads(state: LedgerState) -> None:
 
 
 def _retire_waiting(state: LedgerState, step: int) -> None:
-    """Goes through the waiting tasks whose retention ended before this step. From version 6 on, a task that has
-    been claimed gets a new retention. The others are forgotten unless they have a permit, and so count as new tasks
-    again."""
+    """Goes through the waiting tasks whose retention, counted from their ``due_ms``, ended before this step. From
+    version 6 on, a task that has been claimed gets a new retention. The others (such as a task that was only
+    rescheduled) are forgotten unless they have a permit, and so count as new tasks again."""
     for expired in state.retiring.numbers():
         if expired >= step:
             return

@@ -8,13 +8,13 @@ with each start, and each time that it joins anew because it has lost its sessio
 limited time at most. The first ``Advance`` of a new timekeeper adds nothing, because the time that it measured may
 overlap with time that its predecessor has added already. If ledger time ran too fast, a session could lapse before
 its node has stopped working. If it runs a little slow, a session only lapses later. Only if the ledger is in a
-database does its clock catch up after a *standstill*, a long time without an ``Advance`` (from version 8 on).
+database does its clock catch up after a *standstill*, over five seconds without an ``Advance`` (from version 8 on).
 
-So ledger time ends a session up to two seconds late, and later still if the leader has died. From version 5 on,
-the leader does not wait for that: it measures by itself how long a node has been silent, and proposes ``Lapse``
-(node/leader/silent_nodes.py). The command names the last heartbeat that the leader knows, by the ``expires_ms``
-that this heartbeat has set. Therefore no two heartbeats of a session may set the same ``expires_ms``, even if
-ledger time stands still between them.
+Ledger time moves in steps of up to a second, so it ends a session a step or two late, and later still if the leader
+has died. From version 5 on, the leader does not wait for that: it measures by itself how long a node has been
+silent, and proposes ``Lapse`` (node/leader/silent_nodes.py). The command names the last heartbeat that the leader
+knows, by the ``expires_ms`` that this heartbeat has set. Therefore no two heartbeats of a session may set the same
+``expires_ms``, even if ledger time stands still between them.
 """
 
 from __future__ import annotations

@@ -79,7 +79,7 @@ class _Body(msgspec.Struct, frozen=True, array_like=True):
     settings: LedgerSettings
     index: int  # of the last Raft entry that was applied
     now_ms: int  # the ledger's own clock
-    timekeeper: str  # the node that has last moved that clock
+    timekeeper: str  # the last node to report elapsed time for that clock; "": none yet
     next_id: int  # the lowest number that no client has got as a task's id
     last_session: int  # the number of the newest session
     sessions: tuple[Session, ...]  # the registrations of the live nodes
@@ -110,7 +110,7 @@ class _Body(msgspec.Struct, frozen=True, array_like=True):
     limit_tickets: tuple[LimitTicket, ...] = ()
     """The sessions that wait for a limit, in their order."""
     leases: tuple[WorkerLease, ...] = ()  # the registrations of the live remote workers
-    leases_given: int = 0  # how many leases there have ever been
+    leases_given: int = 0  # how many leases there have ever been; the next one's number follows from it
     codes: tuple[tuple[bytes, WorkerCode], ...] = ()
     """The handlers that remote workers have declared, by digest."""
     value_permits: ValuesRow = ValuesRow()
@@ -137,12 +137,18 @@ class _Body(msgspec.Struct, frozen=True, array_like=True):
     ranks: tuple[tuple[bytes, int], ...] = ()  # the order in which nodes' and workers' versions first ran
     schedule_clocks: tuple[tuple[str, ScheduleClock], ...] = ()  # how each followed jumps of the wall clock
     set_aside: tuple[tuple[str, SetAside], ...] = ()  # schedules whose code has gone, and may come back
-    declared_index: int = 0  # the last entry in which the application's schedules were changed
-    database_ms: int = 0  # only for nodes without disks: the database's clock when ``now_ms`` last moved
-    worked_ms: int = 0  # only for these: the wall clock then, or when a node last asked for or ended a task
-    firsts: FirstSubmitsRow = FirstSubmitsRow()  # a checksum of each id's first submit
+    declared_index: int = 0
+    """The last entry in which the leader changed the schedules that the code declares. A change from a leader that
+    has not seen this entry is refused."""
+    database_ms: int = 0
+    """The database's clock at the timekeeper's last report; 0 before the first, and for nodes with disks. With
+    ``worked_ms``, it tells how far ``now_ms`` must catch up after a time in which no node reached the database."""
+    worked_ms: int = 0  # the wall clock then, or when a node last asked for or ended a task; 0 like ``database_ms``
+    firsts: FirstSubmitsRow = FirstSubmitsRow()  # for ids that may have several submits: a checksum of the first
     lost_fences: tuple[tuple[Ids, int], ...] = ()
-    """For each task: the Raft index that granted its first attempt that was put in doubt or given back."""
+    """For tasks of which an attempt was put in doubt or given back unstarted: the Raft index that granted the first
+    such attempt. It goes into the idempotency key of the notice that the task has failed, so that the application
+    is told only once."""
     run_doubt: RunDoubt = RunDoubt()  # which runs of workflows a restore has put in doubt
 
 

@@ -1,8 +1,9 @@
 """Bounds the memory that the *bodies* (the arguments) of a node's tasks take (pure).
 
-All other limits of the coordinator count tasks, which is enough while they are small. A batch is *heavy* if its
-tasks have more than LIGHT_BYTES on average. The bytes of heavy batches are counted here, in whatever state their
-tasks are: ready, running, waiting for a retry, or in doubt. A *piece* is some neighbouring tasks of one batch.
+The other limits on the coordinator's backlog count tasks, which is enough while they are small. A batch is *heavy*
+if its tasks have more than LIGHT_BYTES on average. The bytes of heavy batches are counted here, in whatever state
+their tasks are: ready, running, waiting for a retry, or in doubt. A *piece* is some neighbouring tasks of one
+batch.
 
 As with the number of tasks (node/coordinator/backlog.py), a stream (the tasks of one queue, handler and priority)
 may take only as many bytes as are still unused. Its further tasks stay on disk, in the log or in its *store* of
@@ -36,7 +37,7 @@ def weight_of(batch: TaskBatch) -> int:
 
 class BodyRoom:
     def __init__(self, bytes_max: int) -> None:
-        self._bytes_max = bytes_max  # how many bytes all heavy batches together may take
+        self._bytes_max = bytes_max  # for all heavy batches together; the last ones taken may exceed it
         self.total = 0
         """The bytes of all heavy batches. Between two counts it may be too high."""
         self._streams: Counter[StreamName] = Counter()
@@ -81,8 +82,8 @@ class BodyRoom:
         return self._streams[stream] < self.free or self._is_left_out(stream, partition)
 
     def wants(self, stream: StreamName, partition: int) -> bool:
-        """Whether the stream should get more tasks from the log or the store: only when half of its room is
-        free."""
+        """Whether the stream should get more tasks from the log or the store: only when it has at most half as many
+        bytes as are still unused, or if ``_is_left_out``."""
         return 2 * self._streams[stream] <= self.free or self._is_left_out(stream, partition)
 
     def _is_left_out(self, stream: StreamName, partition: int) -> bool:

@@ -1,9 +1,10 @@
-"""Tells whether a remote worker of release 0.3.0 may get a workflow's tasks (pure).
+"""Tells whether a remote worker of release 0.3 serves a queue, and so might get a workflow's tasks (pure).
 
 Each run of a workflow records what it has done in a history, and such a worker cannot read histories of format 2
 (oncekeeper/runs/entries.py). Remote workers may be upgraded long after the nodes, so the cluster's version does not
 show whether one is left. Each worker's *lease* (its registration in the cluster) names its release. While an old
-worker that serves the queue has a lease, nodes choose nothing that needs format 2, unless the application asks.
+worker that serves the queue has a lease, nodes avoid format 2 where they have the choice, as when they record a
+cancel. A workflow that uses newer features needs that format anyway.
 """
 
 from __future__ import annotations

@@ -2,8 +2,9 @@
 
 A *run* is one call of a workflow, and its *steps* are the tasks that it starts. After a restore from a backup, a
 run goes on from an older state, and may start steps that it has started before. The restored *ledger* (the
-cluster's replicated record of tasks) has no trace of these (raft/ledger/run_doubts.py). So the node puts each step
-of such a run in doubt, until a person *trusts* the runs.
+cluster's replicated record of tasks) has no trace of these (raft/ledger/run_doubts.py). So the node puts the steps
+of such a run in doubt instead of starting them, unless they are safe to repeat. That ends when a person *trusts*
+the runs (``oncekeeper workflow trust``).
 """
 
 from __future__ import annotations

@@ -23,9 +23,10 @@ check.
 
 A handler's tasks count as *short* or *long* by their measured times (learned_classes.py). Long tasks are claimed
 only for a slot that is free, and not for the last slots of a pool: these are kept for short tasks, so that they
-need not wait behind long ones. A pool of one slot keeps none, nor does a small pool of threads whose size the
-application has chosen. While a task is *stuck*, which means that it does not come back from the workers in time
-(node/coordinator/working.py), its handler counts as long, too.
+need not wait behind long ones. A pool of one slot keeps none, nor does a pool that the application has limited to
+fewer than 16 threads, nor the isolated pool if ``App(processes=...)`` sets its size. While a task is *stuck*, which
+means that it does not come back from the workers in time (node/coordinator/working.py), its handler counts as long,
+too.
 """
 
 from __future__ import annotations
@@ -50,7 +51,7 @@ GROWTH = 2.0  # a node claims this many times the tasks that it has finished in 
 RUN_US_UNKNOWN = 10_000.0  # a first guess of a task's running time, until a worker has reported one
 AHEAD_US = 1_000_000
 """A task that is claimed ahead (``Lane._ahead``) waits for a running one to end. So no long task is claimed ahead
-while the lane's tasks run longer than this, or were not measured yet."""
+if its handler, or one that has tasks in the pool, runs longer than this on average, or was not measured yet."""
 ISOLATED_WORK_US = 10_000  # running time of one Work of isolated tasks
 ISOLATED_TASKS_MAX = 32  # in one Work
 HELD_UP_MS = 1_000
@@ -58,9 +59,9 @@ HELD_UP_MS = 1_000
 long."""
 SHARED_SLOTS_MIN = 8
 """A node that keeps no files, as in a container, cannot prove after a crash which tasks had not begun. So it claims
-only for ``idle_slots``. There, a pool with at least this many started slots leaves one idle slot to a handler whose
-tasks wait while none of them runs. A smaller pool cannot afford that: a limit may keep that handler from using the
-slot."""
+only for ``idle_slots``, except for handlers with ``on_doubt="rerun"``. On such a node, a pool with at least this
+many started slots leaves one idle slot to a handler whose tasks wait while none of them runs. A smaller pool cannot
+afford that: a limit may keep that handler from using the slot."""
 
 
 class LaneHandlerStats:
@@ -94,7 +95,8 @@ class LaneHandlerStats:
         computed again."""
         self.stuck = False  # whether some of its tasks are stuck
         self._finished = 0.0
-        """How many of its tasks were finished, as of ``_finished_ms``. Each counts for less as it gets older."""
+        """How many of its tasks were finished or given back, here or by remote workers, as of ``_finished_ms``.
+        Each counts for less as it gets older."""
         self._finished_ms = 0
         """When one was last finished (monotonic clock)."""
         self.round_trip_ms = 0  # how long the ledger usually took to answer a claim, at that time
@@ -249,9 +251,9 @@ class Lane:
         return any(other != name and not self.handler(other).outstanding for other in self.waiting.handlers())
 
     def _would_wait(self, name: str) -> bool:
-        """Whether a task that is claimed ahead may wait for long, because the tasks before it are slow or not
-        measured. It would meanwhile count against a limit of ``concurrency``, and keep another node from starting a
-        task."""
+        """Whether a task that is claimed ahead may wait longer than AHEAD_US, because the tasks before it are slow
+        or not measured. It would meanwhile count against a limit of ``concurrency``, and keep another node from
+        starting a task."""
         running = (stats for other, stats in self._handlers.items() if stats.outstanding or other == name)
         return any(stats.run_us > AHEAD_US or stats.run_us == RUN_US_UNKNOWN for stats in running)
 

@@ -7,11 +7,13 @@ wait there. Then its partition's *position*, the offset at which the next owner 
 A person may *reschedule* a task. That changes its row, and not its message in the log. So a node that reads the
 message again must not run the task by the time in it, even if that has come. Therefore the message alone decides
 whether a task goes to the store (``always_goes_to_store``), and each node that reads such a message hands it on. If
-the store has a row for it already, that row stays as it is. A task that is appended to its queue again when it is
-due (ENQUEUE) also goes there if only its handler, and not its message, has an order (node/coordinator/intake.py).
+the store has a row for it already, that row stays as it is. There is one exception: a task with
+``when_due="enqueue"``, which is appended to its queue again when it is due, also goes there if its handler keeps an
+order that its message does not name (node/coordinator/intake.py).
 
-A task that is due within HAND_ON_MS of its submit waits in memory, unless it must keep an order with other tasks.
-When its time has come, the node asks the store whether somebody has rescheduled it (row_look_ups.py).
+A task that is due within HAND_ON_MS of its submit waits in memory, unless it must keep an *order* with other tasks
+(``per`` with ``ordered`` or ``debounce``). When its time has come, the node asks the store whether somebody has
+rescheduled it (row_look_ups.py).
 """
 
 from __future__ import annotations
@@ -32,8 +34,9 @@ retry with a shorter delay avoids this: it waits in memory, by the machine's mon
 position cannot pass it meanwhile.
 """
 DUE_LOOK_MS = 10_000
-"""A task that waits in memory for a time of the wall clock is looked at again after at most so long, because
-that clock may be set meanwhile."""
+"""A task that waits in memory for a time of the wall clock is looked at again after at most so long, because that
+clock may be set meanwhile. So is one for which the ledger wants a wait of more than RETRY_HAND_ON_MS, because a
+reschedule may shorten that."""
 EARLY_LOOK_MS = 50
 """If the ledger says that it is too early for a task, such as a retry, the node's next look at it is rounded up to
 a multiple of this. So it handles many together.
@@ -44,7 +47,8 @@ Without this rounding, a node would look at a retry again and again until the ne
 
 def always_goes_to_store(batch: TaskBatch) -> bool:
     """Whether the tasks of this message go to the store, whichever node reads them, and even if they are due by
-    then. The caller leaves out those that have ended, or are so old that the ledger may have forgotten a run."""
+    then. The caller leaves out those that have ended or came from the store, and due ones that are so old that the
+    ledger may have forgotten a run."""
     return is_delayed(batch) and (is_far(batch.due_ms - batch.submitted_ms) or has_order(batch))
 
 

@@ -41,9 +41,11 @@ class Fate(Enum):
     """What becomes of a task that may be a later submit of its id."""
 
     GOES_ON = auto()
-    """It is the first submit or equal to it, or nothing shows that it is a later one."""
+    """It is treated like any task: it matches the first submit's fingerprint, or nothing shows that it is a later
+    one. The ledger keeps an exact repeat from running twice."""
     SKIPPED = auto()
-    """It is dropped: it repeats the first, perhaps with other options, or its submitter accepts a conflict."""
+    """It is dropped: it differs from the first only in its options, or the log shows that it repeats the first, or
+    its submitter accepts a conflict."""
     REFUSED = auto()
     """It asks for something else than the first, and becomes a dead letter."""
     TO_COMPARE = auto()
@@ -71,7 +73,8 @@ class LaterSubmits:
     are_stored = False
     """Whether the log stores every submit of an id. Other producers may then write to it themselves."""
     tasks = 0
-    """How many tasks wait for a search of the log (``Fate.TO_COMPARE``)."""
+    """How many tasks wait for a search of the log (``Fate.TO_COMPARE``). They take memory, so the node reads that
+    many fewer new ones."""
     _to_search: list[TaskSlice] = field(factory=list, init=False)
     """The pieces for the next search."""
     _searched: list[TaskSlice] = field(factory=list, init=False)
@@ -102,8 +105,9 @@ class LaterSubmits:
         return not has_own_number(header) if self.are_stored else has_given_id(header)
 
     def fingerprints(self, pieces: Sequence[TaskSlice]) -> tuple[bytes, ...] | None:
-        """Returns the fingerprints for a command that claims the pieces or asks for their permits. None: the ledger
-        need not compare. Empty: the tasks have none, so the ledger must refuse each id for which it knows one."""
+        """Returns the fingerprints for a command that claims the pieces, or asks for their *permits* (their turns
+        under the option ``per``). None: the ledger need not compare. Empty: the tasks have none, so the ledger must
+        refuse each id for which it knows one."""
         if not self.is_compared(pieces[0]):
             return None
         if not any(map(self.needs_fingerprints, pieces)):

@@ -3,7 +3,7 @@
 With ``per="customer"``, each customer is a *value*, named by a hash, its *key*. An *order* is a rule of ``per``
 with ``ordered`` or ``debounce``, under which a value's tasks start as they were submitted; several handlers may
 share one. The waiting tasks of a value in one partition are its *line*, and the first asks the *ledger* (the
-cluster's replicated record of tasks) for a *permit* to run. Tasks that wait for long are in the *store*, a table
+cluster's replicated record of tasks) for a *permit* to run. Waiting tasks may also be in the *store*, a table
 beside the log.
 
 A submitter chooses the partition by the handler's rule, so that a value has one line. Clients get the rules from
@@ -51,12 +51,12 @@ from oncekeeper.raft.ledger.value_table import SUBMITS_SINCE
 from oncekeeper.worker.messages import HandlerInfo
 
 KEEP_INDEX_MS = 2_000
-"""For at least so long after an index was made, a line's long wait does not have it made anew.
+"""For at least so long after an index was made, it is kept even if a line has waited for ``Strays._renew_ms``.
 Otherwise the node might spend most of its time on new indexes."""
 LOOK_MS = 50  # how often the lines that wait for another partition are checked
 LOOK_VALUES = 256  # lines or values in one such check, during which the event loop does nothing else
 
-# If a line has waited so long for a task that does not move, the index is made anew. The entry may be outdated, for
+# The bounds of ``Strays._renew_ms``. After such a wait the awaited task's entry in the index may be outdated, for
 # example because the task was appended to another partition, whose owner serves its queue.
 RENEW_MS_MIN = 10_000
 RENEW_MS_MAX = 600_000
@@ -71,7 +71,9 @@ _Wake = Callable[[int, bytes], None]
 class _HeldLine(NamedTuple):
     head: FirstOfValue  # the line's first task
     awaited: TaskId  # the earlier task for which it waits
-    since_ms: int  # since when nothing has moved for their value (monotonic clock)
+    since_ms: int
+    """When this wait began, or their value was last seen *in use*: with a permit, or a start that still counts for
+    its rate (monotonic clock)."""
 
 
 @define(eq=False, slots=False)
@@ -115,10 +117,11 @@ class Strays:
     _wall_ms = 0
     """The wall clock at the last ``poll``."""
     _made_ms = 0
-    """When a search last ended that had read the store, too (monotonic clock)."""
+    """When a search last ended that had read the store, too, and so made the index *complete* (monotonic clock).
+    KEEP_INDEX_MS counts from then."""
     _renew_ms = RENEW_MS_MIN
-    """How long a line waits for a task that does not move before the index is made anew. It doubles with each
-    such index."""
+    """How long a line waits, from ``_HeldLine.since_ms``, before the index is made anew. It doubles with each such
+    index, and is reset when no index is needed any more."""
 
     def __attrs_post_init__(self) -> None:
         self._noted = StrayNotes(self._ledger)
@@ -339,8 +342,8 @@ class Strays:
         return self._now_ms >= self._made_ms + min(KEEP_INDEX_MS + KEEP_MS_PER_TASK * tasks, RENEW_MS_MAX)
 
     def _search_if_noted(self) -> None:
-        """Starts a search if the ledger says that an order may have strays. The node that has noted them may die.
-        Then this one must know them, too, to keep moving the ledger's time on."""
+        """Starts a search if the ledger says that an order may have strays. That note expires unless a node that
+        knows of a stray renews it. The node that has made it may die, so this one must know the strays, too."""
         if any(self._noted.is_noted(order.name) for order in self._orders.values()):
             for partition in self._partitions.all_epochs():
                 self._indexer.want(partition, 0)
