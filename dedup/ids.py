@@ -148,7 +148,8 @@ def _shown(text: str) -> str:
 
 class MixedIds(Ids, frozen=True):
     """A batch that remembers in which order a user has named its runs and keys, if a key came before a run.
-    ``parts_of`` returns that order; iteration does not."""
+    ``parts_of`` returns that order; iteration does not. A task that waits for others (``after``) gets their results
+    in that order."""
 
     key_places: tuple[int, ...] = ()
     """For each key, the number of runs before it."""

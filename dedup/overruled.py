@@ -29,7 +29,8 @@ class Overruled(msgspec.Struct, frozen=True, array_like=True):
     suspect: Suspect  # as it was when it was resolved
     at_ms: int  # when that was (ledger time)
     may_repeat: bool
-    """Whether a second run of the task does no harm. Then a late report makes no ``LateEffect``."""
+    """Whether a second run of the task does no harm, as with ``on_doubt="rerun"``. Then a late report makes no
+    ``LateEffect``."""
 
 
 class LateEffect(msgspec.Struct, frozen=True, array_like=True):
@@ -57,7 +58,8 @@ class OverruledClaims:
         """The overruled claims by task id, under the number of the session (of a node) or lease (of a remote
         worker) that held them."""
         self._nodes: dict[int, str] = {}
-        """The name of the node or remote worker, by the same number."""
+        """The name of the node or remote worker, by the same number. A holder that has registered anew reports
+        under its name, so its old claims must be found by that."""
         for ids, claim in rows:
             self.add(ids, claim)
 

@@ -1,9 +1,9 @@
 """What the ledger remembers of a task's earlier attempts, beyond their number.
 
 The *ledger* is the replicated record of tasks, and *ledger time* is its clock. Nearly all tasks lack such a
-memory, called a *past*. It begins when an attempt is in doubt, as after the loss of its worker or node, or when
-a program outside of the cluster has fetched (*pulled*) the task and gets more time for it. It ends when the task is
-executed or forgotten. A person's retry clears all but ``runs_apart``.
+memory, called a *past*. It may begin when an attempt is *in doubt* (its result is unknown, as after the loss of its
+worker or node), or when a program outside of the cluster has fetched (*pulled*) the task and gets more time for it.
+It ends when the task is executed or forgotten. A person's retry clears all but ``runs_apart``.
 """
 
 from __future__ import annotations
@@ -18,8 +18,9 @@ PASTS_SINCE: Final = 6
 
 class Past(msgspec.Struct, frozen=True, array_like=True, gc=False):
     lost: int = 0
-    """How many attempts were in doubt, and were then resolved as "not executed" without a failure of the handler.
-    They use up no retry, but a task that is lost too often becomes a dead letter, too."""
+    """How many attempts were in doubt, and were then resolved as "not executed" by a check, a policy or a person,
+    without a failure of the handler. One that its node reports as never started does not count. Lost attempts use
+    up no retry, but a task that is lost too often becomes a dead letter, too."""
     runs_apart: bool = False
     """The task ran together with others in a process that died. It may have been the cause, so from now on it gets
     a process of its own."""

@@ -1,8 +1,8 @@
 """The state of each task that is neither new nor executed (dedup/claims.py has the states).
 
 The kind of its state decides which of two maps has an id. Tasks that have not ended are few, and change often:
-``unended`` keeps their states as objects. Dead letters and cancelled tasks may be millions, and hardly ever change:
-``failed`` keeps theirs as bytes.
+``unended`` keeps their states as objects. A task that was replaced by another is among them until that one ends.
+Dead letters and cancelled tasks may be millions, and hardly ever change: ``failed`` keeps theirs as bytes.
 """
 
 from __future__ import annotations
@@ -27,7 +27,8 @@ class TaskStates:
         self.failed = FailedMap()
 
     def get(self, task_id: TaskId) -> TaskValue | None:
-        """Returns the task's state, or None if the task is new or executed."""
+        """Returns the task's state, or None if the task is new or executed. A dead or cancelled task that was
+        forgotten because of its age counts as new."""
         value = self.unended.get(task_id)
         return self.failed.get(task_id) if value is None and self.failed.entries else value
 

@@ -94,7 +94,8 @@ class Claimer:
         next claim. That is allowed only while proposals come steadily, and nobody waits for a task's end. The Raft
         replica decides this, and the event ``EconomyChanged`` sets this field."""
         self._next_claim_ms = 0
-        """Until when settlements wait for the next claim at most (monotonic clock)."""
+        """Until when settlements wait for the next claim at most (monotonic clock). The wait counts from the last
+        proposal with a claim, and not from the end of their tasks."""
 
     def pieces(self) -> Iterator[TaskSlice]:
         return (piece for ticket in self.tickets.values() for piece in ticket.pieces())
@@ -121,7 +122,8 @@ class Claimer:
             return True
         # If any task has used ``per``: lines may want permits, and the ledger may have to hear of *strays*. These
         # are ordered tasks whose submitter lacked the handler's rule, so they may be in another partition of the
-        # log than the rest of their value. The note makes all nodes search for them (waiting/strays.py).
+        # log than the rest of their value. The note makes all nodes search for them
+        # (node/coordinator/waiting/strays.py).
         if self._state.lines.has_met_rules and (
             self._state.admissions.has_business or self._state.strays.notes
         ):
@@ -144,8 +146,8 @@ class Claimer:
                 yield self._borrower.heard.look_ms
 
     def look_at_classes(self) -> None:
-        """Updates the class of each handler (short or long, computing or waiting; scheduling/learned_classes.py),
-        and notes which handlers have stuck tasks."""
+        """Updates the class of each handler (short or long, computing or waiting;
+        node/coordinator/scheduling/learned_classes.py), and notes which handlers have stuck tasks."""
         self._learned += self._lanes.learn(self._ledger, self._state.now_ms)
         if self._state.now_ms >= self._stuck_look_ms:
             self._stuck_look_ms = self._state.now_ms + STUCK_MS
@@ -349,7 +351,8 @@ class Claimer:
             # The log may have several submits of one id (``is_compared``). Then the claim names a checksum
             # (*fingerprint*) of each task. The ledger keeps the first one that it gets, and refuses any other.
             # Tasks that Oncekeeper has numbered itself usually need none (``has_fingerprints`` is False). Then the
-            # ledger only checks that it knows no fingerprint for their ids (waiting/later_submits.py).
+            # ledger only checks that it knows no fingerprint for their ids
+            # (node/coordinator/waiting/later_submits.py).
             is_compared = later_submits.is_compared(part)
             has_fingerprints = is_compared and later_submits.needs_fingerprints(part)
             alike = lane, scopes, is_keyed(part), lease, window_ms, grace_ms, is_compared, has_fingerprints

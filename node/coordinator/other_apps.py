@@ -21,9 +21,10 @@ from oncekeeper.dedup.runmap import RunMap
 ASKING_LOOK_MS = 50  # how long a task waits while the other nodes are being asked
 KNOWN_LOOK_MS = 1_000  # how long it waits if another node has its handler, or may have
 LOOK_US = 200
-"""The least time between two *looks*, each of which checks whether one waiting task of a handler may go on now. A
-look takes some 10 µs. After a rollback to older code, programs may submit tasks of a new handler for hours. Looking
-at 100,000 of them each second would take that whole second, and the node would miss its heartbeats."""
+"""The least time between two *looks*, each of which checks whether one waiting task of a handler (or several of one
+batch) may go on now. A look takes some 10 µs. After a rollback to older code, programs may submit tasks of a new
+handler for hours. Looking at 100,000 of them each second would take that whole second, and the node would miss its
+heartbeats."""
 TRUSTED_MS = 5_000
 """How long an answer holds: the other nodes may be restarted with another application, too."""
 UNSURE_MS_MAX = 60_000

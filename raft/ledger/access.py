@@ -23,6 +23,8 @@ DIGEST_BYTES = 32
 
 
 def put_access(state: LedgerState, command: PutAccess) -> Done:
+    """Adds or replaces the entry of this name; an empty role removes it. The key holds until ``expires_ms`` (wall
+    clock; 0: for ever). ``by``: who makes the change."""
     check_name("name", command.name)
     check_text("by", command.by)
     if not command.role:

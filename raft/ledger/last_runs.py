@@ -21,7 +21,8 @@ import msgspec
 from oncekeeper.dedup.submits import SubmitOrder
 
 EXPECTED_MAX = 131_072
-"""With RECENT_MAX: how many values of each kind are remembered. The oldest is forgotten first."""
+"""With RECENT_MAX: how many values of each kind are remembered. The value that was expected (or, for RECENT_MAX,
+has run) longest ago is forgotten first. A late task of a forgotten value may run after all."""
 RECENT_MAX = 16_384
 
 
@@ -50,8 +51,8 @@ class LastRuns:
         return self._expected.get(key) or self._recent.get(key)
 
     def expect(self, key: bytes) -> None:
-        """Notes that a task of this value may ask for a permit much later, so that the value's last run is kept for
-        long."""
+        """Notes that a task of this value may ask for a permit much later. The value's last run is then kept until
+        EXPECTED_MAX other values were expected, however many run meanwhile."""
         self._expected[key] = self._recent.pop(key, None) or self._expected.get(key)
         _keep_longest(self._expected, key, EXPECTED_MAX)
 

@@ -17,8 +17,9 @@ the node must stop. A node whose program is too old for this ledger must stop to
 raises nothing else.
 
 ``apply`` first looks up the *token* of a proposal: its proposer's id and its sequence number. A known token gets
-its first answers again, and changes nothing. So it is safe to repeat a proposal (raft/ledger/tokens.py). ``_RULES``
-names the function for each command. The state, and the functions that change it, are in state.py.
+its first answers again, and changes nothing. So it is safe to repeat a proposal while its token is remembered
+(raft/ledger/tokens.py has the limits). ``_RULES`` names the function for each command. The state, and the functions
+that change it, are in state.py.
 """
 
 from __future__ import annotations

@@ -1,6 +1,7 @@
 """What the ledger remembers so that something late cannot undo a person's cancel or reschedule. Version 8.
 
-The *ledger* is the replicated record of tasks, and a *claim* is its permission to run one.
+The *ledger* is the replicated record of tasks, and a *claim* is its permission to run one. *Ledger time* is its own
+clock. A *reschedule* gives a waiting task another due time.
 
 A person may retry a dead or cancelled task, whose message is *parked* (stored apart) for that. The command may
 arrive late, when somebody else has retried the task and it was cancelled again. The parked message is used up then,
@@ -44,7 +45,8 @@ class Turn(msgspec.Struct, frozen=True, array_like=True):
     """The right of one reschedule to work on a task."""
 
     number: int
-    """The index of the entry that gave it."""
+    """The index of the Raft entry that gave it. The reschedule's later commands name it, to show whose turn it
+    is."""
     until_ms: int
     """From this ledger time on, another reschedule may take over."""
 
@@ -73,7 +75,8 @@ class Steering:
         """For waiting tasks that were rescheduled, or retried with a due time: the time before which no copy of
         them may start (wall clock)."""
         self.last_attempts = _map_of(row.last_attempts)
-        """For tasks that run or are in doubt, and whose further attempts were cancelled: who has done that."""
+        """For tasks that run or are in doubt, and whose further attempts were cancelled: who has done that. If such
+        a task would wait for another attempt, it is cancelled in that name instead."""
         self.turns = _map_of(row.turns)
         """For waiting tasks: the turn of their last reschedule."""
 

@@ -26,10 +26,12 @@ class RemoteWorker(msgspec.Struct, frozen=True):
     code: bytes
     """A digest of its handlers. Workers with equal digests and queues take the same tasks."""
     takes: Mapping[str, str]
-    """For each of its handlers: a text that stands for the types of its arguments."""
+    """For each of its handlers: a text that stands for the names and types of its arguments; "": unknown. If a
+    worker refuses a task's arguments, one with another text is tried."""
     rooms: Mapping[str, int]  # how many tasks of each lane it runs at once; empty: it takes no more tasks
     is_near: bool = False
-    """Whether the worker is connected to this node, and not to another one."""
+    """Whether the worker is connected to this node, and not reached through another one. If it is idle, it is
+    preferred for short tasks."""
 
 
 class WorkerReached(msgspec.Struct, frozen=True):
@@ -41,17 +43,19 @@ class WorkerReached(msgspec.Struct, frozen=True):
 
 
 LoadKey = tuple[int, str, bool]
-"""Names a part of a remote worker's load: the worker's lease, a lane, and whether the tasks are long."""
+"""Names a part of a remote worker's load: the worker's lease, a lane, and whether the tasks count as long. A long
+task takes a whole slot, and a short one only a part."""
 
 
 class NodeLoad(msgspec.Struct, frozen=True, array_like=True):
     """What one node uses and wants of the remote workers (node/coordinator/scheduling/fleet.py)."""
 
     parts: dict[LoadKey, int] = {}
-    """How much of each worker's slots the node's tasks take. The unit is a 40th of the room for one running
-    task."""
+    """How much of each worker's slots the node's tasks take. The unit is a 40th of the room for one running task,
+    but the numbers are rounded to whole slots, so that they change less often."""
     hungry: frozenset[tuple[str, str]] = frozenset()
-    """The pairs of lane and queue for whose tasks the node finds no room."""
+    """The pairs of lane and queue for whose tasks the node finds no room. The other nodes then take only their
+    share of the workers that serve these."""
 
 
 class TellLoad(msgspec.Struct, frozen=True):

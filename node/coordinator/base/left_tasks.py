@@ -19,7 +19,8 @@ RANGES_MAX = 20_000
 """How many ranges are noted for one partition. Beyond that, a stream's last range grows instead, and then also
 covers tasks of other streams."""
 ROWS_MAX = 200_000
-"""How many rows a node notes at most. Each takes some 300 bytes."""
+"""With so many rows noted (some 300 bytes each), the node stops sending tasks to the store for lack of room. They
+stay in memory or in the log."""
 
 
 @dataclass(slots=True)
@@ -28,7 +29,8 @@ class LeftStream:
     that were read, except those whose message has the option ``per``, which are never left."""
 
     since_ms: int
-    """Since when the first of them could run (wall clock), or an earlier time; 0: unknown."""
+    """Since when the first of them could run (wall clock), or an earlier time; 0: unknown. After about a day they
+    are moved to the store, so that a next owner of the partition need not read from so far back."""
     tasks: int = 0
     """How many tasks were left."""
     ranges: deque[tuple[int, int]] = field(default_factory=deque)
@@ -44,7 +46,7 @@ class LeftTasks:
 
     def __init__(self) -> None:
         self.streams: dict[StreamName, LeftStream] = {}
-        """The streams that have left tasks here. The first one is read again next."""
+        """The streams that have left tasks here. The first one that wants tasks back is read again next."""
         self._size = 0
         """How many ranges all streams have."""
 
@@ -96,12 +98,12 @@ class LeftRows:
         """Grows with each row that is taken out. So a row that is left later sorts behind those that have waited
         longer."""
         self._epochs: Mapping[int, int] = {}
-        """The partitions that this node owns, except those of paused queues. Each has its *epoch*, a number that
-        changes whenever the node gets the partition anew."""
+        """The partitions that this node owns, except any that a paused queue has to itself. Each has its *epoch*, a
+        number that changes whenever the node gets the partition anew."""
         self._size = 0
         """How many rows there are."""
         self.tasks: Counter[int] = Counter()
-        """How many tasks there are, by partition."""
+        """How many tasks the rows have, by partition. An entry may be 0."""
 
     @property
     def is_full(self) -> bool:

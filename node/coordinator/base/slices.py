@@ -151,8 +151,9 @@ class TaskSlice(msgspec.Struct, eq=False):
     state: SliceState = SliceState.SORTING
     """What this node does with the tasks now. Only ``enter`` changes it."""
     ready_ms: int = 0
-    """Since when the tasks could run (wall clock): when they were stored or due, or when the tasks that they waited
-    for ended. 0: unknown."""
+    """Since when the tasks could run (wall clock): when the log got them, when they were due, or when the tasks
+    that they waited for ended. 0: unknown. Their wait counts from here: for statistics, for their order under a
+    limit, and for moving old tasks to the store."""
     weight: int = 0
     """The bytes of all bodies of the batch, because the piece keeps them all in memory. 0 if they have at most
     1 KiB on average: such tasks are bounded by their number."""
@@ -160,8 +161,9 @@ class TaskSlice(msgspec.Struct, eq=False):
     """Orders the tasks that wait for a claim, the lowest first: since when they are ready (ms, monotonic clock),
     and a number that breaks ties. Each level of urgency subtracts more from the time than any wait can make up for.
     The level comes from the priority, then the queue's rank, then whether it goes ahead, as after a delay
-    (scheduling/urgency.py). The piece keeps its key until it has run. None: it gets one when it next waits for a
-    claim."""
+    (node/coordinator/scheduling/urgency.py). A refused claim does not clear the key, so the piece keeps its place.
+    Its level may be raised, so that it does not starve. None, as after an attempt: it gets one when it next waits
+    for a claim."""
     is_sure: bool = False
     """Whether our replica of the ledger was confirmed to be up to date for these tasks. A lagging one may show
     them, or those that they wait for, as dead or cancelled although somebody has retried them. It may also show a

@@ -68,7 +68,7 @@ class Lanes:
         self._fleet = fleet
         """The remote workers."""
         self.handlers: Mapping[str, HandlerInfo] = {}
-        """What the application registers, by name."""
+        """The present handlers by name, including those in ``remote``."""
         self.remote: frozenset[str] = frozenset()
         """The handlers that only remote workers have."""
         self._ever: dict[str, HandlerInfo] = {}
@@ -93,7 +93,8 @@ class Lanes:
         each out, and has a process started for it."""
         self.crowded: dict[Kind, int] = {}
         """The pairs of queue and handler whose ready tasks found no slot when this node last chose what to claim.
-        Each has the time (monotonic clock) since which this node has claimed none of its tasks."""
+        Each has the time (monotonic clock) since which it has been crowded without any of its tasks being claimed
+        here. The wait before they are offered counts from then."""
         self._was_crowded: dict[Kind, int] = {}
         """What ``crowded`` was one choice earlier. A pair that is still crowded keeps its time from here. When one
         of its tasks is claimed, the pair is removed from here, so that its time begins anew."""
@@ -218,7 +219,7 @@ class Lanes:
 
     def push(self, piece: TaskSlice, now_ms: int, since_ms: int | None = None) -> None:
         """Lets the piece wait in its lane. ``since_ms`` is given only under a limit: since when the tasks could run
-        (monotonic clock)."""
+        (monotonic clock). A piece without a ``sort_key`` then queues as of that time, and not as of now."""
         priority = piece.batch.priority
         if priority is None:
             info = self.info(piece)

@@ -29,7 +29,7 @@ SHORT_WAIT_ROUND_TRIPS: Final = 4
 """If the cluster is slow to answer this node's requests to run tasks, the node takes none while it waits, although
 its workers have room. So the wait before short tasks are offered is at least so many of these round trips."""
 LENT_US_MIN: Final = 100
-"""Tasks that run for less than this cost as much to lend as to run. So they are offered only if this node has
+"""Short tasks that run for less than this cost as much to lend as to run. So they are offered only if this node has
 claimed none of them for SHORT_WAIT_MS."""
 OFFERS_MAX: Final = 64  # in a heartbeat
 LESS_URGENT_MS: Final = 5 * OLDER_MS
@@ -116,7 +116,8 @@ class Offering:
 def _patience_ms(lane: Lane, handler: str, count: int) -> int:
     """Returns for how long the node must have taken none of these ``count`` waiting tasks for its own workers
     before it offers them. It is 0 for long tasks. It is also 0 for a backlog that takes more than SHORT_WAIT_MS, if
-    its tasks were measured to run for at least LENT_US_MIN each."""
+    its tasks were measured to run for at least LENT_US_MIN each. Otherwise it is LOOK_MS while the tasks are not
+    yet known to be short or long."""
     length = lane.length(handler)
     flow = lane.handler(handler)
     work_ms = count * flow.run_us / 1000 / max(1, min(lane.slots, flow.outstanding))

@@ -14,7 +14,8 @@ the requests of those two along with its own.
 
 **``due_ms`` is often not a time.** Numbers from 2**47 on (WHEN_RESUMED_MS) name what else the tasks wait for: a
 paused queue, other tasks, or a permit for their *value*, which is what ``per`` names, such as one customer. Tasks
-that wait long for a limit or a worker go to the store, too, and are fetched when there is room (``until_needed``).
+that wait only for a limit or a worker may go to the store, too, if memory has no room for them or they have waited
+for a day. They are fetched when there is room (``until_needed``).
 
 A person may *reschedule* a task, which changes its row. So a piece that could not run yet is looked up or fetched
 again before it runs (``again``).
@@ -129,7 +130,8 @@ class Delays:
         There is no ``due_ms`` for this wait. A piece without a row is stored as if its queue were paused. The queue
         is not, so every owner of the partition finds the row due. A piece that has a row keeps it.
 
-        ``may_have_run``: the tasks are so old that they may have run, and the cluster has forgotten it.
+        ``may_have_run``: the tasks are so old that they may have run, and the cluster has forgotten it. A new row
+        records this, because after the wait their age no longer tells.
         """
         if piece.row is None:
             self._writer.until_resumed(piece, may_have_run)
