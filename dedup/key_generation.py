@@ -1,9 +1,9 @@
 """The executed keyed ids of one generation: an exact hash table, with a Bloom filter in front of it.
 
-The cluster must remember which tasks were executed. A *keyed id* (here: a *key*) is a task's id that is the 16-byte
-hash of an idempotency key. A *generation* has those that were executed in one period of *ledger time* (the clock
-that all replicas share), and is forgotten as a whole. A *view* shows a generation as it was at one moment, so that
-a thread can write a snapshot while keys are added.
+The cluster must remember which tasks were executed. A *keyed id* (here: a *key*) is a task's id of 16 bytes: the
+hash of an idempotency key, or random. A *generation* has those that were executed (or renewed, to be kept longer)
+in one period of *ledger time* (the clock that all replicas share), and is forgotten as a whole. A *view* shows a
+generation as it was at one moment, so that a thread can write a snapshot while keys are added.
 
 The table uses linear hashing (Litwin 1980): it grows by one bucket at a time. A bucket is a ``bytes`` object that
 holds its keys end to end, and ``bytes.find`` searches it in C. The low bits of a key's hash select its bucket. The
@@ -66,7 +66,8 @@ class KeyGeneration:
         self.start_ms = start_ms
         """The ledger time at which the period began."""
         self.newest_ms = start_ms
-        """The ledger time at which the last key was added."""
+        """The ledger time at which the last key was added. The time until the generation is forgotten counts from
+        here."""
         self.count = 0
         """How many keys are here."""
         self._seed = seed

@@ -17,17 +17,19 @@ class SubmitTimes(msgspec.Struct, frozen=True, array_like=True, gc=False):
     at_ms: int
     """When the task was submitted."""
     expires_from_ms: int
-    """A task is dropped if it has not started within the handler's ``expires``, counted from this time. If the task
-    stands for others, this is the latest time of them all."""
+    """A task is dropped if it has not started within the handler's ``expires``, counted from this time: its submit,
+    or its due time if that is later. If the task stands for others, this is the latest time of them all."""
     has_waited: bool = False
     """Whether the task had a delay or waited for other tasks (``after``), so that later submits may have overtaken
-    it."""
+    it. With ``debounce`` the ledger then looks for a newer task that can stand for it, as it does with
+    ``has_moved``."""
     has_moved: bool = False
     """Whether the task was appended to the task log again: by a person's retry, or after its delay. Then its offset
     does not tell when it was submitted."""
     passes: bool = False
-    """Whether this task overtakes an earlier one of its value, which still waits for its time or for other
-    tasks."""
+    """Whether this task overtakes an earlier one of its value, which still waits for its time or for other tasks.
+    With ``debounce`` the ledger then remembers the value's last run, so that the earlier task does not run after
+    it."""
 
 
 class SubmitOrder(msgspec.Struct, frozen=True, array_like=True, gc=False):

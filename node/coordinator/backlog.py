@@ -15,9 +15,9 @@ Each priority given at a submit makes a separate stream, and so does a delay: a 
 priority or None, whether delayed). So a flood of ordinary tasks cannot keep an urgent one out of memory, nor the
 reverse.
 
-A stream is *slow* if it has a limit of rate or concurrency, if its tasks run long, or if they wait for an outside
-program to pull them. It may keep its room for days, so it gets much less, and an equal part for each partition.
-Thus the oldest tasks of all partitions are in memory.
+A stream is *slow* if it has a limit of rate or concurrency, if its tasks count as long (declared so, stuck, or
+measured at over about 0.1 s), or if they wait for an outside program to pull them. It may keep its room for days,
+so it gets much less, and an equal part for each partition. Thus the oldest tasks of all partitions are in memory.
 
     a task for which there is no room   waits          and comes back
     if it was just read from the log    in the log     by a second read

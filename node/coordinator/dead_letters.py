@@ -9,8 +9,8 @@ cluster's replicated record of tasks) to run it; a ``Closing`` is such a claim. 
 
 A dead letter's notice is stored before the ledger hears of the failure, so that no crash can lose it. But after
 such a crash the task may still end well. So the notice waits for the task's end (``after``), and its handler is not
-called if the task was executed or cancelled. It is called anyway with older ledgers (``may_wait``), or if it has
-``unique`` or ``debounce``: there, not calling it could hide a real dead letter.
+called if the task was executed or cancelled. It is called anyway with older ledgers (``may_wait``), or if that
+handler has ``unique`` or ``debounce``: there, not calling it could hide a real dead letter.
 """
 
 from __future__ import annotations
@@ -195,8 +195,9 @@ def is_false_alarm(batch: TaskBatch, ledger: m.LedgerReads) -> bool:
 
 
 def tells_of_recent_death(batch: TaskBatch, ledger: m.LedgerReads, span_ms: int) -> bool:
-    """Whether this is the notice of a task that has become a dead letter within this time. The notice itself may
-    be much older, if the task was in doubt in between."""
+    """Whether this is the notice of a task that has become a dead letter within the last ``span_ms`` (by the
+    ledger's clock). Such a notice must not expire, although it may be much older itself, if the task was in doubt
+    in between."""
     tasks = map(ledger.describe, batch.after if _is_waiting_notice(batch) else ())
     return any(task.state == "dead" and ledger.now_ms - task.since_ms < span_ms for task in tasks)
 

@@ -28,8 +28,8 @@ read again, and their keys must still be known. And the leader may need a day to
 renew the keys that they wait for. Both must end well before the ledger forgets."""
 KEEP_MS_MAX = 3650 * DAY_MS
 _SHRINK_MS = 5 * DAY_MS
-"""The time in force shrinks exponentially, with this time constant: by 18 % a day. So renewals may fail for two
-days without harm."""
+"""The time in force shrinks exponentially, with this time constant: by 18 % a day. A key is due for renewal at half
+of the time in force. So renewals may fail for about two days before the shrinking time falls to the key's age."""
 
 
 def with_wish(keeping: KeyKeeping, command: KeepKeys) -> KeyKeeping:

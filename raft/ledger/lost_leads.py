@@ -37,8 +37,9 @@ class LostLeads:
         self._values: RunMap[bytes] = RunMap()
         """The key of each merged task's value."""
         self.noted_ms = row.noted_ms
-        """When a recovery has last added something, by the ledger's own clock. The whole table is forgotten before
-        the ledger could forget that a lead has ended (retention.py)."""
+        """When a recovery has last added something, by the ledger's own clock. The whole table is dropped when this
+        is as old as the shortest time for which the ledger remembers ended tasks (retention.py). Otherwise a
+        forgotten lead would look as if it had not ended."""
         for each in row.merges:
             self.add(each)
 

@@ -67,7 +67,7 @@ class TaskState(msgspec.Struct, frozen=True):
     """One of: new, unallocated (a number that the cluster has given to no client), claimed, suspect, waiting (for
     another attempt), merged, executed, dead, cancelled."""
     fence: int = 0
-    """The fence of the last claim. The ledger does not remember it for executed ids."""
+    """The fence of the last claim. 0 if there was none, and for executed and merged ids."""
     session: int = 0
     """With ``node`` and ``incarnation``: who holds the claim, or held the one that is in doubt."""
     node: str = ""
@@ -76,10 +76,10 @@ class TaskState(msgspec.Struct, frozen=True):
     """The number of the present or last attempt; for new and waiting ids that of the next one. 0 for executed,
     cancelled and merged tasks, even if they had attempts."""
     due_ms: int = 0
-    """From when a waiting task may be claimed."""
+    """From when a waiting task may be claimed. It must also wait for ``LedgerReads.rescheduled_to_ms``."""
     since_ms: int = 0
     """Since when a suspect, waiting, dead or cancelled task is in this state. For the last two, the time is set
-    anew while other tasks wait for them (raft/ledger/renewal.py)."""
+    anew while other tasks wait for them, so that the ledger does not forget them (raft/ledger/renewal.py)."""
     why: str = ""
     """Why the id is in this state.
 
@@ -147,8 +147,8 @@ class LedgerReads:
 
     @property
     def firsts(self) -> FirstSubmits:
-        """A checksum of the arguments and options of each id's first submit, so that a different submit of the id
-        cannot run. Only ``apply`` may change them."""
+        """For ids that may stand in the task log with different contents: a checksum of the arguments and options
+        of the submit that first asked to run, so that a different one cannot. Only ``apply`` may change them."""
         return self._state.firsts
 
     @property
@@ -324,7 +324,8 @@ class LedgerReads:
 
     def lost_fence(self, task_id: TaskId) -> int | None:
         """Returns the fence of the task's first claim that was lost or given back. None if there was none, or if
-        the task was since executed, forgotten, or retried by a person."""
+        the task was since executed, forgotten, or retried by a person. It goes into the idempotency key of a dead
+        letter's notice, so that the application is told only once (lost_fences.py)."""
         return self._state.lost_fences.get(task_id)
 
     def retries(self, ids: Ids) -> list[tuple[int, bool]]:
@@ -358,7 +359,8 @@ class LedgerReads:
         return bool(turns) and any(turn for _, turn in turns.spans(ids))
 
     def rescheduled_to_ms(self, task_id: TaskId) -> int:
-        """Returns the time (wall clock) before which a reschedule lets no copy of the task start; 0: none."""
+        """Returns the time (wall clock) before which no copy of the waiting task may start; 0: none. A reschedule
+        sets it, and so does a person's retry of a task whose due time is still ahead."""
         return self._state.steering.due_times.get(task_id) or 0
 
     def _claimed_in(self, cancels: RunMap[str], holder: int) -> tuple[TaskId, ...]:
@@ -512,8 +514,8 @@ class LedgerReads:
         return [task_id for ids, _, _ in parts for task_id in ids]
 
     def leads_of(self, ids: Ids) -> list[TaskId]:
-        """Returns the leads of these merged tasks that have ended. Leads that the task log has by now may be
-        missing."""
+        """Returns the leads of those of the ids that were merged and have ended. The ledger keeps these only until
+        the leader has copied them to the task log, so the caller must also look there."""
         ended = self._state.values.ended
         return list(dict.fromkeys(lead for _, lead in ended.spans(ids) if lead is not None)) if ended else []
 

@@ -92,14 +92,16 @@ class Assigned(msgspec.Struct, frozen=True):
     queues: Mapping[int, str] = msgspec.field(default_factory=dict)
     """The queue of each partition, if the log gives every queue partitions of its own."""
     served: Mapping[int, frozenset[str]] = msgspec.field(default_factory=dict)
-    """The queues that the owner of each partition serves (an empty set: all), if this node serves only some."""
+    """The queues that the owner of each partition serves (an empty set: all). By these, the node forwards the tasks
+    that it does not serve. Empty if it serves all queues, or if the log itself assigns the partitions."""
     costs: Costs = msgspec.field(default_factory=Costs)
     """What the kind of log makes cheap or dear, such as whether its store needs a copy of each task."""
 
 
 class WorkersReady(msgspec.Struct, frozen=True):
     """How many tasks of each lane can run at once in the processes that have started. Only a node without a disk
-    sends this event, because it claims no task that would have to wait for a process."""
+    sends this event, because it claims no task that would have to wait for a process. To stop its claims, it sends
+    0 for all lanes."""
 
     slots: Mapping[str, int]
 
@@ -190,7 +192,8 @@ class PermitsFreed(msgspec.Struct, frozen=True):
 
 LOG_UNCONFIRMED = Rejected("the task log has not confirmed that it belongs to this ledger")
 """The node asks the ledger for claims and permits only once the log has confirmed that it belongs to this ledger.
-If the node waits for that in vain, it answers the request itself with this (node/session/generation.py)."""
+If the node waits for that in vain, it answers the request itself with this (node/session/generation.py). It also
+does so for granted claims that it has given back, because the log did not confirm in time that they may start."""
 
 
 class Answers(msgspec.Struct, frozen=True):
@@ -276,7 +279,8 @@ class Propose(msgspec.Struct, frozen=True):
     ticket: int
     commands: tuple[Command, ...]
     claimed: tuple[list[TaskSlice], ...] = ()
-    """The tasks of each Claim among the commands."""
+    """The tasks of each Claim among the commands, in their order. The caller needs them to check that the granted
+    ones may start (node/session/reach.py)."""
 
 
 class Ready(NamedTuple):
@@ -346,8 +350,8 @@ class FindArguments(msgspec.Struct, frozen=True):
 
     numbers: Ids
     unknown_until_ms: int
-    """Tasks that were claimed before this time (wall clock) may have no checksum of their arguments in the
-    ledger."""
+    """Tasks that were claimed before this time (wall clock) may have no checksum of their arguments in the ledger.
+    So up to this time the search also takes other programs' tasks, not only those that Oncekeeper has numbered."""
 
 
 class WalkFlows(msgspec.Struct, frozen=True):

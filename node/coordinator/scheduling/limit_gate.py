@@ -40,8 +40,8 @@ LOOK_MS_MAX = 500
 """With LOOK_MS_MIN: the bounds of the wait for the next look, after a limit has held tasks back."""
 ANSWER_TIME_FACTOR = 4
 """Under a rate, a claimed task must start soon, or be given back. It gets this multiple of the ledger's answer time
-for that, because a machine that is slow to answer also starts tasks slowly. The waits for loans of tasks between
-nodes grow by the same amount."""
+for that, because a machine that is slow to answer also starts tasks slowly. When a node lends ready tasks to
+another, both add the same time to their timeouts for the loan."""
 FADING = 0.9
 """The remembered longest answer time shrinks by this factor with each new answer."""
 CLOCKS_DIFFER_MS = 1_000
@@ -86,7 +86,7 @@ class LimitGate:
         """How many tasks are in claims that the ledger has not answered yet, by lane number and scopes. Our replica
         does not count them against the limits yet, so this node must."""
         self._wall_ahead_ms = 0
-        """How far the wall clock is ahead of the monotonic one."""
+        """How far the wall clock is ahead of the monotonic one, to within CLOCKS_DIFFER_MS (see ``set_clocks``)."""
         self._unconfirmed: dict[str, PutLimit] = {}
         """By scope: the commands that set or remove the application's limits, until the ledger has answered."""
         self._declaring: dict[str, PutLimit] = {}

@@ -67,7 +67,8 @@ class Admitting(msgspec.Struct):
     pieces: list[TaskSlice] = []
     """The same tasks in groups of neighbours, in the order of the command's ids."""
     counted: int = 0
-    """How many of them will probably get a permit of their own, and not be merged into another task."""
+    """How many of them will probably get a permit of their own, and not be merged into another task. So many count
+    in ``Admissions._asked`` until the ledger answers."""
     is_claimed: bool = False
     """Whether the same proposal claims them."""
 
@@ -122,7 +123,8 @@ _Found = dict[object, Admitting]  # the requests of one proposal, by all that th
 
 
 def _parents(pieces: Iterable[TaskSlice]) -> tuple[TaskId, ...]:
-    """Returns for each task the task that has submitted it, or 0. Empty if all would be 0."""
+    """Returns for each task the task that has submitted it, or 0. Empty if all would be 0. The ledger merges no
+    task into its running parent, which could not do its work any more."""
     parents: list[TaskId] = []
     for piece in pieces:
         parents += [parent_anywhere(piece.batch.submitted_by) or 0] * piece.count

@@ -1,9 +1,10 @@
 """Decides when a node looks for the lines of a partition that are only in the store (pure).
 
 A *line* has the waiting tasks of one value of ``per``, such as one customer. The *store*, a table of waiting tasks
-beside the log, finds its rows by a short hash of the value. The hashes of one handler, or of handlers that share an
-order, lie in one range. A *sweep* goes through that range, and loads the first tasks of each hash. That finds the
-lines that the partition's former owner has stored, and those for which there was no room in memory.
+beside the log, finds its rows by a short hash of the value. The hashes of one handler, or of handlers whose tasks
+must run in one common order, lie in one range. A *sweep* goes through that range, and loads the first tasks of each
+hash. That finds the lines that the partition's former owner has stored, and those for which there was no room in
+memory.
 
 Two values can have the same hash, because they collide or the handler's ``per`` has changed. If the value whose
 tasks come first cannot go on, a sweep would never find the other one. So if a hash has more rows than a sweep
@@ -35,8 +36,8 @@ class HashRange(msgspec.Struct):
     """Whether a row could not be read because its encryption key is missing. Then the pause before the next sweep
     is the shortest one, however many lines there are, so that the line goes on soon after the key has come."""
     was_swept: bool = False
-    """Whether any sweep has begun since this object was made. The node drops the object when a sweep finds no
-    line."""
+    """Whether any sweep has begun since this object was made. If so, coming across stored lines of the range starts
+    no extra sweep. The node drops the object when a sweep finds no line."""
     lines: int = 0
     """How many hashes the running or last sweep has found."""
     crowded: dict[tuple[str, str], bool] = {}

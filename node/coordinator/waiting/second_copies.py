@@ -15,10 +15,10 @@ order of the log. It looks for earlier copies when a task gets room in memory. A
 of one batch.
 
 A second copy may also be right: when a person retries a task, it is appended to the log again, and the earlier copy
-may be gone at any moment. So a copy is skipped only if the ledger says that nothing has happened to the task yet.
-If it has other arguments than the first, it usually becomes a dead letter instead. The node first makes sure that
-its replica is up to date (a *Confirm*). Once a task was claimed, the ledger itself tells the copies apart
-(node/coordinator/waiting/later_submits.py).
+may be gone at any moment. So a copy is skipped only if the ledger says that nothing but a reschedule has happened
+to the task yet. If it has other arguments than the first, it becomes a dead letter instead, unless its submitter
+accepts such a conflict (``fate_of``). The node first makes sure that its replica is up to date (a *Confirm*). Once
+a task was claimed, the ledger itself tells the copies apart (node/coordinator/waiting/later_submits.py).
 
 An id is 16 bytes (``is_keyed``: the hash of a key, or random) or a *number*. Usually Oncekeeper has given out the
 number (``has_own_number``). But another Kafka producer may write any number, even that of an existing task.
@@ -97,7 +97,8 @@ class _Look:
 
     pieces: list[TaskSlice]
     firsts: set[TaskId]
-    """The ids of ``pieces`` that have no earlier copy among the tasks that this node has read."""
+    """The ids of ``pieces`` that have no earlier copy among the noted tasks of their partition. They are first
+    copies, unless the answer has them in the store or in another partition."""
     fingerprints: dict[TaskId, bytes | None]
     """For the other ids: the first copy's checksum from ``_Read.fingerprints``; None if it has none."""
 
@@ -117,7 +118,7 @@ class SecondCopies:
     """Gives out the tickets, by which the store's answers name their questions."""
 
     tasks = 0
-    """How many tasks are being looked up."""
+    """How many tasks are being looked up. They take room in memory, so the node reads that many fewer."""
     _read: dict[int, _Read] = field(factory=dict, init=False)
     """What is noted of each partition, by its number."""
     _looks: dict[int, _Look] = field(factory=dict, init=False)

@@ -6,10 +6,10 @@ A *line* has the waiting tasks of one value of ``per``, such as one customer (va
 it.
 
 Every task is read, however many wait before it, so a flood of one value hides no other value. What does not fit
-into memory goes to the store: the later tasks of a long line, lines that are *blocked* for long (their value has no
-free permit, or has an earlier task in another partition), and further lines of a handler that has many already.
-None of this can change the order in which a value's tasks start. No line is cut or evicted until the ledger's
-version shows that all nodes can load lines from the store (``may_store``).
+into memory goes to the store: the later tasks of a long line, lines that are *blocked* (their value has no free
+permit, or has an earlier task in another partition) and have made no progress for ``idle_ms``, and further lines of
+a handler that has many already. None of this can change the order in which a value's tasks start. No line is cut or
+evicted until the ledger's version shows that all nodes can load lines from the store (``may_store``).
 
 A *sweep* finds the lines that are only in the store. It goes through the range of hashes under which one handler's
 lines are stored. A line's *overflow* has whole batches that hold only its value, and are not listed task by task
@@ -45,11 +45,13 @@ from oncekeeper.node.coordinator.waiting.value_line import (
 from oncekeeper.node.coordinator.waiting.value_lines import LineGroup, OwnedLines, ValueLines
 
 ALL_GROUPS_FACTOR = 4
-"""Beyond so many times ``tasks_max`` tasks in memory, each group has room for only one line, in place of
-``ready_max``. Lines that a sweep has brought still get their extra room (``_is_crowded``)."""
+"""``tasks_max`` is a soft bound on the tasks in memory in all lines. Beyond so many times that, only one line of
+each group may wait to ask, in place of ``ready_max``. Lines that a sweep has brought still get their extra room
+(``_is_crowded``)."""
 READY_IDLE = 120
 """A line that only waits for its group's turn to ask stays in memory this many times as long as a blocked one
-(``idle_ms``)."""
+(``idle_ms``), unless memory for its heavy tasks is short. Both times count from when the line was made, or one of
+its tasks last got a permit or needed none (``active_ms``)."""
 LEAVING_MAX = 1_024  # the most idle lines that are evicted at once, without giving way to the event loop
 
 
