@@ -90,7 +90,7 @@ class BloomFilter:
         can leave that bit out."""
         self.capacity = capacity
         self.added = 0
-        """How many keys were added; a key that was added twice counts twice."""
+        """How many keys were added; a key that was added twice counts twice. It only goes into snapshots."""
 
     @property
     def bits(self) -> int:

@@ -11,8 +11,8 @@ batch) through these steps, and the piece waits at the first one that it cannot 
 
 Long waits are spent in the *store*, a table of waiting tasks beside the log; ``piece.row`` is set for tasks that
 came from there. A *Confirm* waits until our replica of the ledger is up to date; ``piece.is_sure`` is set after it.
-After any wait, intake.py looks at the piece anew. A *guest* (a task that another node has lent) never waits here,
-because its owner has it, too.
+After a wait, intake.py usually looks at the piece anew; one that has just got its permit may go straight to step 3.
+``add`` drops a *guest* (a task that another node has lent), because its owner has it, too.
 
 ``may_have_run`` says that tasks with an idempotency key are so old that the ledger may have forgotten their run.
 """
@@ -122,7 +122,7 @@ class LineUp:
         elif due_ms and not (is_due_by_row or permit.was_claimed or self._partitions.may_have_run(piece)):
             # The debounce is over, but a former owner may have stored a row for a longer one. If the task ran now,
             # its retry would wait for that row's time. So it starts only from the store. This write leaves such a
-            # row as it is: waiting/value_holders.py finds it later, and has it made due.
+            # row as it is: node/coordinator/waiting/value_holders.py finds it later, and has it made due.
             self._store_writer.hand_on(piece, due_ms)
         else:
             if due_ms:

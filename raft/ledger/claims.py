@@ -150,7 +150,8 @@ class _Budget:
     """If they allow none: how long until their rates allow a start. 0: running tasks, or sessions that have waited
     longer, are in the way."""
     granted: int = 0
-    """How many ids were granted under limits. It stays 0 for a claim without scopes."""
+    """How many ids were granted under limits; 0 for a claim without scopes. A session that got some has had its
+    turn, and queues anew for the rest."""
     refused: int = 0
     """How many ids the limits have refused. Those that lack a permit do not count."""
 
@@ -246,7 +247,8 @@ def _claim_ids(state: LedgerState, command: Claim, ids: Ids, budget: _Budget, sp
 
 
 def _claimable(state: LedgerState, command: Claim, value: TaskValue) -> tuple[Outcome, int, int]:
-    """Returns the answer (outcome, fence, detail) of a Claim to an id with this value."""
+    """Returns the answer (outcome, fence, detail) of a Claim to an id with this value. A ``command.attempt`` of 0
+    fits any attempt. For a waiting id, GRANTED with fence 0 only means that the caller may try to grant it."""
     if isinstance(value, OpenClaim):
         # A session that asks again for its own claim gets the same fence, because that node knows whether it has
         # started the task. A claim for a lease is never granted twice, because two nodes would send the task to the
@@ -390,7 +392,7 @@ def _doubt(state: LedgerState, settlement: Settlement, ids: Ids, count: int, cla
 
 def _fact_of_doubt(state: LedgerState, settlement: Settlement) -> Fact:
     """Returns what a DOUBT says of the attempt: it STARTED; it is UNKNOWN whether it started; or it started and
-    RAN_ON past its deadline, because its machine was frozen."""
+    RAN_ON after its silent holder should have killed it, because its machine was frozen."""
     if settlement.lost is Lost.RAN_ON:
         return Fact.RAN_ON
     is_unknown = settlement.lost is Lost.UNKNOWN and state.version >= PASTS_SINCE

@@ -1,4 +1,4 @@
-"""The queue in which sessions wait for limits, by the priority and age of their tasks. Ledger version 6.
+"""The queue in which sessions wait for limits, by the priority and age of their tasks (since ledger version 6).
 
 A *session* is a node's registration in the *ledger*, the replicated record of tasks. If a limit of rate or
 concurrency refuses its claim to run tasks, the session gets a place in this queue, a ``LimitTicket``. The ticket

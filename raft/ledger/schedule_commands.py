@@ -2,7 +2,7 @@
 
 The *ledger* is the replicated record of who may run which task, and how tasks have ended. It also has the
 schedules. A *firing* is one time at which a schedule submits its task. An *entry* is one batch of commands in the
-Raft log. ``name`` is always the schedule's name, and ``by`` says for people who has asked.
+Raft log. ``name`` is always the schedule's name, and ``by`` names who has asked, for display.
 
 The answer is Done, Rejected if the command breaks a rule, or Stale if the proposer's view of the schedule is
 outdated. raft/ledger/schedules.py applies these commands.
@@ -33,7 +33,8 @@ class Timetable(msgspec.Struct, frozen=True, array_like=True):
 class PutSchedule(msgspec.Struct, frozen=True, array_like=True, tag="P"):
     """Creates a schedule, or changes it. Rejected if the schedule has another ``owner``.
 
-    After a change of ``when`` or ``zone``, the schedule does not fire for times up to ``now_ms``.
+    After a change of ``when`` or ``zone``, the schedule does not fire for times up to ``now_ms``, unless it gets
+    back the times that were set aside (``sets_aside``).
     """
 
     name: str
@@ -86,7 +87,7 @@ class PauseSchedule(msgspec.Struct, frozen=True, array_like=True, tag="U"):
 
 class Fire(msgspec.Struct, frozen=True, array_like=True, tag="F"):
     """Decides that a schedule fires for the time ``at_ms`` (wall clock). Done the first time, Stale if it is
-    repeated.
+    repeated, or if the schedule is paused or deleted.
 
     The ledger keeps the firing with its task until ``Launched`` reports that the task is in the task log. So if the
     leader dies in between, the next leader appends the task as it was decided, even if the schedule has changed.
@@ -95,8 +96,8 @@ class Fire(msgspec.Struct, frozen=True, array_like=True, tag="F"):
 
     name: str
     revision: int
-    """The schedule's revision (the entry that last changed it), as the leader knew it. Stale if there is a newer
-    one."""
+    """The index of the entry whose PutSchedule or MoveSchedule last changed the schedule, as the leader knew it.
+    Stale if there is a newer one. A pause or a firing does not change it."""
     at_ms: int
     runs: bool = True  # False: this time is left out because of ``catch_up``, and no task is made
     missed: int = 0  # how many firings ``catch_up`` leaves out here; without ``runs``, this one counts too
@@ -113,5 +114,5 @@ class Launched(msgspec.Struct, frozen=True, array_like=True, tag="N"):
     at_ms: int
     """With ``name``: the time for which the schedule has fired (wall clock)."""
     era: int = 0
-    """How often the schedule had followed a clock that was set back, when the task got its id. This number is a
-    part of the id. The report is ignored if the schedule has gone back again since. Version 8."""
+    """How often a MoveSchedule had gone back to before the last firing, when the task got its id. This number is a
+    part of the id, so that a time can fire again. The report is ignored if it has grown since. Version 8."""

@@ -16,7 +16,8 @@ class LedgerSettings(msgspec.Struct, frozen=True, array_like=True):
     A new value, or a new field (at the end), comes with a new version: see raft/ledger/versions.py.
 
     When a limit is reached, commands that could add more are answered ``Rejected``, with the setting's name. That
-    includes a cancel, but not the closing of a claim. Of nodes and proposers, the oldest are forgotten instead.
+    includes a cancel, but not the closing of a claim. Of nodes, proposers and remembered answers, the oldest are
+    forgotten instead.
     """
 
     command_ids_max: int = 1_048_576
@@ -25,7 +26,7 @@ class LedgerSettings(msgspec.Struct, frozen=True, array_like=True):
     session_claims_max: int = 4_194_304  # open claims of one session or lease, in ids
     entries_max: int = 8_388_608
     """How many entries the map of task states may have. A run of consecutive ids in the same state is one entry,
-    and so is each keyed id. From version 7 on, failed tasks do not count."""
+    and so is each keyed id. From version 7 on, dead and cancelled tasks do not count. Executed ones never do."""
     sessions_max: int = 1024
     """How many sessions may be live."""
     nodes_max: int = 4096
@@ -36,8 +37,9 @@ class LedgerSettings(msgspec.Struct, frozen=True, array_like=True):
     queues_max: int = 4096
     """How many queues may ever have been paused or resumed."""
     classes_max: int = 65_536
-    """How many handlers may have a learned class (whether their tasks compute, and are long). The same bound holds
-    for the limits of queues and handlers, and for the names that ``ordered`` gives."""
+    """How many handlers may have a learned class (whether their tasks compute, and are long). The same bound holds,
+    separately, for the limits of queues and handlers, and for the orders (``ordered``, ``debounce``) that were
+    noted to have tasks in a wrong partition."""
     schedules_max: int = 10_000
     schedule_bytes_max: int = 65_536
     """The largest size of the arguments of a schedule's task."""
@@ -52,7 +54,9 @@ class LedgerSettings(msgspec.Struct, frozen=True, array_like=True):
     may run on."""
     keyed_retention_ms: int = 35 * 86_400_000
     """How long executed keyed ids are remembered. The nodes can change it (raft/ledger/key_keeping.py)."""
-    closed_retention_ms: int = 35 * 86_400_000  # how long dead and cancelled ids are remembered
+    closed_retention_ms: int = 35 * 86_400_000
+    """How long dead and cancelled ids are remembered after their end; then they count as new. The time begins anew
+    while another task waits for them (``after``), or if a dead one still has its turn under ``per``."""
     tokens_per_proposer: int = 256
     """A node that gets no answer sends its proposal again, and must then get the first answer. The ledger remembers
     the answers to so many of each proposer's last proposals."""
@@ -62,6 +66,6 @@ class LedgerSettings(msgspec.Struct, frozen=True, array_like=True):
     proposers_max: int = 4096
     """For how many proposers these answers are remembered."""
     proposer_idle_ms: int = 3_600_000
-    """A proposer is forgotten after so long without a proposal."""
+    """A proposer is forgotten after so long without a proposal. If it then repeats one, that is applied again."""
     firings_max: int = 4096
     """How many tasks of schedules may be decided, and not yet known to be in the task log."""

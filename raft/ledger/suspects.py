@@ -10,7 +10,7 @@ a *grace*, a time in which its tasks may still finish. Two things end the doubt:
 - a *resolution* (the command ``Rule``): the handler's check (a function that looks for the effect) or its policy
   for doubts, a person, or a recovery from a backup gives a ``Verdict``.
 
-So no task runs again merely because of a timeout.
+So a timeout alone never frees a task for another attempt. With ``on_doubt="rerun"``, the policy's resolution does.
 
     claimed --its session closes, its grace is over, or its holder reports a doubt--> suspect
     suspect --testimony: finished--> executed        suspect --resolution: executed-->     executed

@@ -50,7 +50,7 @@ class _Partition:
     next_offset: int
     """Where reading goes on."""
     committed: int
-    """The position that the node was last told to commit (``Partitions.moved``)."""
+    """The position that the node was last told to commit (``Partitions.moved``); at first, where reading began."""
     read: PageLoad = PageLoad.NONE
     """Whether a read is under way. It is OUTDATED if tasks were appended meanwhile, because the read may miss
     them."""

@@ -16,18 +16,21 @@ class ValueSettings(msgspec.Struct, frozen=True):
     tasks_max: int = 65_536
     """Tasks in memory in all lines. Beyond this, each line keeps one task, and a blocked line none."""
     line_tasks: int = 256
-    """Tasks of one line in memory. Only a 16th of this once all lines together have half of ``tasks_max``."""
+    """Tasks of one line in memory. Only a 16th of this once all lines together have half of ``tasks_max``. With
+    ``unique`` or ``debounce``, a line that is asking for a permit may keep up to a quarter of ``tasks_max``."""
     ready_max: int = 4_096
-    """Lines of one partition, handler and queue that wait in memory to ask for a permit."""
+    """Lines of one partition, handler and queue that wait in memory to ask for a permit. Further ones go to the
+    store. Reading the log also pauses while more new lines than this wait for their first look into the store."""
     admitted_max: int = 512
-    """Tasks of one partition, handler and queue that have a permit, and were not claimed yet."""
+    """Tasks of one partition, handler and queue that have a permit, and were not claimed yet. At this number,
+    the node asks for no further permits for them."""
     merging_max: int = 4_096
-    """The same with ``unique`` or ``debounce``, where a task may hold its permit for long before it is claimed."""
+    """The same with ``unique`` or ``debounce``, where a task holds its permit while others are merged into it."""
     sweep_rows: int = 128  # rows of one step of a sweep (node/coordinator/waiting/hash_range.py)
     sweep_ms: int = 15_000  # the least time between two periodic sweeps
     idle_ms: int = 5_000
-    """How long a blocked line stays in memory. Also how often the node looks for tasks that have held a permit for
-    this long, in case they are only in the store."""
+    """A blocked line goes to the store if it has got no permit for this long. Also how often the node looks for
+    such lines, and for tasks that have held a permit for this long, in case they are only in the store."""
     read_max: int = 512
     """Tasks of one read, while many tasks have a rule of ``per``. Each may need a new line, and a large read would
     keep the event loop from Raft for too long."""
@@ -53,9 +56,12 @@ class CoordinatorSettings(msgspec.Struct, frozen=True):
     """The node claims twice as many short tasks as its workers have lately finished in this time, or in the time
     that the ledger takes to answer, if that is longer (node/coordinator/scheduling/lane.py)."""
     rerun_horizon_ms: int = 200  # the same for on_doubt="rerun", whose tasks in doubt just run again
-    keeps_journals: bool = True  # whether workers' records of tasks survive a crash; not in a container
+    keeps_journals: bool = True
+    """Whether workers' records of tasks survive a crash. False marks a container. There, a task in doubt whose
+    handler this node lacks waits only about ``check_wait_ms`` for a node that has it."""
     has_links: bool = True
-    """Whether this node reaches the remote workers that are connected to other nodes. Containers do not."""
+    """Whether this node reaches the remote workers that are connected to other nodes. Containers do not. If it
+    does, it gives another node's tasks to a remote worker only if they are more urgent than its own."""
     claim_max: int = 32_768  # tasks that are claimed for one of this node's own pools, and have not ended
     work_ms: int = 20
     """About how long the tasks run that a worker gets in one message (a Work)."""
@@ -75,18 +81,23 @@ class CoordinatorSettings(msgspec.Struct, frozen=True):
     elsewhere. Beyond this, no new tasks of that partition are read."""
     held_look_ms: int = 100  # how often to look again at tasks that others hold, or after a refused claim
     testimony_wait_ms: int = 1_500
-    """How long a task in doubt waits for its former holder to come back and report on it. 0 in a container."""
+    """How long a task in doubt waits for its former holder to come back and report on it, from when this node
+    meets the doubt. 0 in a container."""
     check_wait_ms: int = 300_000
-    """How long a handler's check is asked again if it cannot tell whether a task in doubt took effect. Then a
-    person is asked."""
+    """How long a handler's check is asked again if it cannot tell whether a task in doubt took effect. It counts
+    from the start of the doubt, but a check that begins late still gets a tenth of it. Then a person is asked."""
     grace_ms: int = 0
-    """How long a task may usually run on after its holder's registration in the ledger has ended."""
+    """How long a task may usually run on after its silent holder's registration in the ledger has expired, before
+    it is in doubt. 0: not at all."""
     grace_ms_max: int = 0
-    """The longest such time. A task gets it only if no other node would run the task meanwhile (graces.py)."""
-    began_alone: bool = False  # whether the cluster had no other node at the start; False in a container
+    """The longest such time. A task gets more than ``grace_ms`` only if no other node would run it meanwhile
+    (node/coordinator/graces.py)."""
+    began_alone: bool = False
+    """Whether no other node was configured when this one started; False in a container. If so, the tasks of its own
+    workers get ``grace_ms_max`` while it is the only live node."""
     lost_attempts_max: int = 20
-    """How many attempts of a task may be lost with their worker or node, beyond the handler's retries. Then the
-    task becomes a dead letter."""
+    """An attempt that is lost with its worker or node need not use up a retry. So that this ends, a task gets at
+    most ``1 + retries + lost_attempts_max`` attempts in all. Then it becomes a dead letter."""
     served: frozenset[str] = frozenset()  # the queues whose tasks this node runs; empty: all
     tells_errors: bool = True  # whether texts of errors go into the ledger, which encrypts nothing
     values: ValueSettings = ValueSettings()

@@ -1,8 +1,8 @@
 """The messages with which the coordinator puts waiting tasks into the log's store, and gets them back (pure).
 
 The store is a table beside the log. Its *rows*, each for some neighbouring tasks, are sorted by their due time
-(wall clock). The tasks that wait for the cluster's *permit* to run under the limits of one value of ``per``, such
-as one customer, are its *line*. Such a line's rows have a short hash of the value in place of a due time. A *sweep*
+(wall clock). The option ``per`` limits or orders the tasks of each *value*, such as one customer. Those that wait
+for a *permit* to run are the value's *line*. Its rows have a short hash of the value for a due time. A *sweep*
 goes through a range of such hashes, to find the lines that are not in memory. A *reservation* keeps the place of an
 ordered task in its line, while the task waits for a time or for other tasks.
 
@@ -108,10 +108,10 @@ class LoadLines(msgspec.Struct, frozen=True):
     lines: tuple[LineWanted, ...]
     rows_max: int  # how many rows the step of the sweep reads
     sweep: tuple[int, int] | None = None  # the first and the last hash of the sweep; None: no sweep
-    read_to: int = ALL  # the offset up to which the node has read the partition from the log
+    read_to: int = ALL  # the offset up to which the node has read the partition; for ``needs_log_end``
     until_ms: int = 0
     """The present time (wall clock). Of each line's reservations that are due after it, only the soonest is
-    wanted: while that one waits, all do, and may be overtaken."""
+    wanted: until its time, none of them is due, so later tasks of the line may overtake them."""
     holders: tuple[tuple[TaskId, int], ...] = ()
     """Tasks that hold a permit, and that the node does not have in memory. The store looks for them by id. Each
     comes with the end of its permit's debounce (wall clock; about 0 without one). A row that is due later is not
@@ -136,13 +136,14 @@ class LinesLoaded(msgspec.Struct, frozen=True):
     """For each hash that has reservations: the offset up to which they were read, and the reservations below it.
     For a hash of the sweep that offset is 0, which only tells that it has some."""
     is_bare: bool = False
-    """Whether the store has nothing for any line of this partition."""
+    """Whether the store has nothing for any line of this partition. Then a new line needs no load."""
     locked: tuple[WaitRow, ...] = ()
     """The first row of each line that cannot be read, because its encryption key is missing. ``found`` lacks that
     row, and the later ones of its line."""
     log_end: int = ALL
-    """The offset at which the partition ended after the rows were found. A row can lie beyond it only on Kafka, if
-    the topic was created anew. ALL: it was not asked."""
+    """The offset at which the partition ended after the rows were found. A found task waits until the node has
+    read the log up to it, unless it lies beyond this end, as after a Kafka topic was created anew. ALL: the end was
+    not asked for, or is unknown."""
     holders: tuple[tuple[WaitRow, Fetched | Undecodable], ...] = ()
     """The rows of those ``load.holders`` that were found."""
 

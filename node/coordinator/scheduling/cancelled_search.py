@@ -16,7 +16,7 @@ from oncekeeper.dedup.ids import Ids
 from oncekeeper.node.coordinator.base.slices import TaskSlice
 
 CANCELLED_LOOK_MS = 1_000
-"""A search for cancelled tasks goes over all waiting tasks. So it is made at most once in this time, for all
+"""A search for cancelled tasks goes over all pieces in the lanes. So it is made at most once in this time, for all
 cancellations together."""
 
 

@@ -43,7 +43,7 @@ from oncekeeper.node.coordinator.waiting.due_queue import DueQueue
 from oncekeeper.raft.ledger.answers import Outcome
 
 DEFER_ROWS_MAX = 512
-"""Rows of one write to the store. They are made on the event loop, and holding it for long would delay Raft."""
+"""The most new rows in one write to the store. They are made on the event loop, where Raft waits meanwhile."""
 MOVE_STEP_MS = 100  # a row's new due time is rounded up to a multiple of this, so that many share one write
 _LATEST_MS = WHEN_RESUMED_MS - MOVE_STEP_MS
 """A message from another producer may name any year, so its due time is cut to this. Even rounded up, it then stays
@@ -66,7 +66,8 @@ class StoreWriter:
     """This node's replica of the ledger, which may lag."""
 
     tasks: int = field(default=0, init=False)
-    """How many tasks are being deferred. They count until the position may pass them. Moves do not count."""
+    """How many tasks are being deferred. They count until the position may pass them. Moves do not count. The more
+    there are, the less the node reads from the log, so that it does not outrun the store."""
     written_for_values: Mailbox[TaskSlice] = field(factory=Mailbox, init=False)
     """Pieces of ``until_admitted`` whose rows were just written. The caller of ``deferred`` and ``moved`` takes
     them out, and tells the *lines* (each has the waiting tasks of one value) that they are in the store now."""
@@ -202,7 +203,8 @@ class StoreWriter:
 
         A task may have been cancelled just before its row was written. That row would stay until its wait is over,
         which may be never, so ``confirmed`` deletes it. A lagging replica cannot decide that: it may lack the
-        cancel, or show a task as cancelled that a person has retried since.
+        cancel, or show a task as cancelled that a person has retried since. Pieces that wait for a permit or for
+        room in memory skip this step, unless the replica shows that one of their tasks has ended.
         """
         unsure: list[TaskSlice] = []
         written = self._deferring.pop(ticket)

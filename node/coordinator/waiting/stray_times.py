@@ -4,7 +4,7 @@ The tasks of a *value*, such as one customer, may have to start in order althoug
 Those of one partition are a *line*, and the first is its *head*. The *index* (stray_index.py) lists them all, with
 their due times. A head waits for an earlier task that is due, and passes one that is not.
 
-A node hears that tasks were rescheduled, but not which. A new index would hold back all lines for long. So a line
+A node hears that tasks were rescheduled, but not which. All lines would wait while a new index is built. So a line
 gets a *check* instead: the next *searches* of the log look up the delayed tasks before its head, and correct the
 index. A check that has ended lets the head go on, even if another reschedule came meanwhile. A stream of
 reschedules would otherwise hold it back for ever.
@@ -24,7 +24,8 @@ from oncekeeper.node.coordinator.base.messages import LedgerReads
 from oncekeeper.node.coordinator.waiting.stray_index import FirstOfValue, StrayIndex, needs_permit
 
 LOOK_UPS_MAX = 256
-"""Checks and look-ups in one search. Each look-up is a query, and lines with new tasks wait for the search, too."""
+"""One search serves at most so many checks, and looks up at most so many places. Each look-up is a query, and lines
+with new tasks wait for the search, too."""
 
 _Line = tuple[int, bytes]
 """A line's partition, and the key of its value."""
@@ -33,12 +34,13 @@ _Line = tuple[int, bytes]
 class _Check(NamedTuple):
     head: FirstOfValue
     reschedules: int
-    """``StrayIndex.reschedules`` when the check began. The times must have been read after so many."""
+    """How many reschedules the index had counted when the check began. The check ends when the due times before the
+    head were all read after the last of these, or the head no longer waits."""
 
 
 @define(eq=False, slots=False)
 class StrayTimes:
-    """Belongs to one index, which all calls must pass."""
+    """The checks for one index. Each call must be given that same ``index``."""
 
     _ledger: LedgerReads  # tells whether a head still waits
 

@@ -34,7 +34,7 @@ from oncekeeper.raft.ledger.commands import ChangeRule
 from oncekeeper.raft.ledger.value_table import IN_TURNS_SINCE, Permit
 
 STEP_PERMITS = 256  # in one step, during which the event loop does nothing else
-STEP_MS = 10  # the pause between two steps
+STEP_MS = 10  # the pause between two steps of a round; between rounds it is at least ``idle_ms``
 
 
 @define(eq=False, slots=False)

@@ -166,7 +166,8 @@ class ValueLines:
     """The lines that have an overflow. They take turns to move it to the store, and the first one is next."""
     queues_of_orders: dict[str, set[str]] = field(factory=dict, init=False)
     """The queues in which this node has met ordered tasks, by the name of their *order*. Handlers that name the
-    same order share one line for each value."""
+    same order share one line for each value, so a line can span queues. If only some of those are paused,
+    value_cache.py checks whether a line that waits for a paused one now has its next task in another."""
     ending: Mapping[bytes, int] = field(factory=dict, init=False)
     """While the next proposal to the ledger is put together: for each value's key, how many permits it will
     free by reporting that their tasks have succeeded. So a task can ask for its permit in the proposal that ends
@@ -203,7 +204,8 @@ class ValueLines:
             self.open(self.owned[partition], key)
 
     def wake(self, line: ValueLine) -> None:
-        """Adds the line to ``changed``. If it was moving to the store, it now stays in memory."""
+        """Adds the line to ``changed``. If it was moving to the store, that is called off (OPEN). A line that is
+        queued to ask for a permit, or awaits the answer, stays ASKING."""
         if line.state is not ASKING:
             line.state = OPEN
         self.changed[line] = None
