@@ -39,8 +39,8 @@ class OpenClaim(msgspec.Struct, frozen=True, array_like=True, tag="o", gc=False)
     attempt: int
     grace_ms: int = 0
     """If the holder goes silent: how long the task may still run after that session or lease has expired; 0: not at
-    all. The task is in doubt after this time, or as soon as the holder is known to have ended. Snapshots have this
-    field from version 7 of the ledger on."""
+    all. The task is in doubt after this time and a margin for clock drift, or as soon as the holder is known to
+    have ended. Snapshots have this field from version 7 of the ledger on."""
 
 
 class Waiting(msgspec.Struct, frozen=True, array_like=True, tag="w", gc=False):
@@ -73,14 +73,15 @@ class Dead(msgspec.Struct, frozen=True, array_like=True, tag="d", gc=False):
 
 class Cancelled(msgspec.Struct, frozen=True, array_like=True, tag="x", gc=False):
     """The task was cancelled, has expired, or was merged into a task that has failed or was cancelled
-    (``MergedTask``). It may not start unless a person retries it."""
+    (``MergedTask``). It may not start until it is revived (``Waiting.how``), or the ledger forgets it
+    (``at_ms``)."""
 
     fence: int
     by: str
     """Who or what has cancelled it, in words for people."""
     at_ms: int
-    """When it was cancelled, at first. As in ``Dead``, the ledger sets this to the present time to remember the
-    task longer, if another task still waits for it."""
+    """When it was cancelled, at first. The ledger forgets the task ``closed_retention_ms`` after this time, and its
+    id then counts as new. While another task waits for it, the ledger keeps moving this to the present time."""
 
 
 class Closed(Cancelled, frozen=True, array_like=True, tag="z", gc=False):

@@ -9,8 +9,8 @@ A suspect stays until evidence closes it: *testimony* (the holder's report from 
 check (a user's function that looks for the effect) or its policy for doubts, or a person's decision. The
 testimonies "started", "unknown" and "ran past its deadline" close nothing, and the suspect only records which
 incarnation gave them. "Finished" and "failed" close it, and so does "never started" if no testimony was recorded
-before. Each incarnation of a node can testify only once about an id and fence; its later testimonies change
-nothing.
+before. Each incarnation of a node can testify only once about an id and fence; once it is in ``Suspect.testified``,
+its later testimonies change nothing.
 """
 
 from __future__ import annotations
@@ -59,7 +59,7 @@ class Suspect(msgspec.Struct, frozen=True, array_like=True, tag="s"):
     """When the claim became a suspect."""
     testified: tuple[int, ...] = ()
     """The incarnations of ``node`` whose testimony has closed nothing, in the order in which they gave it. With
-    "doubt", the holder's report is the first."""
+    "doubt", the holder's report is the first. While this is empty, the policy or check may wait for a testimony."""
     held_by: str = ""
     """Who has decided that only a person may resolve this suspect, such as the handler's policy; empty if nobody
     has."""

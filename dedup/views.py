@@ -1,8 +1,9 @@
 """Views: another thread reads an object as it was at one moment, while the object goes on changing.
 
-Taking a view is quick, because the keys are not copied then. Instead, the object tells its views what it is about
-to change, and a view keeps the old value. So a snapshot of fifty million keys does not stop the thread that adds
-keys, and needs memory only for what changes meanwhile, and for a copy of the Bloom filters that still get keys.
+Such an object holds, for example, the *keys* (hashed ids) of executed tasks. Taking a view is quick, because the
+keys are not copied then. Instead, the object tells its views what it is about to change, and a view keeps the old
+value. So a snapshot of fifty million keys does not stop the thread that adds keys, and needs memory only for what
+changes meanwhile, and for a copy of the Bloom filters that still get keys.
 
 This is safe between two threads, because CPython runs each list, dict and bitarray operation as one step. The
 object must call its views *before* it changes a value. The reader must first copy the present value, and only then
@@ -24,7 +25,8 @@ from typing import Generic, TypeVar
 V = TypeVar("V")
 
 PIECE_BYTES = 1 << 20
-"""Approximate size of the pieces that a view yields. One piece takes less than a millisecond."""
+"""Approximate size of the pieces that a view yields. Making one takes less than a millisecond, so the reader does
+not hold up other threads."""
 
 
 def in_pieces(parts: Iterable[bytes]) -> Iterator[bytes]:

@@ -66,15 +66,16 @@ class Reading:
                 batch = item.batch
                 stored_ms = item.stored_ms
                 if 0 < stored_ms < old_ms:
-                    # The ledger forgets executed keys after ``kept_ms``, so it cannot tell whether these tasks have
-                    # run.
+                    # The ledger may forget the idempotency keys of executed tasks after ``kept_ms``, so it cannot
+                    # tell whether these tasks have run. ``kept_ms`` is 0 if it has forgotten none yet.
                     self._partitions.distrust_up_to(item)
             else:
                 batch = batch_of(item)
                 stored_ms = 0
             piece = TaskSlice(event.partition, event.epoch, item.base, batch, 0, len(batch.bodies))
-            # The wait counts from when the log got the task, or from its due time. Not from its submit: if a person
-            # retries a dead task, it is appended anew with the old submit time.
+            # A task's waiting time, by which it is queued, counts from when the log got it, or from its due time if
+            # that is later (wall clock). Not from its submit: if a person retries a dead task, it is appended anew
+            # with the old submit time.
             piece.ready_ms = stored_ms if stored_ms > batch.due_ms else batch.due_ms
             piece.weight = weight_of(batch)
             if pieces and batch.after.is_same(pieces[-1].batch.ids):
@@ -160,9 +161,9 @@ class Reading:
             for part in self._delays.take_in_hand(row):
                 piece = whole.part(part.offset - row.offset, part.count)
                 if row.reason is WaitsFor.TIME:
-                    # Only ``LoadLines.holders`` brings a row with a due time. The task's permit says that its
-                    # debounce is over. The row may have a later time, from an older ``per`` or a wrong clock. So
-                    # make it due now.
+                    # A load brings a row with a due time only if its task has a permit (``LoadLines.holders``).
+                    # That permit says that its debounce is over. The row may have a later time, from an older
+                    # ``per`` or a wrong clock. So make it due now.
                     self._store_writer.hand_on(piece, min(row.due_ms, self._state.wall_ms))
                 else:
                     self._bodies.add(piece)

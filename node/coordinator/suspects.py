@@ -65,7 +65,8 @@ class _Doubt:
 
     piece: TaskSlice
     fence: int
-    """With ``attempt``: the claim that was lost."""
+    """With ``attempt``: the claim that was lost. ``attempt``, ``began_ms``, ``past`` and ``is_stopped`` are only
+    placeholders until the first look reads them from the ledger."""
     attempt: int
     since_ms: int
     """When this node learned of the doubt. The wait for testimony counts from here, as does ``is_early``."""
@@ -77,7 +78,8 @@ class _Doubt:
     """Until when a check that cannot tell is asked again. Then a person is asked. 0: no check has failed to tell
     yet."""
     began_ms: int = 0
-    """When the doubt began, by the ledger's own clock, which outlasts a restart of this node."""
+    """When the doubt began, by the ledger's own clock, which outlasts a restart of this node. ``unsure_until_ms``
+    is computed from it."""
     reason: str = ""
     """Why a person must decide, once that is clear."""
     past: Past = NO_PAST
@@ -119,7 +121,8 @@ AWAY_LOOK_MS = 500
 CHECK_AGAIN_MS = 500
 CHECK_AGAIN_MS_MAX = 30_000
 LOOKS_MAX = 500
-"""Doubts in one poll. A bug may put thousands of tasks in doubt, and heartbeats must go on."""
+"""The most doubts that one poll looks at. A bug may put thousands of tasks in doubt, and a long poll would block
+the event loop, which also sends the node's heartbeats."""
 RULINGS_MAX = 1_000  # of one proposal, which has room for 4,096 commands
 
 

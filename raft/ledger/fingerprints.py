@@ -3,7 +3,8 @@
 The task log may have several submits of one id, with different arguments, and only the first may run. A
 *fingerprint* is a checksum of a submit. The first command that asks the *ledger* (the replicated record of tasks)
 to let an id run *binds* the id to its fingerprint, even if a limit then refuses it. A command with another
-fingerprint may not go on. Only a retry of a dead or cancelled task binds the id anew."""
+fingerprint may not go on. The binding ends when the task is executed or the ledger forgets it. Until then, only a
+retry of a dead or cancelled task binds the id anew."""
 
 from __future__ import annotations
 

@@ -10,7 +10,8 @@ that its node knew (``revision``). A claim that was made under older limits is a
 
 **Never more than N run.** The ledger counts the open claims of a scope. A claim closes when its attempt has ended,
 when its session is closed, or some time (its *grace*) after its node has gone silent. A node that cannot reach the
-ledger kills the task before then. So every running task is counted.
+ledger kills the task before then. So a running task is counted, unless it was claimed before its scope had a limit,
+or runs on without its claim: on a machine that was frozen, or in an outside program whose node was lost.
 
 **Never more than N start in any window of W.** The ledger keeps the grants of the last W, and grants no more than N
 in that time (a sliding window log). Two things could make the tasks start closer together than their grants:
@@ -59,7 +60,7 @@ lost changes, names it: it claims tasks only to put them in doubt or to end them
 
 
 class Limit(msgspec.Struct, frozen=True, array_like=True):
-    """What was set for a scope. A number 0 means: no limit."""
+    """What was set for a scope. 0 in ``starts`` or ``running`` means: no such limit."""
 
     starts: int = 0
     """At most this many tasks start in any ``window_ms``."""
@@ -147,7 +148,7 @@ class LimitTable:
         self.by_scope: dict[str, Limit] = {}
         """The limit of each scope that has one."""
         self.usage: dict[str, Usage] = {}
-        """What is used of each scope's limit. A scope is missing if nothing is."""
+        """What is used of each scope's limit. A missing scope uses nothing; ``tick`` removes the empty entries."""
         self.charged: RunMap[Scopes] = RunMap()
         """The ids of the open claims that count for a limit, each with its scopes. When the claim closes, these
         scopes get the place back."""
@@ -196,8 +197,9 @@ class LimitTable:
     # --- questions --------------------------------------------------------------------------------------------
 
     def free(self, scope: str, now_ms: int) -> tuple[int, int]:
-        """Returns (count, wait_ms): how many tasks the scope's limit allows to start now, and how long it takes
-        until its rate allows one again. ``wait_ms`` is 0 if the rate is not used up, even if the count is 0."""
+        """Returns (count, wait_ms): how many tasks the scope's limit allows to start now, and how long it takes at
+        least until its rate allows one again. ``wait_ms`` is 0 if the rate is not used up, even if the count is
+        0."""
         limit = self.by_scope.get(scope)
         if limit is None:
             return NO_LIMIT, 0

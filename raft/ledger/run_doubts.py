@@ -4,10 +4,12 @@ A *run* is one call of a workflow, and its *steps* are the tasks that it starts.
 the task log. If that log was restored from a backup (a *recovery*), the run starts steps that it may have started
 before. These steps were not in the backup, so the recovery cannot put them in doubt. The recovery notes a time in
 the *ledger* (the cluster's replicated state) instead. Nodes then put each step of an older run in doubt when they
-are about to run it (node/coordinator/base/restored_steps.py).
+are about to run its first attempt, unless its handler is safe to repeat (node/coordinator/base/restored_steps.py).
 
 Nothing tells how far a run had come. Even if a check finds that a step had no effect, the step may have failed, and
-the run may have gone on to later ones. So only a person ends the doubt.
+the run may have gone on to later ones. So the doubt stays *open* until a person *trusts* the runs. The ledger notes
+the Raft entry of that (``trusted_index``), because steps that it has let a node run before then still count as in
+doubt.
 """
 
 from __future__ import annotations

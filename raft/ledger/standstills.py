@@ -6,11 +6,12 @@ count in it. So the first ``Advance`` after a standstill adds the time that has 
 ending anything early:
 
 - The time is measured by the database's clock and by the containers' wall clocks, and the shorter one counts.
-- It counts from the last command that asked to run a task (a *claim*) or ended an attempt (a *settlement*). After
-  an outage these may come before the ``Advance``, and the delays that they begin must not be cut short.
-- The deadlines of nodes and remote workers (*holders*) move with the clock, and so does the memory of proposals. A
-  holder may still be running, and only have lost the database. Its tasks must not be put in doubt, and it may
-  repeat a proposal.
+- It counts from the last command that asked to run a task (a *claim*) or ended an attempt (a *settlement*), or
+  from the previous ``Advance`` if that is later. After an outage such commands may come before the first
+  ``Advance``, and the delays that they begin must not be cut short.
+- The deadlines of nodes and remote workers (*holders*) move with the clock, and so does the time until which the
+  ledger recognises a repeated proposal (``state.tokens``). A holder may still be running, and only have lost the
+  database. Its tasks must not be put in doubt, and a proposal that it sends again must not be applied twice.
 
 Nodes with disks have no common clock, so their ``Advance`` has no ``database_ms``, and nothing catches up.
 """

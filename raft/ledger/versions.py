@@ -7,7 +7,7 @@ The leader proposes the next version when every node has reported that its progr
 (node/leader/version_raiser.py).
 
 What version 1 answers, and the bytes and digests of its state, never change, because new programs replay old
-journals. The same holds for every version that was released.
+*journals* (Raft's log on disk). The same holds for every version that was released.
 
 A program that does not know the ledger's version raises ``NewerLedger``, and its node stops. Otherwise it would
 apply other rules than the rest of the cluster.
@@ -16,7 +16,7 @@ apply other rules than the rest of the cluster.
 ``NEWEST += 1``.
 
 1. To change a rule, test ``state.version >= N``, and keep the old rule in the other branch. Never let a rule depend
-   on what the program supports (``state.speaks``, ``state.heard``).
+   on what this program speaks (``state.speaks``), or the others by their heartbeats (``state.heard``).
 2. To add a command, add it to raft/ledger/commands.py, to ``_RULES`` in ledger.py, and to ``NEW_COMMANDS`` with its
    version. Nodes may propose it only when ``ledger.version >= N``.
 3. To add a field to a command, add it at the end, with a default that means the old behaviour. Older programs
@@ -25,8 +25,8 @@ apply other rules than the rest of the cluster.
    ``NEW_SETTINGS``. Snapshots contain their settings.
 5. To add a field to the state or to ``LedgerSettings``, add it at the end, with a default, and count it in
    ``_FIELDS`` of raft/ledger/snapshot.py from version N on.
-6. You cannot add a field to the parts of the state (``Session``, ``Suspect``, …). Add a table to the state instead,
-   as in 5.
+6. A new field in a part of the state (``Session``, ``Suspect``, …) would change the bytes of older versions, unless
+   their snapshots strip it, as they do ``OpenClaim.grace_ms``. Add a table to the state instead, as in 5.
 7. Test both versions with ``Driver.raise_version(N)`` (tests/support/ledger_driver.py).
    tests/unit/raft/test_old_journal.py must pass unchanged.
 """

@@ -10,7 +10,7 @@ The *log*, which stores the submitted tasks, has *lists* of each task's children
 them are listed, or are rows of the *outbox* (a table in the user's database, from which they will be submitted). So
 the caller first sees the end in the ledger, then waits for the outbox, and then reads the lists. A task without a
 list has no children, unless the log shows that its list is missing (``unlisted``). "Executed" is final, so a walk
-forgets such a task and never reads its lists again. A walk is only in memory, so after a restart it begins anew.
+need not look at such a task again. A walk is only in memory, so after a restart it begins anew.
 
 With ``unique`` or ``debounce``, a task may be *merged* into another one, its *lead*, which runs in its place. The
 merged task then also has the children of its lead. At first only the ledger records which task is the lead, and
@@ -62,7 +62,7 @@ class FlowState(NamedTuple):
     unended: TaskId | None = None
     """A task that has neither been executed nor failed, and is no inner one. None: there is no such task."""
     failed: Ids = NO_IDS
-    """The dead and cancelled tasks, except inner ones."""
+    """The dead and cancelled tasks, except inner ones. A round that has stopped early may have missed some."""
     unlisted: TaskId | None = None
     """A task whose children are unknown, so that nobody can tell whether the flow is over. Its list is missing or
     unreadable, or the record that would name its lead is unreadable. None: there is no such task."""
@@ -71,9 +71,10 @@ class FlowState(NamedTuple):
     inner_failed: Ids = NO_IDS
     """The inner tasks that are dead or cancelled."""
     executed: int = 0
-    """How many tasks of the flow are executed."""
+    """How many tasks of the flow were seen to be executed. People see it as progress, and a node drops its walk
+    when this reaches ``tasks``."""
     tasks: int = 0
-    """How many tasks of the flow are known so far."""
+    """How many tasks of the flow are known so far. Both counts cover ``Flow.after``, too."""
 
 
 Round = Generator[Ids, Children, FlowState]
@@ -88,8 +89,8 @@ class FlowWalk:
         self._parents = _IdSet(parents_in(flow.after))
         """The tasks with which the flow begins."""
         self._seen = _IdSet(NO_IDS)
-        """All tasks that were found so far. A task may submit the idempotency key of its own ancestor, which makes
-        a cycle. So each task is added only once."""
+        """``_parents``, and all tasks that were found from them so far. A task may submit the idempotency key of
+        its own ancestor, which makes a cycle. So each task is added only once."""
         self._inner = _IdSet(NO_IDS)
         """Those of them that wait for this flow themselves."""
         self._open: list[Ids] = []
@@ -103,7 +104,7 @@ class FlowWalk:
         self._unlisted: TaskId | None = None
         """As in FlowState."""
         self._tasks = 0
-        """How many tasks were found so far."""
+        """How many tasks are in ``_seen``."""
         self._executed = 0
         """How many of them were seen to be executed."""
         self._add(parents_in(flow.after), self._open)
@@ -209,7 +210,8 @@ class Before(NamedTuple):
     awaited: TaskId | None
     """One of them for which the dependent must wait; None: the dependent may start, or is to be cancelled."""
     failed: TaskId | None
-    """One of them that died or was cancelled; None: none did."""
+    """One of them that died or was cancelled; None: none is known. If ``awaited`` is None, such a failure cancels
+    the dependent, unless it has ``if_fails="run"``."""
 
     @property
     def key(self) -> int:

@@ -19,7 +19,7 @@ class Offsets:
         self.position = position
         """All offsets below this one are settled; this one is not."""
         self.settled_above = 0
-        """How many offsets above the position are settled."""
+        """How many offsets above the position are settled. partitions.py needs it to count the tasks in memory."""
         self._starts: list[int] = []
         """With ``_ends`` (exclusive): the intervals of settled offsets above the position, ascending."""
         self._ends: list[int] = []

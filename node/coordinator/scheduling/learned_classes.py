@@ -4,14 +4,15 @@
 last slots (lane.py), so short ones need not wait for them. A handler is long if its last tasks took more than
 LONG_US on average, and short if they took less than SHORT_US. A handler that was declared ``length="long"`` is
 long, whatever is measured. Any other is UNKNOWN until some node has measured SURE_TASKS of its tasks: it counts as
-long, but may try one of the last slots.
+long, but while none of its tasks runs, one may take one of the last slots.
 
 **I/O or CPU.** A handler on threads is a CPU handler if its tasks need more than CPU_US of processor time each
 (unless it was declared ``kind="io"``). Its tasks then run in other processes than those of I/O handlers, because
 only one thread of a process at a time can run Python code. The share of its run time that a task computes would be
 a bad measure: while many tasks compute in a process, each of them mostly waits for the others.
 
-Between the thresholds a handler stays what it was, so that it does not change back and forth (hysteresis).
+Between the thresholds a handler stays what it was, so that it does not change back and forth (hysteresis). But an
+UNKNOWN one becomes short there.
 
 Every node measures its own tasks. The classes that count are in the *ledger* (the cluster's replicated record of
 tasks). If a node finds a wrong one there, it proposes the right one (``PutClass``), and all nodes follow.
@@ -34,8 +35,9 @@ AVERAGED_TASKS = 100
 SURE_TASKS = 5
 """A node's measurements of a handler count only from this many tasks on."""
 AGAIN_MS = 10_000
-"""How long a node waits before it proposes another change of a handler's class. Nodes may measure different times,
-and would otherwise overrule each other all the time."""
+"""After a node has proposed a handler's length (short or long), it waits so long before it proposes another. The
+kind (I/O or CPU) has its own such wait. Nodes may measure different times, and would otherwise overrule each other
+all the time."""
 
 SHORT = "short"
 LONG = "long"

@@ -5,8 +5,8 @@ given by its name. A *stray* is a task whose submitter lacked that rule, so it m
 order has strays, every node must *search* all partitions for its tasks.
 
 That costs time, so the *ledger* (the cluster's replicated record of tasks) has a *note* for each order: until when
-it may have strays. A node that knows of a stray keeps moving that time on. So a stray may wait for as long as it
-needs.
+it may have strays, by the ledger's own clock. A node that knows of a stray keeps moving that time on. So a stray
+may wait for as long as it needs.
 """
 
 from __future__ import annotations
@@ -20,8 +20,9 @@ from oncekeeper.node.coordinator.base.slices import Mailbox
 from oncekeeper.raft.ledger.commands import NoteStrays
 
 NOTED_MS = 120_000
-"""How long nodes go on searching after the last stray. More may come, because a client with an old rule asks for
-new ones only once a minute."""
+"""How far ahead a node sets the note. It does so again when less than half is left, so nodes go on searching for a
+minute or more after the last stray. More may come, because a client with an old rule asks for new ones only once a
+minute."""
 NOTE_AGAIN_MS = 1_000
 """How often a node considers telling the ledger of its strays."""
 
@@ -35,7 +36,7 @@ class StrayNotes:
     they are made again."""
     _met_ms: dict[str, int] = field(factory=dict, init=False)
     """For each order whose strays this node has met within half of NOTED_MS: when it met the last one (monotonic
-    clock)."""
+    clock). The node keeps renewing the notes of these orders."""
     _note_ms = 0
     """When ``commands`` are next made (monotonic clock)."""
 

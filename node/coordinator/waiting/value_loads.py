@@ -82,7 +82,8 @@ class ValueLoads:
         return self._absent_ms if any(owned.incomplete for owned in self._running()) else None
 
     def longest_absent(self) -> Iterator[tuple[int, int]]:
-        """Yields (partition, offset of its first absent task), if this node has read the log past that offset."""
+        """Yields (partition, offset of its first absent task), if this node has read the log past that offset.
+        node/views/attention/stalls.py uses it to tell people of a task that the node has lost track of."""
         for owned in self._running():
             offset = min((next(line.absent(), ALL) for line in owned.incomplete.values()), default=ALL)
             if offset < self._partitions.read_to(owned.partition):
@@ -126,7 +127,8 @@ class ValueLoads:
     def awaits_search(self, partition: int) -> bool:
         """Whether reads and sweeps of the partition must pause, because too many of its lines wait until all
         partitions were searched for earlier tasks (strays.py). Further lines would take time from that search. And
-        they would fill the room of ``ready_max`` when it ends, so that all later ones would go to the store."""
+        when it ends, they would fill the ``ready_max`` places for lines that wait in memory to ask for a permit, so
+        that all later ones would go to the store."""
         return len(self._lines.strays.awaiting_search(partition)) > self._settings.ready_max // 16
 
     def found(self, partition: int, short_hash: int) -> None:
@@ -187,7 +189,8 @@ class ValueLoads:
                 if now_ms < self._crowded_sweep_ms:
                     continue
                 self._crowded_sweep_ms = now_ms + CROWDED_SWEEP_MS
-                # The partitions take turns for these steps, because a paused queue may crowd each of them for long.
+                # The partitions take turns for these steps, because a paused queue's lines may leave each of them
+                # without room until the queue is resumed.
                 self._lines.owned[owned.partition] = self._lines.owned.pop(owned.partition)
             hash_range.crowded = dict.fromkeys(hash_range.crowded, False)
             owned.hash_ranges[first] = owned.hash_ranges.pop(first)  # the hash ranges take turns
