@@ -6,10 +6,10 @@
 A *holder* is the registration of a node (*session*) or of a remote worker (*lease*) in the *ledger*, the replicated
 record of tasks. It holds the *claims* to run tasks, and must be renewed before its ``expires_ms``, by the ledger's
 own clock. The leader usually finds a silent node earlier, and proposes ``Lapse``. An absent holder gets no claims
-and owns no partitions. But its tasks may still run, for a time that each claim carries: its *grace*. After that
-time, or when the holder is closed, the claim becomes a *suspect*, a task in doubt. A silent holder that has no
-claim with grace left is closed at once, without being absent. Before version 7 no claim has a grace, so nobody is
-ever absent.
+and owns no partitions. But its tasks may still run, for a time that each claim carries: its *grace*, counted from
+``expires_ms``. After that time, or when the holder is closed, the claim becomes a *suspect*, a task in doubt. A
+silent holder that has no claim with grace left is closed at once, without being absent. Before version 7 no claim
+has a grace, so nobody is ever absent.
 """
 
 from __future__ import annotations

@@ -25,6 +25,7 @@ under the value's limits or order. With ``unique`` or ``debounce``, tasks of a v
 *stands for* the others. A *parked* message is stored apart, for a person's retry. A *range id* is a number; other
 ids are hashes of idempotency keys. A *recovery* rebuilds the ledger after its last changes were lost.
 
+*Ledger time* is the ledger's own clock (``Advance``). A *dead letter* is a task that has failed for good.
 "Version N" says from which version of the ledger's rules on a command or field counts.
 """
 
@@ -77,7 +78,7 @@ class Fact(IntEnum):
     FAILED = 4  # the handler raised an exception, which means that the task did not take effect
     GAVE_UP = 5  # as FAILED, and a retry is useless: the handler said so, or the task is invalid. Version 6
     UNKNOWN = 6  # the journal is lost or proves nothing, so the task may have started. Version 6
-    # As STARTED, and it still ran long after its deadline, because its machine was frozen. Version 8
+    # As STARTED, and it still ran a second after it should have been killed, as on a frozen machine. Version 8
     RAN_ON = 7
 
 
@@ -104,8 +105,9 @@ class Verdict(IntEnum):
 class Advance(msgspec.Struct, frozen=True, array_like=True, tag="A"):
     """Moves ledger time forward by the monotonic time that the leader has measured. Nothing else moves it.
 
-    The ledger limits how much one command can add. The first command of a new timekeeper adds nothing, because its
-    predecessor may have added the same time already.
+    The ledger limits how much one command can add. When the timekeeper changes, the new one's first command
+    adds nothing, because its predecessor may have added the same time already. Catching up (``database_ms``) is an
+    exception to both.
     """
 
     timekeeper: str
@@ -132,7 +134,8 @@ class RaiseVersion(msgspec.Struct, frozen=True, array_like=True, tag="W"):
 
 
 class StartIds(msgspec.Struct, frozen=True, array_like=True, tag="B"):
-    """Makes the ledger allocate only ids from ``first`` on. All lower ids count as allocated. Version 2."""
+    """After a restore, clients may hold range ids that the ledger has forgotten. This makes it allocate only ids
+    from ``first`` on. All lower ids count as allocated. Version 2."""
 
     first: int
 
@@ -148,7 +151,7 @@ class Claim(msgspec.Struct, frozen=True, array_like=True, tag="C"):
 
     session: int
     ids: Ids
-    attempt: int = 0  # 0: the next attempt, whatever its number
+    attempt: int = 0  # which attempt, from 1; the answer is STALE if the task is at another. 0: any
     scopes: tuple[str, ...] = ()  # the limits that apply, such as "queue:mail" (raft/ledger/limits.py)
     revision: int = 0
     """The index of the last entry that changed a limit, as far as the node knew. If there is a later one,
@@ -160,15 +163,17 @@ class Claim(msgspec.Struct, frozen=True, array_like=True, tag="C"):
     """The number of the node's pool of workers that would run the tasks. Each pool waits for a limit by itself
     (raft/ledger/limit_queue.py). Version 6."""
     since_ms: int = 0
-    """Since when the first task could run (wall clock), less a long time for each level of its priority. Sessions
-    that wait for a limit are served in this order. Version 6."""
+    """Since when the first task could run (wall clock), less 2**44 for each level of urgency, so that priority
+    outweighs age (node/coordinator/scheduling/urgency.py). Of the pools that wait for a limit, the one with the
+    lowest number here is served first. Version 6."""
     rank: int = 0
     """Orders claims with the same ``since_ms``, the lowest first. Version 6."""
     lease: int = 0  # the remote worker that shall hold the claim; 0: the session holds it. Version 6
     needs_permit: bool = False
     """Whether each task is granted only if it has a permit for its value (``Admit``). Version 6."""
     grace_ms: int = 0
-    """How long the tasks may run on if their holder goes silent. Only after that are they suspects. Version 7."""
+    """If their holder goes silent: how long the tasks may run on after its session or lease has expired. They are
+    suspects after that, or when the holder is closed. 0: as soon as it lapses. Version 7."""
     after: Ids | None = None  # the claim is rejected unless all of these are executed. Version 7
     fingerprints: tuple[bytes, ...] | None = None
     """The task log may have several submits of one id, with different arguments, and only the first may run. So the
@@ -208,7 +213,7 @@ class Settlement(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Settle(msgspec.Struct, frozen=True, array_like=True, tag="S"):
-    """Closes claims of one session. The answer has one list of spans for the ids of all settlements, in order."""
+    """Closes claims of one session. The answer has the outcomes for the ids of all settlements, in order."""
 
     session: int
     settlements: tuple[Settlement, ...]
@@ -226,8 +231,9 @@ class Testify(msgspec.Struct, frozen=True, array_like=True, tag="T"):
     """Reports what a node's work journals say about suspects.
 
     A node can only testify about its own claims, of this incarnation or an earlier one. Each incarnation can
-    testify once about an id and fence: a different testimony later is answered FENCED. A remote worker's report is
-    sent under its lease's incarnation plus 1, because a settlement as DOUBT may have used up the lease's own.
+    testify once about an id and fence: a later testimony is ignored, and answered FENCED if it would close the
+    suspect. A remote worker's report is sent under its lease's incarnation plus 1, because a settlement as DOUBT
+    may have used up the lease's own.
     """
 
     node: str
@@ -305,8 +311,8 @@ class Revive(msgspec.Struct, frozen=True, array_like=True, tag="V"):
     forgotten: bool = False  # as in Close. Version 8
     reopens: bool = False
     """Whether to revive also dead letters that were closed (``Close``), as a workflow's retry does for its step.
-    ``seen_index`` and ``seen_ms`` are then the task's ``fence`` and ``at_ms`` when the retry began. A task that has
-    ended later stays as it is, so the command can be sent any number of times. Version 8."""
+    ``seen_index`` and ``seen_ms`` are then the task's last fence and the ledger time of its end, as read when the
+    retry began. A task that has ended later stays as it is, so the command can be repeated. Version 8."""
     fingerprints: tuple[bytes, ...] = ()
     """The checksums of the parked messages, one for each id (see ``Claim``). From now on, only a message with that
     checksum can run under the id. Version 8."""
@@ -349,8 +355,8 @@ class Hold(msgspec.Struct, frozen=True, array_like=True, tag="O"):
 
 
 class Renew(msgspec.Struct, frozen=True, array_like=True, tag="RN"):
-    """Lets the ledger remember for longer how these tasks have ended, because other tasks wait for them.
-    Version 6."""
+    """The ledger forgets after a time how a task has ended. This restarts that time, if it is half over, for tasks
+    for which others wait (raft/ledger/renewal.py). Version 6."""
 
     ids: Ids
 
@@ -431,4 +437,6 @@ class Proposal(msgspec.Struct, frozen=True, array_like=True):
     proposer: int  # unsigned 64 bits, drawn at random at each start of a proposer
     sequence: int  # from 1, without gaps
     commands: tuple[Command, ...]
-    wall_ms: int = 0  # the proposer's wall clock; 0 from older programs
+    wall_ms: int = 0
+    """The proposer's wall clock; 0 from older programs. The ledger has none, and uses this one, for example to
+    refuse a claim before the time to which its task was rescheduled."""

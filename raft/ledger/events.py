@@ -40,7 +40,7 @@ class SessionClosed(msgspec.Struct, frozen=True, array_like=True, tag="sc"):
     incarnation: int
     why: str
     """"left": by ``Leave``. "lapsed": it was silent, also if a person has then closed it (``Abandon``). "replaced":
-    a newer incarnation has joined."""
+    a newer incarnation has joined. But an absent lease whose worker begins anew is "lapsed"."""
 
 
 class LeaseOpened(SessionOpened, frozen=True, array_like=True, tag="lo"):
@@ -99,15 +99,15 @@ class Freed(msgspec.Struct, frozen=True, array_like=True, tag="fr"):
 
 class Deleted(msgspec.Struct, frozen=True, array_like=True, tag="de"):
     """These tasks are cancelled now: by ``Cancel``, by their expiry, or because the task that stood for them has
-    failed. For a task that was cancelled while it ran, this comes only when it would otherwise wait for another
-    attempt."""
+    failed for good or was cancelled. For a task that was cancelled while it ran, this comes only when it would
+    otherwise wait for another attempt."""
 
     ids: Ids
     by: str
 
 
 class LettersClosed(Deleted, frozen=True, array_like=True, tag="lx"):
-    """These dead letters were closed, and count as cancelled."""
+    """These dead letters (tasks that have failed for good) were given up by ``Close``, and count as cancelled."""
 
     reason: str
 
@@ -145,7 +145,8 @@ class TasksMerged(msgspec.Struct, frozen=True, array_like=True, tag="tm"):
     ids: Ids
     into: TaskId
     had_permit: bool = False
-    """With debounce: whether these tasks had the value's permit until now, and ``into`` has replaced them."""
+    """With debounce: whether these tasks had the value's permit until now, and ``into`` has replaced them. The
+    leader then deletes their rows from the table of waiting tasks (node/leader/delay_cleaner.py)."""
 
 
 class MergeEnded(msgspec.Struct, frozen=True, array_like=True, tag="me"):

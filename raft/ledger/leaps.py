@@ -62,8 +62,8 @@ def move_schedule(state: LedgerState, command: MoveSchedule) -> Done | Stale:
     _note(state, name, Leap(known.last_ms, state.now_ms, was_ahead=was_ahead), clock.era + fires_again)
     fired_ms = 0 if fires_again else known.fired_ms
     state.schedules[name] = replace(known, revision=state.index, since_ms=command.to_ms, fired_ms=fired_ms)
-    # An earlier form of the schedule may be kept for a rollback. Drop it, because its times are by the former
-    # clock.
+    # An earlier form of the schedule may be kept in case its code comes back. Drop it, because its times are by the
+    # former clock.
     state.set_aside.pop(name, None)
     state.events.append(ScheduleChanged(name))
     return Done()

@@ -30,7 +30,7 @@ class KeyKeeping(msgspec.Struct, frozen=True, array_like=True):
     the retention of such a key (raft/ledger/renewal.py)."""
     known_from_ms: int = 0
     """When the retention is raised, keys that the shorter one has dropped do not come back. So keys that were
-    executed before this ledger time may be missing."""
+    executed before this ledger time may be missing. 0: no raise has left such a gap."""
 
 
 class RunDoubt(msgspec.Struct, frozen=True, array_like=True):
@@ -117,7 +117,8 @@ class NodeCode(msgspec.Struct, frozen=True, array_like=True):
 
 
 class NodeSeen(msgspec.Struct, frozen=True, array_like=True):
-    """The highest incarnation of a node, and when it joined last (ledger time)."""
+    """The highest incarnation of a node, so that a lower one cannot join. ``joined_ms``: when it joined last
+    (ledger time). If too many nodes are known, the one without a session that joined longest ago is forgotten."""
 
     incarnation: int
     joined_ms: int
@@ -149,7 +150,8 @@ class HandlerClass(msgspec.Struct, frozen=True, array_like=True):
     """What the nodes have learned about the tasks of a handler."""
 
     kind: str
-    """Whether the tasks mostly compute ("cpu") or wait ("io")."""
+    """"cpu" if each task needs more processor time than a threshold, however long it also waits; else "io". On
+    threads, the two kinds run in different processes."""
     length: str
     """Whether they run for a "short" or a "long" time. Long tasks are claimed only for free workers. The thresholds
     are in node/coordinator/scheduling/learned_classes.py."""
@@ -188,7 +190,8 @@ class Schedule(msgspec.Struct, frozen=True, array_like=True):
 
 class SetAside(msgspec.Struct, frozen=True, array_like=True):
     """A schedule as it was before it was deleted or got other times, because the code that declares it stopped
-    running. If that code comes back within a day, as in a rollback, the schedule goes on from here. Version 8."""
+    running. It is kept if that code may just be restarting: it is the application's newest version, or may
+    be a remote worker's. If it comes back within a day, the schedule goes on from here. Version 8."""
 
     schedule: Schedule
     at_ms: int  # when it was set aside (ledger time)
@@ -232,7 +235,7 @@ class Overlap(msgspec.Struct, frozen=True, array_like=True):
     """Whether ``task`` had ended when the ledger last looked. The ledger forgets ended tasks after a time, and
     without this note could not tell this one from a task that has not started yet."""
     in_a_row: int = 0
-    """How many firings were left out because ``task`` had not ended."""
+    """How many firings were left out because ``task`` had not ended. A change of ``rule`` resets it."""
     held_since_ms: int = 0  # ledger time of the first of these; 0 if there is none
     skipped: int = 0
     """How many firings were ever left out because an earlier task had not ended."""
@@ -250,5 +253,5 @@ class Firing(msgspec.Struct, frozen=True, array_like=True):
     """With ``at_ms``: the schedule, and the time for which it fired (wall clock)."""
     at_ms: int
     revision: int
-    """The schedule's revision at that moment."""
+    """The schedule's revision at that moment, for the checks in raft/ledger/invariants.py."""
     timetable: Timetable

@@ -1,7 +1,7 @@
 """Reads the waiting tasks of some handlers from all partitions, page by page. Only ``step`` does I/O.
 
 This finds *strays*. Tasks that must run in order, such as those of one customer, normally share a partition. A
-stray was submitted without knowing that, so it may stand in any partition. Tasks that wait for long may have moved
+stray was submitted without knowing that, so it may stand in any partition. A waiting task may have moved
 to the *store*, a table beside the log, so a search may read that, too.
 
 Usually there is no stray, but there may be millions of other tasks. So a search first looks only at the rule that
@@ -57,11 +57,11 @@ class StraySearch(msgspec.Struct, frozen=True):
     """The handlers whose tasks are wanted, each with what it declares."""
     ends: Mapping[int, int]
     """An offset for each partition. Before the first step: where earlier searches have stopped, and this one
-    begins. After it: where this one stops."""
+    begins (no entry: at the committed offset). After it: where this one stops."""
     with_store: bool
     """Whether the store of waiting tasks is read, too."""
     reports_tasks: bool
-    """Whether this search, or an earlier one that it continues, has met a stray."""
+    """Whether this search, or an earlier one that it continues, has met a stray. Only then are tasks reported."""
     cursors: tuple[PageCursor[list[Entry]], ...] | None = None
     """What is left to read; None before the first step."""
     look_ups: tuple[LogPosition, ...] = ()
@@ -89,7 +89,7 @@ class StraySearch(msgspec.Struct, frozen=True):
         return StraysSearched(replace(self, cursors=cursors), tuple(found))
 
     def skipped(self) -> StraysSearched:
-        """Gives up a step that cannot be read. The search goes on with its next cursor."""
+        """Gives up a step that cannot be decrypted, with all that its cursor has left. The next cursor follows."""
         return StraysSearched(replace(self, cursors=(self.cursors or ())[1:]))
 
     def _planned(self, log: TaskLog) -> StraySearch:

@@ -57,7 +57,7 @@ class Flows:
         """What the last walk of each flow has found, with its time (monotonic clock). The oldest is first."""
         self._to_walk: dict[Flow, list[TaskSlice]] = {}
         """The flows for the next walk, each with the pieces that wait for it. A list is empty if only strays.py has
-        asked. That keeps a customer's tasks in order across partitions: a task may overtake an earlier dependent
+        asked. That file keeps ordered tasks in order across partitions, and lets one overtake an earlier dependent
         only while that one's flow is not over."""
         self._walking: dict[Flow, list[TaskSlice]] = {}
         """The same for the walk that is under way."""

@@ -34,7 +34,8 @@ class RowLookUps:
     """Gives out the tickets."""
 
     tasks: int = field(default=0, init=False)
-    """How many tasks the pieces in ``to_look`` and ``_looking`` have."""
+    """How many tasks the pieces in ``to_look`` and ``_looking`` have. The node reads that many fewer from the log,
+    so that a slow store does not fill its memory."""
     to_look: deque[TaskSlice] = field(factory=deque, init=False)
     """The pieces for which the store is asked next whether somebody has rescheduled them."""
     _looking: dict[int, list[TaskSlice]] = field(factory=dict, init=False)

@@ -32,8 +32,8 @@ from oncekeeper.node.coordinator.waiting.dependents import look_before
 from oncekeeper.node.coordinator.waiting.flows import Flows, flow_of
 
 TIDY_KEPT_MAX = 8
-"""``tidy`` leaves each of its two lists after so many values that still have tasks. Otherwise it would go through a
-long backlog again and again, and leave the node little time to run it."""
+"""``tidy`` stops going through a list after so many values that still have tasks, plus ``_newly_added``. Otherwise
+it would go through a long backlog again and again, and leave the node little time to run it."""
 
 
 class _Neighbours(msgspec.Struct, frozen=True, gc=False):
@@ -134,10 +134,10 @@ class StrayIndex:
         self._ledger = ledger
         self._flows = flows  # knows what the walks of flows have found
         self.strays = Counter[str]()
-        """For each order: how many of its ``_Neighbours`` are strays."""
+        """For each order: how many of its ``_Neighbours`` are strays. While it has any, the index is kept."""
         self.tasks = 0  # how many it has, also those that have had their turn and are not forgotten yet
         self._newly_added = 0
-        """Tasks that were added since the last ``tidy``. It passes so many more values, to keep up with them."""
+        """Tasks that were added since the last ``tidy``. To keep up, the next one adds this to TIDY_KEPT_MAX."""
         self.reschedules = 0
         """How often the node has heard, since this index was begun, that any tasks may have been rescheduled. The
         caller counts them. A due time that was read before the last of them is *unsure*."""

@@ -46,11 +46,12 @@ class LineState(Enum):
     ASKING = auto()
     """It is queued to ask the ledger for a permit, or has asked and has no answer yet."""
     LEAVING = auto()
-    """Its first task cannot get a permit now, or cannot be decrypted, so its tasks are moving to the store. Then it
-    is forgotten, until its value has a free permit, or a periodic search through the store (a *sweep*) finds it."""
+    """Its tasks are moving to the store. The first cannot be decrypted; or it cannot get a permit now, and memory
+    is short or the line is idle (``active_ms``). Then the line is forgotten, until its value has a free permit, or
+    a periodic search through the store (a *sweep*) finds it."""
     LEAVING_FOR_SWEEP = auto()
-    """The same, but its first task might get a permit. It leaves because memory is short, or it has long made no
-    progress. No freed permit will bring it back, so the store must be swept soon."""
+    """The same, but its first task might get a permit. It leaves because memory is short, too many lines wait to
+    ask, or it is idle. No freed permit will bring it back, so the store must be swept soon."""
 
 
 # These are read for each task, and Python finds a global faster than a member of an enum.
@@ -112,7 +113,8 @@ class ValueLine(msgspec.Struct, eq=False, gc=False):
     still waiting. A task must be below this, too, to ask for a permit."""
     active_ms: int
     """When the line was made, or a task of it last got a permit, or was told that it needs none (monotonic clock).
-    A line that is idle for long leaves the memory."""
+    After the setting ``idle_ms`` the line is *idle*, and may have to leave the memory. One that is queued to ask
+    usually stays longer (READY_IDLE in value_cache.py)."""
     tasks: dict[int, InLine | None] = {}
     """The listed tasks, by offset. None: the task is absent, for example on its way to the store."""
     overflow: list[InLine] = []
@@ -130,7 +132,7 @@ class ValueLine(msgspec.Struct, eq=False, gc=False):
     state: LineState = OPEN
     is_swept: bool = False
     """Whether a sweep (a search through the store for lines that are not in memory) has brought the line into
-    memory. Such a line has waited already, so it gets room in memory more easily."""
+    memory. Such a line has waited already, so it may exceed the usual limit on the lines that are queued to ask."""
 
     @property
     def is_leaving(self) -> bool:
