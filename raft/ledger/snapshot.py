@@ -143,8 +143,10 @@ class _Body(msgspec.Struct, frozen=True, array_like=True):
     database_ms: int = 0
     """The database's clock at the timekeeper's last report; 0 before the first, and for nodes with disks. With
     ``worked_ms``, it tells how far ``now_ms`` must catch up after a time in which no node reached the database."""
-    worked_ms: int = 0  # the wall clock then, or when a node last asked for or ended a task; 0 like ``database_ms``
-    firsts: FirstSubmitsRow = FirstSubmitsRow()  # for ids that may have several submits: a checksum of the first
+    worked_ms: int = 0
+    """The wall clock at that report, or when a node last asked for or ended a task; 0 if ``database_ms`` is."""
+    firsts: FirstSubmitsRow = FirstSubmitsRow()
+    """For ids that may have several submits: a checksum of the first."""
     lost_fences: tuple[tuple[Ids, int], ...] = ()
     """For tasks of which an attempt was put in doubt or given back unstarted: the Raft index that granted the first
     such attempt. It goes into the idempotency key of the notice that the task has failed, so that the application

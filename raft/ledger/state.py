@@ -238,7 +238,7 @@ class LedgerState:
         this."""
         self.lost_fences: RunMap[int] = RunMap()
         """A node tells the application that a task has failed for good, and only then the ledger. If the node dies
-        in between, the claim is put in doubt, or given back by its remote worker, and the task may fail again under
+        in between, the claim is put in doubt, or given back unstarted, and the task may fail again under
         a new fence. So this has the fence of a task's first claim that ended in one of these ways. Both notices
         have it in their idempotency key, so the application gets only one (lost_fences.py). Few tasks have this."""
         self.overruled = OverruledClaims()
