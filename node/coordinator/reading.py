@@ -67,7 +67,8 @@ class Reading:
                 stored_ms = item.stored_ms
                 if 0 < stored_ms < old_ms:
                     # The ledger may forget the idempotency keys of executed tasks after ``kept_ms``, so it cannot
-                    # tell whether these tasks have run. ``kept_ms`` is 0 if it has forgotten none yet.
+                    # tell whether these tasks have run. ``kept_ms`` is 0 if it has forgotten none yet. Up to this
+                    # place in the log, a due task whose key the ledger does not know is put in doubt, and not run.
                     self._partitions.distrust_up_to(item)
             else:
                 batch = batch_of(item)
@@ -161,9 +162,10 @@ class Reading:
             for part in self._delays.take_in_hand(row):
                 piece = whole.part(part.offset - row.offset, part.count)
                 if row.reason is WaitsFor.TIME:
-                    # A load brings a row with a due time only if its task has a permit (``LoadLines.holders``).
-                    # That permit says that its debounce is over. The row may have a later time, from an older
-                    # ``per`` or a wrong clock. So make it due now.
+                    # A load brings a row with a due time only if its task has a permit, and its debounce, if any,
+                    # is over. The row's time may still lie in the future, if a node has computed it from an older
+                    # ``per`` or a wrong clock. So make it due now. Where a person may have chosen a later time, as
+                    # for a retry, the load has left the row out (``LoadLines.holders``).
                     self._store_writer.hand_on(piece, min(row.due_ms, self._state.wall_ms))
                 else:
                     self._bodies.add(piece)

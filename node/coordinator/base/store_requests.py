@@ -1,10 +1,13 @@
 """The messages with which the coordinator puts waiting tasks into the log's store, and gets them back (pure).
 
 The store is a table beside the log. Its *rows*, each for some neighbouring tasks, are sorted by their due time
-(wall clock). The option ``per`` limits or orders the tasks of each *value*, such as one customer. Those that wait
-for a *permit* to run are the value's *line*. Its rows have a short hash of the value for a due time. A *sweep*
-goes through a range of such hashes, to find the lines that are not in memory. A *reservation* keeps the place of an
-ordered task in its line, while the task waits for a time or for other tasks.
+(wall clock). Tasks may instead wait for a paused queue, room in memory, other tasks, or a *permit* to run. In place
+of a due time, their rows have a number above all real times, which says what they wait for.
+
+The option ``per`` limits or orders the tasks of each *value*, such as one customer. Those that wait for a permit
+are the value's *line*. The number in its rows is a short hash of the value. A *sweep* goes through a range of such
+hashes, to find the lines that are not in memory. A *reservation* keeps the place of an ordered task in its line,
+while the task waits for a time or for other tasks.
 
 ``epoch`` is the number of this node's ownership of the partition. An answer for an earlier one is ignored.
 ``ticket`` is a number that the coordinator gives to a request, and that the answer repeats. A partition's
@@ -24,7 +27,7 @@ from oncekeeper.log.delay_port import Deferral, LogPosition, Reservation, WaitRo
 from oncekeeper.log.port import Fetched, Undecodable
 
 ALL: Final = 1 << 62
-"""An offset above those of all tasks."""
+"""A number above all offsets and all due times. As a limit for either, it means "no limit"."""
 
 
 class PageLoad(Enum):
@@ -47,6 +50,7 @@ class LoadDue(msgspec.Struct, frozen=True):
     partition: int
     epoch: int
     until_ms: int
+    """A time (wall clock). To find the rows that wait for something else, it is a number above all real times."""
     after: WaitRow | None  # None: from the first row on
     limit: int
 
@@ -81,12 +85,14 @@ class EnqueueDue(msgspec.Struct, frozen=True):
 
 
 class DueEnqueued(msgspec.Struct, frozen=True):
-    """The answer to EnqueueDue. Tasks were appended to ``partitions``. The ``undecodable`` rows could not be
-    appended, and become dead letters."""
+    """The answer to EnqueueDue. Tasks were appended to ``partitions``."""
 
     enqueue: EnqueueDue
     partitions: frozenset[int]
     undecodable: tuple[tuple[WaitRow, Fetched | Undecodable], ...] = ()
+    """A message that cannot be decoded is not appended, and keeps its row. The coordinator makes a dead letter of
+    it. These rows are found by fetching ``enqueue.rows`` again after the append, so the type is that of any
+    fetch."""
 
 
 class LineWanted(msgspec.Struct, frozen=True, gc=False):
@@ -113,10 +119,14 @@ class LoadLines(msgspec.Struct, frozen=True):
     """The present time (wall clock). Of each line's reservations that are due after it, only the soonest is
     wanted: until its time, none of them is due, so later tasks of the line may overtake them."""
     holders: tuple[tuple[TaskId, int], ...] = ()
-    """Tasks that hold a permit, and that the node does not have in memory. The store looks for them by id. Each
-    comes with the end of its permit's debounce (wall clock; about 0 without one). A row that is due later is not
-    wanted, because a person may have rescheduled it. ALL: the node has set the row's time, so any will do. A row
-    that waits for a paused queue is never wanted."""
+    """Tasks that hold a permit, and that the node does not have in memory. The store looks for them by id, in this
+    partition. A row that waits in a line or for other tasks is always wanted; one that waits for a paused queue or
+    for room in memory never.
+
+    A row that waits for a time is wanted only if it is due by the time beside the id (wall clock), because a person
+    may have chosen a later one. That limit is the end of the task's debounce (0 without one), plus 100 ms because
+    rows' times are rounded up. It is ALL for a task with ``unique`` or ``debounce`` that does not wait for a retry:
+    that row's time is taken to be one that a node has computed, perhaps wrongly."""
 
 
 class LinesLoaded(msgspec.Struct, frozen=True):
@@ -197,20 +207,27 @@ class LookUp(msgspec.Struct, frozen=True):
     """Ask instead whether the store has an earlier submit of the same ids. The tasks are all of one partition
     (node/coordinator/waiting/second_copies.py)."""
     is_wide: bool = False
-    """With ``by_id``: look in the other partitions, too. Set for tasks with keys whose partition may have been
-    chosen by ``per`` or by another producer, and not by the key."""
+    """With ``by_id``: search the queue's other partitions in the log, too. Set for tasks with idempotency keys
+    whose partition may have been chosen by ``per`` or by another producer, and not by the key. Even if it is False,
+    the node searches there for keys once it has found any such task in the queue (node/effects/key_probes.py)."""
 
 
 class LookedUp(msgspec.Struct, frozen=True):
-    """The answer to LookUp: the rows that the store has at these places, whatever their due time is."""
+    """The answer to LookUp."""
 
     ticket: int
     rows: tuple[WaitRow, ...]
+    """The rows of these tasks at their places in the log, whatever their due time is. With ``LookUp.by_id``: all
+    rows from the first task's offset to the last one's, whichever tasks they have. After a Kafka topic was created
+    anew, these may be tasks of the old topic."""
     stored: Mapping[TaskId, bytes | None] = {}
-    """With ``LookUp.by_id``: those of the tasks that have a row, at whatever place. Each has the checksum of that
-    row's arguments and options; None if it is unknown."""
+    """With ``LookUp.by_id``: the ids that have a row anywhere in the store, be it in another partition or at the
+    task's own place. Each has a checksum of the stored handler, arguments and options, which tells a mere repeat
+    from a submit with other arguments. None: a row was found, but its message was not read, for example because it
+    cannot be decoded."""
     elsewhere: Mapping[TaskId, bytes] = {}
-    """With ``LookUp.is_wide``: the same for tasks whose first submit is in another partition."""
+    """The ids that have an earlier submit in another partition of the log, each with that submit's checksum. Empty
+    unless those partitions were searched, which may also happen without ``LookUp.is_wide``."""
 
 
 class DelaysChanged(msgspec.Struct, frozen=True):

@@ -59,6 +59,9 @@ time, because other handlers or queues may share the range."""
 @define(eq=False, slots=False)
 class ValueLoads:
     _settings: ValueSettings
+    """``sweep_rows``: how many rows one step of a sweep reads. ``sweep_ms``: the least pause from the end of a
+    range's sweep to its next periodic one, and also how soon a row with a missing encryption key is tried again.
+    ``ready_max``: how many lines of one partition, handler and queue may wait in memory to ask for a permit."""
     _partitions: Partitions  # the partitions that this node owns, and how far it has read each
     _store: Delays  # knows which tasks this node has in memory, and can make a row of the store due at once
     _lines: ValueLines  # all lines in memory, with the lists of those that need a load
@@ -125,15 +128,21 @@ class ValueLoads:
         return sum([line.known_to == UNKNOWN for lines in wanted for line in lines.values()]) > most
 
     def awaits_search(self, partition: int) -> bool:
-        """Whether reads and sweeps of the partition must pause, because too many of its lines wait until all
-        partitions were searched for earlier tasks (strays.py). Further lines would take time from that search. And
-        when it ends, they would fill the ``ready_max`` places for lines that wait in memory to ask for a permit, so
-        that all later ones would go to the store."""
+        """Whether reads and sweeps of the partition must pause, because too many of its lines wait for a search.
+
+        A submitter that does not know the handler's ``per``, such as another Kafka producer, may put a value's
+        tasks into any partition. If that may have happened, a line that must keep an order waits until all
+        partitions were searched for earlier tasks of its value (strays.py). Further lines would take time from that
+        search. And when it ends, all want a permit at once. If they filled the ``ready_max`` places for such lines,
+        all later ones would go to the store. So only a small part of that number may wait."""
         return len(self._lines.strays.awaiting_search(partition)) > self._settings.ready_max // 16
 
     def found(self, partition: int, short_hash: int) -> None:
-        """The scan for rows without a due time (resumed.py) has met lines in the range of this hash, perhaps stored
-        by a former owner. So the range must be swept, unless this node has done that."""
+        """The store has lines in the range of this hash, perhaps written by a former owner. So the range must be
+        swept, unless this node has begun a sweep of it before.
+
+        The news comes from resumed.py, which scans the rows that wait for anything but a time: a paused queue, room
+        in memory, other tasks or a permit. Only the last kind belongs to lines, and is reported here."""
         self._lines.has_met_rules = True
         hash_range = self._cache.hash_range(partition, short_hash)
         hash_range.is_due |= not hash_range.was_swept
