@@ -50,13 +50,19 @@ class Waiting(msgspec.Struct, frozen=True, array_like=True, tag="w", gc=False):
     fence: int
     attempt: int
     due_ms: int
+    """No claim is granted before this time. A reschedule moves it, to block claims while it works. If the task
+    still waits weeks after it, the ledger sets it to the present time, or may forget a task that was never claimed
+    (raft/ledger/retention.py)."""
     how: str
     """How it came to wait. "retry": an attempt has failed. "released": its holder gave the claim back unstarted.
     "testimony": it was in doubt, and its holder has reported that it never started, or failed. "ruled": it was in
     doubt, and a check, a policy, a person or the outside program that ran it has said "not executed". "revived": it
     was dead or cancelled, and a person's retry or a recovery from a backup lets it run again. "held": it was new,
     and a reschedule blocked its claims for the moment that it took to store the new time. It stays "held" after
-    that."""
+    that.
+
+    Decisions depend on this word: for example whether a settlement is a repeat, and whether the task may still be
+    merged into another (``MergedTask``)."""
     at_ms: int  # since when it waits
 
 

@@ -30,7 +30,9 @@ class Reading:
     def __init__(self, state: CoordinatorState, intake: Intake) -> None:
         self._state = state
         self._intake = intake  # gets the tasks that were read, and decides where each waits
-        self._line_up = intake.line_up  # queues the tasks that are due
+        self._line_up = intake.line_up
+        """Takes tasks whose time has come. It lets them wait for what else they need (other tasks, a permit in
+        their line, a paused queue), or queues them for a worker."""
         self._backlog = state.backlog
         """Decides how many tasks there is room for, and leaves the others on disk."""
         self._bodies = state.bodies  # counts the bytes of tasks with large arguments
@@ -43,7 +45,9 @@ class Reading:
         self._loads = state.line_loads  # loads lines from the store
         self._store_writer = state.store_writer  # puts waiting tasks into the store
         self._look_ups = state.look_ups  # asks the store whether tasks from the log were rescheduled
-        self._delays = state.delays  # gets tasks back from the store
+        self._delays = state.delays
+        """Gets tasks back from the store, or leaves them there while memory has no room. Its ``poll`` also yields
+        the requests of ``_store_writer`` and ``_look_ups``."""
         self._partitions = state.partitions  # the partitions that this node owns, and how far each is read
         self.unconfirmed: dict[int, m.LinesLoaded] = {}
         """Loads of lines that wait for a Confirm, by its ticket. Each has found an ordered task that waits for
@@ -162,10 +166,11 @@ class Reading:
             for part in self._delays.take_in_hand(row):
                 piece = whole.part(part.offset - row.offset, part.count)
                 if row.reason is WaitsFor.TIME:
-                    # A load brings a row with a due time only if its task has a permit, and its debounce, if any,
+                    # This task has a permit, but was not in memory, so the load has looked for it by id.
+                    # node/coordinator/waiting/value_holders.py asks for that only when the task's debounce, if any,
                     # is over. The row's time may still lie in the future, if a node has computed it from an older
-                    # ``per`` or a wrong clock. So make it due now. Where a person may have chosen a later time, as
-                    # for a retry, the load has left the row out (``LoadLines.holders``).
+                    # ``per`` or a wrong clock. So make it due now, or its line would wait, too. A row that waits
+                    # for the time of a retry does not get here (``LoadLines.holders``).
                     self._store_writer.hand_on(piece, min(row.due_ms, self._state.wall_ms))
                 else:
                     self._bodies.add(piece)
@@ -185,8 +190,9 @@ class Reading:
         """Delayed tasks of these partitions were rescheduled, so the due times in memory may be wrong."""
         for piece in self._lanes.take_out(lambda piece: piece.is_delayed and piece.partition in partitions):
             self._delays.again(piece)
-        # While a reschedule works, the ledger refuses the tasks concerned, so these have been set to wait. The
-        # reschedule is over now, and may have left them as they were. So sort them again at once.
+        # While a reschedule works, the ledger refuses the tasks concerned, so these have been set to wait. It has
+        # finished with the store now, and may have left them as they were. So sort them again at once. If the
+        # ledger still refuses them, they wait again.
         for piece in self._partitions.take_early(partitions):
             self._intake.back(piece)
         self._delays.changed(partitions)

@@ -36,8 +36,8 @@ class PageLoad(Enum):
     NONE = auto()
     UNDER_WAY = auto()
     OUTDATED = auto()
-    """Tasks are on their way, but the store or log may have changed after they were read. So it must be read
-    again."""
+    """Tasks are on their way, but the store or log may have changed after they were read. An answer of the
+    store is then dropped, and asked for again. The log only grows, so its tasks are used, but more may follow."""
 
     def after_change(self) -> PageLoad:
         return PageLoad.NONE if self is PageLoad.NONE else PageLoad.OUTDATED
@@ -69,7 +69,8 @@ class FetchDue(msgspec.Struct, frozen=True):
 
 
 class DueFetched(msgspec.Struct, frozen=True):
-    """The answer to FetchDue. ``found`` has the rows that still wait for the same time, each with its message."""
+    """The answer to FetchDue. ``found`` has the rows that still wait for the same time, each with its message.
+    A row whose encryption key is missing is left out. It stays in the store, and a later LoadDue finds it."""
 
     fetch: FetchDue
     found: tuple[tuple[WaitRow, Fetched | Undecodable], ...]
@@ -79,7 +80,8 @@ class DueFetched(msgspec.Struct, frozen=True):
 
 class EnqueueDue(msgspec.Struct, frozen=True):
     """Append the tasks of these rows to the end of their queues, and delete the rows. It replaces FetchDue for
-    tasks with ``then="enqueue"``. The answer is DueEnqueued."""
+    tasks with ``when_due="enqueue"``. A row whose encryption key is missing stays in the store, and the answer does
+    not name it as left over. The answer is DueEnqueued."""
 
     rows: tuple[WaitRow, ...]
 
@@ -114,19 +116,25 @@ class LoadLines(msgspec.Struct, frozen=True):
     lines: tuple[LineWanted, ...]
     rows_max: int  # how many rows the step of the sweep reads
     sweep: tuple[int, int] | None = None  # the first and the last hash of the sweep; None: no sweep
-    read_to: int = ALL  # the offset up to which the node has read the partition; for ``needs_log_end``
+    read_to: int = ALL
+    """The offset up to which the node has read the partition. If a found row lies beyond it, the node asks for
+    ``LinesLoaded.log_end``, but only where rows can outlive the log, as on Kafka."""
     until_ms: int = 0
     """The present time (wall clock). Of each line's reservations that are due after it, only the soonest is
     wanted: until its time, none of them is due, so later tasks of the line may overtake them."""
     holders: tuple[tuple[TaskId, int], ...] = ()
-    """Tasks that hold a permit, and that the node does not have in memory. The store looks for them by id, in this
-    partition. A row that waits in a line or for other tasks is always wanted; one that waits for a paused queue or
-    for room in memory never.
+    """Tasks that hold a permit, and that the node does not have in memory. None of them still waits for a debounce
+    (node/coordinator/waiting/value_holders.py checks that). The store looks for them by id, in this partition. A
+    row that waits in a line or for other tasks is always wanted; one that waits for a paused queue or for room in
+    memory never.
 
-    A row that waits for a time is wanted only if it is due by the time beside the id (wall clock), because a person
-    may have chosen a later one. That limit is the end of the task's debounce (0 without one), plus 100 ms because
-    rows' times are rounded up. It is ALL for a task with ``unique`` or ``debounce`` that does not wait for a retry:
-    that row's time is taken to be one that a node has computed, perhaps wrongly."""
+    A row that waits for a time is wanted only if it is due by the time beside the id (wall clock). That is:
+
+    - With ``unique`` or ``debounce``, unless the task waits for a retry: ALL. Nobody can reschedule a task between
+      its permit and its first attempt, so the row's time is taken to be a node's, and may be wrong.
+    - For a retry with ``debounce``: the end of that debounce, plus 100 ms because rows' times are rounded up. A
+      later time is the retry's own, or a person's choice, and must stay.
+    - For all other tasks: 100, a time long past. So their rows are left to wait."""
 
 
 class LinesLoaded(msgspec.Struct, frozen=True):
@@ -137,19 +145,20 @@ class LinesLoaded(msgspec.Struct, frozen=True):
     """The rows of the lines and of the sweep, each with its message."""
     ends: dict[int, int]
     """For each hash of ``load.lines``: the offset up to which ``found`` has all tasks that were wanted. ALL: the
-    store has no further ones."""
+    store has no further ones. This ignores ``locked``: a line is complete at most up to its row there."""
     swept: dict[int, int]
-    """The same for each hash of the sweep, from offset 0."""
+    """The same for each hash of the sweep, from offset 0. It ignores ``locked``, too."""
     sweep_from: int | None = None
     """The hash with which the sweep goes on. None: it is over."""
     reserved: dict[int, tuple[int, list[Reservation]]] = {}
     """For each hash that has reservations: the offset up to which they were read, and the reservations below it.
-    For a hash of the sweep that offset is 0, which only tells that it has some."""
+    Left out are those whose tasks wait for a paused queue or for room in memory, and all but the soonest of those
+    due after ``load.until_ms``. For a hash that only the sweep has met, the offset is 0: none was read."""
     is_bare: bool = False
     """Whether the store has nothing for any line of this partition. Then a new line needs no load."""
     locked: tuple[WaitRow, ...] = ()
     """The first row of each line that cannot be read, because its encryption key is missing. ``found`` lacks that
-    row, and the later ones of its line."""
+    row, and the later ones of its line. Unreadable rows of ``load.holders`` may be here, too."""
     log_end: int = ALL
     """The offset at which the partition ended after the rows were found. A found task waits until the node has
     read the log up to it, unless it lies beyond this end, as after a Kafka topic was created anew. ALL: the end was
@@ -184,7 +193,8 @@ class Deferred(msgspec.Struct, frozen=True):
 
 class MoveDelayed(msgspec.Struct, frozen=True):
     """Give rows of the store another due time. Each move is (the tasks' places in the log, new due time, old due
-    time). A task that no longer has the old time is not moved. The answer is DelayedMoved."""
+    time). Either may be a real time, or a number for another kind of wait, so a move can change what a task waits
+    for. A task that no longer has the old time is not moved. The answer is DelayedMoved."""
 
     ticket: int
     moves: tuple[tuple[tuple[LogPosition, ...], int, int], ...]

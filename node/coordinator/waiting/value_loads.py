@@ -59,9 +59,11 @@ time, because other handlers or queues may share the range."""
 @define(eq=False, slots=False)
 class ValueLoads:
     _settings: ValueSettings
-    """``sweep_rows``: how many rows one step of a sweep reads. ``sweep_ms``: the least pause from the end of a
-    range's sweep to its next periodic one, and also how soon a row with a missing encryption key is tried again.
-    ``ready_max``: how many lines of one partition, handler and queue may wait in memory to ask for a permit."""
+    """``sweep_rows``: how many rows one step of a sweep reads. One load asks for at most four times as many lines.
+    ``sweep_ms``: how soon a row with a missing encryption key is tried again. It is also the least pause between
+    periodic sweeps of a range. That pause grows with the number of lines found (hash_range.py).
+    ``ready_max``: how many lines of one partition, handler and queue may wait in memory to ask for a permit. It
+    also decides when reading the log pauses (``is_behind``, ``awaits_search``)."""
     _partitions: Partitions  # the partitions that this node owns, and how far it has read each
     _store: Delays  # knows which tasks this node has in memory, and can make a row of the store due at once
     _lines: ValueLines  # all lines in memory, with the lists of those that need a load
@@ -273,8 +275,8 @@ class ValueLoads:
                     # owner. This load lacks it, so the line must load again from there.
                     known_to = min(known_to, each.offset)
             elif self._lines.is_waiting(each) or event.load.until_ms < each.row.due_ms < WHEN_RESUMED_MS:
-                # It was still waiting at the load. If its time has come since, the line notices that before it
-                # asks for a permit, and loads again.
+                # At the load it still waited, for its time or for other tasks. Before the line asks for a permit,
+                # it checks both kinds of wait anew, and loads again if one may be over.
                 passed.append(each)
             elif is_ours:
                 self._store.hurry(each.row)
