@@ -18,6 +18,7 @@ import pytest
 
 from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.cli.starting import bring_down
+from oncekeeper.log.postgresql.lives import LIFE_OFFSETS
 from oncekeeper.node.cluster.build import installed_build
 from oncekeeper.node.cluster.directory import open_cluster
 from oncekeeper.node.cluster.locks import lock_holder
@@ -121,7 +122,7 @@ class Shop(Installation):
         """An old worker that first submits after the install looks for modules that are gone. The page says what
         to do then."""
         for row in self.ask("task", "list", "--state", "dead")["tasks"]:
-            assert (row["handler"], "cannot be loaded" in row["error"]) == ("shop.parent", True), row
+            assert (row["handler"], "cannot be loaded" in row["error"]) == ("shop.parent", True), str(row)
             self.says("task", "retry", row["id"])
 
     def count_effects(self) -> None:
@@ -213,6 +214,8 @@ def test_a_release_is_upgraded_under_load_and_each_task_takes_effect_once(
         shop.finish()
         shop.kill("n2")
         shop.count_effects()
+        ends = [each["end"] for each in shop.ask("status")["partitions"]]
+        assert max(ends) < LIFE_OFFSETS, "the tasks were moved to other offsets while nodes read them"
         logs = shop.data.glob("nodes/*/node.log")
         assert [log for log in logs if "broke the frame format" in log.read_text()] == []
         if has_rules(release):

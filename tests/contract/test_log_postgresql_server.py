@@ -438,6 +438,49 @@ def test_a_backlog_of_any_length_moves_into_the_next_life(url: str, monkeypatch:
     log.close()
 
 
+@pytest.mark.parametrize("count", [1, 3])
+def test_delayed_tasks_that_move_into_the_next_life_during_a_fetch_do_not_look_damaged(url, count):
+    with closing(opened(url)) as log:
+        for number in range(count):
+            task = replace(run(1 + number, 1), due_ms=2 * NOW_MS + 1000 * number)
+            (place,) = log.append([task])
+            log.delays.defer([Deferral(0, place.base, task.due_ms, RUN, task)])
+        rows = log.delays.rows_from(0, 0, 10)
+        query = log._rows
+
+        def query_after_the_move(statement, values=()):
+            if "FROM batches" in statement:
+                del log._rows
+                with closing(opened(url)) as other:
+                    other.open().execute("UPDATE meta SET value = 'of a former server' WHERE name = 'life'")
+                    assert other.life != log.lives.life
+            return query(statement, values)
+
+        log._rows = query_after_the_move
+        assert log.delays.fetch(rows) == []
+        moved = log.delays.fetch(log.delays.rows_from(0, 0, 10))
+        assert ids_in([item for _, item in moved]) == [*range(1, count + 1)]
+
+
+def test_the_life_of_a_former_release_goes_on_until_its_row_is_loaded_again(url):
+    three_words = "substring(value FROM '^[^ ]+ [^ ]+ [^ ]+')"
+    rewrite = f"UPDATE meta SET value = {three_words} WHERE name = 'life' RETURNING value"
+    with closing(opened(url)) as log:
+        log.append([run(1, 1)])
+        ((former,),) = log.open().execute(rewrite).fetchall()
+    with closing(opened(url)) as log, closing(opened(url)) as other:
+        log.append([run(2, 1)])
+        other.append([run(3, 1)])
+        log.commit({0: 1})
+        assert (log.life, log.ends()) == (former, {0: 3})
+
+        other.open().execute(rewrite)
+        with closing(opened(url)) as third:
+            assert third.life != former
+        log.append([run(4, 1)])
+        assert content(log, 1) == [2, 3, 4]
+
+
 def test_a_committed_position_survives_a_crash_of_the_server(server: PostgresServer, url: str) -> None:
     log = opened(url)
     log.append([run(1, 10)])

@@ -49,11 +49,16 @@ LIFE = (
     f"{_SERVER} || extract(epoch FROM clock_timestamp())::text"
     f" || ' ' || (txid_current() & 4294967295) || {_DATABASE}"
 )
-STANDS = f"starts_with(m.value, {_SERVER}) AND split_part(m.value, ' ', 4) = m.xmin::text || {_DATABASE}"
+_STAMP = f"m.xmin::text || {_DATABASE}"
+"""What the fourth word of a life must be. It changes when the row is loaded from a dump, or the database copied."""
+STANDS = (
+    f"starts_with(m.value, {_SERVER}) AND {_STAMP} = coalesce(nullif(split_part(m.value, ' ', 4), ''),"
+    " (SELECT s.value FROM meta s WHERE s.name = 'life_stamp'), '')"
+)
 """Whether the life in this row of ``meta`` began in this database, on the server as it runs now, and the row was
 not loaded since. Every write tests it, because a pooler keeps a connection while another database takes the place
-of this one. So it must be false wherever the origin can have changed. A life that release 0.3.0 began says too
-little, and never stands."""
+of this one. So it must be false wherever the origin can have changed. A life that a release before 0.4.0 began
+has no fourth word, so the row ``life_stamp`` has it instead (``_stamp_old_life``)."""
 VERSION = "tables"
 """``meta`` has this row from version 2 of the containers' tables on, which have an origin."""
 
@@ -154,6 +159,8 @@ def follow_life(connection: Connection, seen: Seen) -> Lives:
             ).fetchall()
             if has_origin:
                 follow_origin(connection)  # before our first task, which then cannot have run elsewhere
+            elif not stands and not seen.life:
+                stands = _stamp_old_life(connection, life)
             rows = connection.execute(
                 "SELECT place, count, crc FROM batches WHERE first_id = ? ORDER BY place", (LIFE_MARK,)
             )
@@ -166,6 +173,21 @@ def follow_life(connection: Connection, seen: Seen) -> Lives:
                 return marks
             with connection.patient(), connection.transaction():
                 _begin(connection, life, seen.ends)
+
+
+def _stamp_old_life(connection: Connection, life: str) -> bool:
+    """Lets an older release's life go on, unless it was stamped elsewhere. Returns whether it stands.
+
+    During an upgrade, old nodes still work in that life. Beginning another would move the tasks that they are
+    reading. And they would answer it with a life of their own, which lacks the stamp again, and so on. The stamp
+    has its own row, because any change of the life's text is a new life to them."""
+    with connection.transaction():
+        connection.execute(
+            f"INSERT INTO meta SELECT 'life_stamp', {_STAMP} FROM meta m"
+            " WHERE name = 'life' AND split_part(m.value, ' ', 4) = '' ON CONFLICT DO NOTHING"
+        )
+    found = connection.execute(f"SELECT value, {STANDS} FROM meta m WHERE name = 'life'").fetchall()
+    return found == [(life, True)]
 
 
 def _begin(connection: Connection, former: str, ends: Mapping[int, int]) -> None:

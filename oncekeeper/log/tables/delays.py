@@ -208,9 +208,14 @@ class TableDelays:
             reader.expect(places)
         for place, row in zip(places, rows, strict=True):
             if known.get(place) == (place, row.count, row.partition, row.due_ms, WAYS.index(row.then)):
-                yield [(row, reader.tasks_of(row))]
+                found = [(row, reader.tasks_of(row))]
             else:
-                yield self._fetch(row, reader)
+                found = self._fetch(row, reader)
+            # A row and its batch are read by two queries. In between, PostgreSQL's log may have moved both to other
+            # offsets (oncekeeper/log/postgresql/lives.py). A missing batch is damage only if its row still exists.
+            if any(isinstance(item, Undecodable) for _, item in found):
+                found = self._fetch(row, reader)
+            yield found
 
     def _fetch(self, row: WaitRow, reader: _BatchReader) -> FetchedRows:
         return [
