@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from oncekeeper.chaos.harness.waiting import eventually
+from oncekeeper.node.pools.slot import GRACE_OVER
 from tests.support.programs import children
 from tests.support.remote_cluster import remote_cluster
 
@@ -154,12 +155,13 @@ def test_as_process_1_a_worker_drains_and_leaves_no_zombies(cluster):
     cluster.all_once([700])
 
 
-def test_when_all_nodes_are_down_for_longer_than_the_lease_only_unfinished_tasks_are_in_doubt(cluster):
+def test_when_all_nodes_are_down_for_longer_than_the_grace_only_unfinished_tasks_are_in_doubt(cluster):
     cluster.start_worker("lonely")
     cluster.start_gated([800, 801])
     cluster.nodes.kill("n1")
     cluster.open([800])
     cluster.wait_logged("lonely", "no node has renewed the lease")
+    cluster.wait_logged("lonely", GRACE_OVER)  # if the node came back sooner, the task would simply go on
     cluster.nodes.up()
     cluster.wait_for("start", [801], times=2)
     cluster.open([801])
