@@ -8,12 +8,10 @@ from pathlib import Path
 
 from oncekeeper.chaos.harness.set_ups import SetUp
 from oncekeeper.chaos.scenarios.catalog import CATALOG
-from tests.nightly.searches import CELERY_TESTS, ON_DATABASE, SIMILAR_FAULTS
+from tests.nightly.searches import CELERY_TESTS, ON_DATABASE, PYTEST, SIMILAR_FAULTS
 
 ROOT = Path(__file__).resolve().parents[2]
 FAILED_BEFORE = ROOT / "tests" / "nightly" / "failed_before.txt"
-PYTEST = "python -m pytest -q -o tmp_path_retention_policy=failed -o tmp_path_retention_count=100"
-"""By default pytest keeps the folders of its last three runs, so the next parts would delete a failure's logs."""
 NIGHTLY = "nightly and not search"
 IN_GROUPS = "tests/kafka/", "tests/contract/", "tests/unit/"
 """Their files go in groups. The tests of a process share brokers and databases, and many files have so few nightly

@@ -13,6 +13,8 @@ from tests.support.programs import ROOT
 SEEDS_OF_A_ROUND = 100_000
 """The first seeds of two rounds lie so far apart, because some searches skip seeds."""
 
+PYTEST = "python -m pytest -q -o tmp_path_retention_policy=failed -o tmp_path_retention_count=100"
+"""By default pytest keeps the folders of its last three runs, so the next parts would delete a failure's logs."""
 SIMULATE = "oncekeeper simulate --jobs 1 --quiet"
 _SIMULATIONS = {
     "any": "--seeds 100",
@@ -48,9 +50,9 @@ _ON_POSTGRES = "log_postgresql history history_shipper http_history outbox owned
 _ON_ITS_SERVER = "log_postgresql_server postgres_urls"
 _OTHER_POSTGRES = {
     # Django itself refuses PostgreSQL before 14.
-    "ONCEKEEPER_POSTGRES=$(tools/get-postgres 12) python -m pytest -k 'not django'": _ON_ITS_SERVER,
-    "ONCEKEEPER_POSTGRES=$(tools/get-postgres 18) python -m pytest": _ON_ITS_SERVER,
-    "ONCEKEEPER_TESTS_AS_GUEST=1 python -m pytest": "",
+    f"ONCEKEEPER_POSTGRES=$(tools/get-postgres 12) {PYTEST} -k 'not django'": _ON_ITS_SERVER,
+    f"ONCEKEEPER_POSTGRES=$(tools/get-postgres 18) {PYTEST}": _ON_ITS_SERVER,
+    f"ONCEKEEPER_TESTS_AS_GUEST=1 {PYTEST}": "",
 }
 """Commands that test on another server, with the files that they take besides _ON_POSTGRES."""
 
@@ -72,13 +74,11 @@ def all_searches() -> dict[str, list[str]]:
             for name, options in _SIMULATIONS.items()
         },
         **{
-            f"cases/{name}": [
-                f"python -m pytest -q -m search -p tests.nightly.sample --sample {{seed}} {folders}"
-            ]
+            f"cases/{name}": [f"{PYTEST} -m search -p tests.nightly.sample --sample {{seed}} {folders}"]
             for name, folders in _FOLDERS.items()
         },
         "examples": [
-            f"ONCE_TEST_NEW_EXAMPLES=1 python -m pytest -q --hypothesis-seed={{seed}} {file}"
+            f"ONCE_TEST_NEW_EXAMPLES=1 {PYTEST} --hypothesis-seed={{seed}} {file}"
             for file in _files_that_draw()
         ],
         "applications/postgresql": [f"{_APPLICATIONS} --world {name}" for name in WORLDS],
@@ -103,7 +103,7 @@ def all_searches() -> dict[str, list[str]]:
         "faults/churn": [f"{_CHAOS} containers-churn --on limited --duration 3m"],
         "faults/database": [f"{_CHAOS} database-faults --on pgbouncer --duration 3m"],
         "other-postgres": [
-            f"{command} -q -m '' tests/contract/test_{name}.py"
+            f"{command} -m '' tests/contract/test_{name}.py"
             for command, further in _OTHER_POSTGRES.items()
             for name in f"{_ON_POSTGRES} {further}".split()
         ],
