@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from oncekeeper.node.coordinator.base.left_tasks import LeftTasks
+from oncekeeper.log.delay_port import RUN, WaitRow
+from oncekeeper.node.coordinator.base.left_tasks import LeftRows, LeftTasks
 from tests.support.coordinated import World, handler, run_schedule, settle_all
 from tests.support.searches import tries
 
@@ -59,3 +60,11 @@ def test_ranges_are_noted_in_order_and_given_back_in_parts() -> None:
     assert (left.streams[a].first, left.tasks) == (30, 3)
     left.taken(a, 99, 2, 0)
     assert list(left.streams) == [b]
+
+
+def test_no_count_remains_of_rows_that_were_taken_back() -> None:
+    """Any entry would make the node poll the store after each event."""
+    left = LeftRows()
+    left.assign({0: 1})
+    left.leave(("flood", "app.checked", 0), row := WaitRow(1, 0, 10, 5, RUN))
+    assert (list(left.take(lambda *_: 5)), dict(left.tasks)) == ([row], {})

@@ -103,7 +103,7 @@ class LeftRows:
         self._size = 0
         """How many rows there are."""
         self.tasks: Counter[int] = Counter()
-        """How many tasks the rows have, by partition. An entry may be 0."""
+        """How many tasks the rows have, by partition. A partition without rows has no entry."""
 
     @property
     def is_full(self) -> bool:
@@ -139,6 +139,8 @@ class LeftRows:
                 self._round += 1
                 self._size -= 1
                 self.tasks[row.partition] -= row.count
+                if not self.tasks[row.partition]:
+                    del self.tasks[row.partition]
                 count -= row.count
                 yield row
             if not rows:
