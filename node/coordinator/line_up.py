@@ -19,6 +19,7 @@ After a wait, intake.py usually looks at the piece anew; one that has just got i
 
 from __future__ import annotations
 
+from oncekeeper.dedup.value_rules import ValueRule, parse_rule
 from oncekeeper.log.delay_port import WaitsFor, has_order
 from oncekeeper.node.coordinator.base.pasts import by_past, divided
 from oncekeeper.node.coordinator.base.slices import GUEST, JoinedSlice, SliceState, TaskSlice
@@ -34,6 +35,9 @@ from oncekeeper.runs.names import MESSAGE
 RETRY_LOOK_MS = 20_000
 """A retry may wait in the store for a limit of its value. It comes back at least this often, because a deploy may
 change that limit. Nothing else would fetch it early: its row looks like one that a person has rescheduled."""
+UNCONFIRMED_MAX = 4_096
+"""Tasks that may have been forwarded wait for a Confirm only while fewer tasks than this wait for the next one.
+Reading goes on meanwhile, so a flood could fill the memory."""
 
 
 def _make_ready(piece: TaskSlice) -> None:
@@ -87,8 +91,31 @@ class LineUp:
             self.add_free(piece)
             return
         for some in piece.unjoined():
+            if (
+                self._may_have_unseen_permit(some, rule)
+                and self._confirmations.unasked_tasks < UNCONFIRMED_MAX
+            ):
+                self._lines.keep_places(some)
+                self._confirmations.wait(some)
+                continue
             for part, permit in self._lines.enter(some, rule):
                 self._add_admitted(part, permit)
+
+    def _may_have_unseen_permit(self, piece: TaskSlice, rule: ValueRule) -> bool:
+        """Whether the tasks need a Confirm before they enter their lines.
+
+        A node forwards a task as soon as it has the permit, so the copy may come before our replica shows that. If
+        submitters lacked the rule, the value may have a line here, too. The copy would then stand behind tasks that
+        wait for its permit, until node/coordinator/waiting/value_holders.py finds it, many seconds later."""
+        batch = piece.batch
+        if not self._forwarding.may_receive(batch.queue) or not self._partitions.is_ours(piece):
+            return False
+        if piece.is_sure or piece.row is not None or piece.is_delayed:  # a forwarded copy has no delay
+            return False
+        carried = parse_rule(batch.per)
+        lacks_rule = carried is None or not carried.is_like(rule)
+        is_scattered = lacks_rule or self._state.strays.may_be_scattered(batch)
+        return is_scattered and not all(map(self._ledger.values.permits.get, piece.ids))
 
     def _add_admitted(self, piece: TaskSlice, permit: Permit) -> None:
         """Goes on with a task that has its permit. It may still have to wait for a debounce, or a limit of its

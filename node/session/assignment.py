@@ -211,9 +211,8 @@ class LedgerAssignment(Assignment):
         chosen = possible_owners(self._log.partitions, nodes, self._ledger.version)
         owner_of = owners(self._log.partitions, chosen, even=self._ledger.version >= EVEN)
         owned = frozenset(number for number, node in owner_of.items() if node == self._config.node_id)
-        served: dict[int, frozenset[str]] = {}
+        served = {number: nodes[node] for number, node in owner_of.items()}
         if self._config.served_queues:
-            served = {number: nodes[node] for number, node in owner_of.items()}
             self._note_stranded(_all_of(served.values()))
 
         def answer(committed: Mapping[int, int]) -> None:

@@ -15,6 +15,7 @@ from oncekeeper.message.flows import with_flows
 from oncekeeper.node.coordinator.base.messages import DelaysChanged
 from oncekeeper.node.coordinator.base.settings import ValueSettings
 from oncekeeper.node.coordinator.base.stray_search import StraySearch
+from oncekeeper.node.coordinator.reading import Reading
 from oncekeeper.node.coordinator.waiting import stray_notes, strays
 from oncekeeper.node.coordinator.waiting.admissions import Admissions
 from oncekeeper.node.coordinator.waiting.stray_notes import NOTED_MS
@@ -279,3 +280,24 @@ def test_tasks_keep_their_order_if_their_handler_gets_another_queue(seed, is_pau
     world.check_end()
     starts = world.starts_of(7)
     assert (starts, set(starts)) == (sorted(starts), set(ids))
+
+
+@pytest.mark.parametrize("rule", [ORDERED, ValueRule("account", 1)])
+def test_a_task_that_is_forwarded_to_a_node_before_the_news_of_its_permit_starts_at_once(monkeypatch, rule):
+    never_fails(monkeypatch)
+    world = searched_world(rule)
+    world.served["n1"] = frozenset({"other"})
+    restart(world)
+    world.work(5)
+    permits = world.ledger.values.permits
+    was_read = Reading.was_read
+
+    def read_with_lag(reading, event):
+        with patch.dict(permits, clear=True):
+            was_read(reading, event)
+
+    monkeypatch.setattr(Reading, "was_read", read_with_lag)
+    ids = put_each(world, [""] * 12)
+    world.work(40)
+    starts = world.starts_of(7)
+    assert (starts if rule.ordered else sorted(starts)) == ids

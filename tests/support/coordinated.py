@@ -246,7 +246,6 @@ class FakeNode(CoordinatorDriver[World]):
         owners = {number: names[number % len(names)] for number in range(PARTITIONS)} if names else {}
         positions = {number: committed.get(number, 0) for number, name in owners.items() if name == self.name}
         served = {number: self.world.served.get(name, frozenset()) for number, name in owners.items()}
-        served = served if self.name in self.world.served else {}
         self.feed(m.Assigned(positions, self.queues, served, costs=self.costs))
 
     @property

@@ -93,7 +93,7 @@ class Assigned(msgspec.Struct, frozen=True):
     """The queue of each partition, if the log gives every queue partitions of its own."""
     served: Mapping[int, frozenset[str]] = msgspec.field(default_factory=dict)
     """The queues that the owner of each partition serves (an empty set: all). By these, the node forwards the tasks
-    that it does not serve. Empty if it serves all queues, or if the log itself assigns the partitions."""
+    that it does not serve, and knows which ones others forward. Empty if the log itself assigns the partitions."""
     costs: Costs = msgspec.field(default_factory=Costs)
     """What the kind of log makes cheap or dear, such as whether its store needs a copy of each task."""
 

@@ -23,11 +23,13 @@ class Confirmations:
         """The pieces that wait for the next Confirm."""
         self._asked: dict[int, list[TaskSlice]] = {}
         """The pieces of the Confirm that is under way, by its ticket."""
+        self.unasked_tasks = 0  # how many tasks ``unasked`` has
 
     def wait(self, piece: TaskSlice) -> None:
         """Lets the piece wait for the next Confirm."""
         piece.enter(SliceState.CONFIRMING)
         self.unasked.append(piece)
+        self.unasked_tasks += piece.count
 
     def requests(self) -> list[m.Confirm]:
         """Returns a Confirm for the pieces in ``unasked``, unless one is under way."""
@@ -36,6 +38,7 @@ class Confirmations:
         ticket = next(self._numbers)
         self._asked[ticket] = self.unasked
         self.unasked = []
+        self.unasked_tasks = 0
         return [m.Confirm(ticket)]
 
     def answered(self, ticket: int) -> list[TaskSlice]:

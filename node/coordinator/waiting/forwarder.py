@@ -37,6 +37,9 @@ class Forwarder:
         """Spreads the pieces over the partitions that may take them."""
         self._owners: Mapping[int, frozenset[str]] = {}
         """The queues that the owner of each partition serves; an empty set: all."""
+        self._choices: set[frozenset[str]] = set()
+        """The sets that ``_owners`` has ever had, without the empty one. None is forgotten: after a snapshot of the
+        ledger was loaded, each node seems to serve all queues until its next heartbeat."""
         self._waiting: list[tuple[int, TaskSlice]] = []
         """The pieces for the next write, each with its new partition."""
         self._moving: dict[int, list[TaskSlice]] = {}
@@ -49,9 +52,14 @@ class Forwarder:
     def serves(self, queue: str) -> bool:
         return not self._served or queue in self._served or self._has_remote(queue)
 
+    def may_receive(self, queue: str) -> bool:
+        """Whether another node may forward tasks of this queue to this one."""
+        return bool(self._choices) and any(queue not in each for each in self._choices) and self.serves(queue)
+
     def assign(self, owners: Mapping[int, frozenset[str]]) -> None:
         """``owners``: the queues that the owner of each partition serves; an empty set: all."""
         self._owners = owners
+        self._choices.update(filter(None, owners.values()))
         self.look_at_unserved()
 
     def look_at_unserved(self) -> None:

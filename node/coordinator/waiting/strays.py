@@ -188,6 +188,11 @@ class Strays:
     def _may_have_strays(self, order: DeclaredOrder) -> bool:
         return self._noted.may_have_strays(order.name) or order.name in self._indexer.with_strays()
 
+    def may_be_scattered(self, batch: TaskBatch) -> bool:
+        """Whether these tasks are of an order whose values may have lines in several partitions."""
+        order = self._orders.get(batch.handler)
+        return order is not None and self._may_have_strays(order)
+
     # --- lines ------------------------------------------------------------------------------------------------
 
     def hold_back(self, key: bytes, piece: TaskSlice, offset: int, wall_ms: int) -> bool:

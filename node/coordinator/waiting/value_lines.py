@@ -262,6 +262,13 @@ class ValueLines:
             self.store(line, slices_of(tasks))
         return holders
 
+    def keep_places(self, piece: TaskSlice) -> None:
+        """These tasks will ``enter`` soon. Lists them as absent, so that no later one overtakes them."""
+        self.strays.meet(piece.batch)
+        self.entered += piece.count
+        for offset, key, _ in self.each(piece):
+            self.open(self.owned[piece.partition], key).put(offset, None)
+
     def list_absent(self, pieces: Sequence[TaskSlice]) -> None:
         """These tasks have just come from the log or the store. Some did not enter their lines, for example because
         the node must first bring its replica of the ledger up to date. If such a task is ordered, its line lists it
