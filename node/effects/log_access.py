@@ -134,6 +134,7 @@ class _Handle:
         self._log: TaskLog | None = None
         self._failed_s = 0.0
         self._why = ""
+        self._is_closed = False
         self._executor = ThreadPoolExecutor(max_workers=1, thread_name_prefix=name)
 
     def start(self, work: Callable[[TaskLog], T]) -> asyncio.Future[T]:
@@ -153,7 +154,8 @@ class _Handle:
             else:
                 raise error
 
-        self.start(work).add_done_callback(answered)
+        if not self._is_closed:  # the timer that repeats a failed read may fire while the node stops
+            self.start(work).add_done_callback(answered)
 
     def _work(self, work: Callable[[TaskLog], T], asked_s: float) -> T:
         if asked_s < self._failed_s:
@@ -168,6 +170,7 @@ class _Handle:
             raise
 
     def close(self) -> None:
+        self._is_closed = True
         self._executor.shutdown(wait=True, cancel_futures=True)
         if self._log is not None:
             self._log.close()
