@@ -19,7 +19,6 @@ from oncekeeper.node.coordinator.base.settings import CoordinatorSettings
 from oncekeeper.node.coordinator.coordinator import Coordinator
 from oncekeeper.node.coordinator.waiting.flows import FlowWalks
 from oncekeeper.node.coordinator.waiting.store_answers import answer_of_store
-from oncekeeper.node.effects.stray_searcher import search_step
 from oncekeeper.node.history.model import Attempt
 from oncekeeper.raft.ledger.answers import Answer
 from oncekeeper.raft.ledger.commands import Command, Fact
@@ -116,7 +115,7 @@ class CoordinatorDriver(Generic[W]):
             case m.WalkFlows():
                 self.walk(effect)
             case m.StraySearch():
-                self._events.append(search_step(effect, log))
+                self._events.append(effect.step(log))
             case m.FindArguments(numbers, unknown_until_ms):
                 self._events.append(m.ArgumentsFound(unbound_arguments(numbers, unknown_until_ms, log)))
             case m.Remember(attempts):

@@ -4,26 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from functools import partial
 
 from attrs import define
 
-from oncekeeper.encryption.keyring import KeyMissing
 from oncekeeper.errors import LogUnusable
-from oncekeeper.log.port import TaskLog
 from oncekeeper.node.coordinator.base.messages import StraySearch, StraysSearched
 from oncekeeper.node.effects.retrying_log import DISK_RETRY_MS
 from oncekeeper.node.ports import LogPart
 
 _log = logging.getLogger("oncekeeper.node")
-
-
-def search_step(search: StraySearch, log: TaskLog) -> StraysSearched:
-    """Raises LogUnusable."""
-    try:
-        return search.step(log)
-    except KeyMissing:
-        return search.skipped()  # a task that nobody can read must not hold back all values
 
 
 @define(eq=False, slots=False)
@@ -32,9 +21,11 @@ class StraySearcher:
     _notes: dict[str, str]
 
     async def step(self, search: StraySearch) -> StraysSearched:
+        """Repeats the step until it succeeds. It also waits for a missing encryption key, because a task that
+        cannot be decrypted may be the earliest one of any value."""
         while True:
             try:
-                searched = await self._log.query(partial(search_step, search))
+                searched = await self._log.query(search.step)
             except LogUnusable as error:
                 text = f"tasks with an order must wait, because the other partitions cannot be read: {error}"
                 if "strays" not in self._notes:

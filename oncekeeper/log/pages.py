@@ -15,7 +15,6 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iter
 from itertools import accumulate, takewhile
 from typing import Any, NamedTuple, Protocol, TypeVar, cast
 
-from oncekeeper.encryption.keyring import KeyMissing
 from oncekeeper.log.delay_port import (
     FetchedRows,
     LogPosition,
@@ -24,9 +23,8 @@ from oncekeeper.log.delay_port import (
     after_in,
     fetch_heads,
     fetch_page,
-    fetched_up_to,
 )
-from oncekeeper.log.port import PAGE_BYTES, Fetched, ParkedTask, TaskLog, Undecodable
+from oncekeeper.log.port import PAGE_BYTES, Fetched, ParkedTask, TaskLog
 
 P = TypeVar("P", covariant=True)
 T = TypeVar("T")
@@ -106,7 +104,7 @@ class StoredPartitionCursor(NamedTuple):
     """The rows that the store has of one partition from ``offset`` on, in the order of their offsets.
 
     It decodes a batch once for all its rows. And it misses no task whose due time changes meanwhile, because a task
-    keeps its offset. It leaves out the rows whose encryption key is missing, while ``StoreCursor`` raises."""
+    keeps its offset."""
 
     partition: int
     tasks_max: int  # a page ends with the row that reaches this, or PAGE_BYTES
@@ -119,10 +117,7 @@ class StoredPartitionCursor(NamedTuple):
         if not listed:
             return [], None
         rows = listed[: 1 + bisect_left([*accumulate(row.count for row in listed)], self.tasks_max)]
-        try:
-            found = log.delays.fetch(rows, PAGE_BYTES)
-        except KeyMissing:
-            found = fetched_up_to(PAGE_BYTES, (_fetch_unless_locked(log, row) for row in rows))
+        found = log.delays.fetch(rows, PAGE_BYTES)
         # The fetch leaves out tasks beyond PAGE_BYTES, and those that were moved or dropped since the listing. The
         # next page begins with them.
         fetched = {at for row, _ in found for at in range(row.offset, row.end)}
@@ -185,13 +180,6 @@ async def pages(
 def decoded(found: FetchedRows) -> list[Entry]:
     """Leaves out the rows that cannot be decoded. They become dead letters when they are due."""
     return [Entry(item, row) for row, item in found if isinstance(item, Fetched)]
-
-
-def _fetch_unless_locked(log: TaskLog, row: WaitRow) -> FetchedRows:
-    try:
-        return log.delays.fetch([row])
-    except KeyMissing as error:
-        return [(row, Undecodable(row.partition, row.offset, row.count, b"", str(error)))]
 
 
 def _split(items: Iterable[Fetched], rows: Sequence[WaitRow], end: int) -> Iterator[Entry]:

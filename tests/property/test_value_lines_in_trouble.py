@@ -23,7 +23,7 @@ from oncekeeper.node.coordinator.waiting import value_lines
 from oncekeeper.node.coordinator.waiting.store_answers import answer_of_store
 from oncekeeper.node.coordinator.waiting.value_store import load_lines
 from oncekeeper.node.effects.delay_effects import DelayEffects, load_open_lines
-from oncekeeper.raft.ledger.commands import Admit, AllocateIds, Cancel, PutQueue
+from oncekeeper.raft.ledger.commands import Admit, AllocateIds, Cancel, NoteStrays, PutQueue
 from oncekeeper.worker.messages import Ended
 from tests.property.test_value_lines import ORDERED, TIGHT, SlowStoreNode, ValueWorld, never_fails
 from tests.support.coordinated import PARTITIONS, FakeNode, handler
@@ -209,6 +209,7 @@ def test_kafka_is_asked_for_its_end_after_a_load_has_found_rows_that_were_not_re
 def test_a_stored_task_whose_key_is_missing_holds_back_only_its_value(monkeypatch, locked_at):
     never_fails(monkeypatch)
     world = ValueWorld(1, {"app.book": ORDERED}, nodes=1, values=TIGHT)
+    world.propose((NoteStrays("account", 0),))  # a search for strays would wait for the key
     world.nodes["n1"].kill()
     store = world.log.delays
     told = []

@@ -183,7 +183,7 @@ def test_a_page_of_stored_tasks_may_begin_inside_of_a_row(log: Log) -> None:
     assert log.delays.rows_from(row.partition, row.end, 5) == []
 
 
-def test_a_stored_task_without_its_encryption_key_hides_no_other(log: Log) -> None:
+def test_a_stored_task_without_its_encryption_key_is_not_skipped(log: Log) -> None:
     row = delayed(log, 1, 6, NOW_MS)
     log.delays.move([LogPosition(row.partition, row.offset + 1)], NOW_MS + 1)
 
@@ -193,7 +193,8 @@ def test_a_stored_task_without_its_encryption_key_hides_no_other(log: Log) -> No
         return log.delays.fetch(rows, *more)
 
     store = SimpleNamespace(rows_from=log.delays.rows_from, fetch=fetch)
-    assert stored_ids(store, row.partition) == [1, 3, 4, 5, 6]
+    with pytest.raises(KeyMissing):
+        stored_ids(store, row.partition)
 
 
 def test_a_task_is_located_on_its_whole_way(log: Log) -> None:

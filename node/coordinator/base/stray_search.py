@@ -88,10 +88,6 @@ class StraySearch(msgspec.Struct, frozen=True):
         cursors = self.cursors[1:] if cursor is None else (cursor, *self.cursors[1:])
         return StraysSearched(replace(self, cursors=cursors), tuple(found))
 
-    def skipped(self) -> StraysSearched:
-        """Gives up a step that cannot be decrypted, with all that its cursor has left. The next cursor follows."""
-        return StraysSearched(replace(self, cursors=(self.cursors or ())[1:]))
-
     def _planned(self, log: TaskLog) -> StraySearch:
         # A waiting task may move from its partition to the store during the search. The committed offset passes the
         # task only after that move. So read the committed offsets first and the store last: then the task is found

@@ -65,7 +65,7 @@ class StrayNotes:
 
     def poll(self, now_ms: int, found: Iterable[str], searched: Iterable[str]) -> None:
         """Makes the commands, if it is time. ``found``: the orders of which searches have found strays that still
-        wait. ``searched``: the orders of which searches have read all waiting tasks."""
+        wait, or may yet find some. ``searched``: the orders of which searches have read all waiting tasks."""
         if now_ms < self._note_ms:
             return
         self._note_ms = now_ms + NOTE_AGAIN_MS

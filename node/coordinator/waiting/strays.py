@@ -53,6 +53,9 @@ from oncekeeper.worker.messages import HandlerInfo
 KEEP_INDEX_MS = 2_000
 """For at least so long after an index was made, it is kept even if a line has waited for ``Strays._renew_ms``.
 Otherwise the node might spend most of its time on new indexes."""
+SLOW_SEARCH_MS = 10_000
+"""A search that has run so long may outlast the ledger's notes of strays, so the node renews them. Short searches
+must not do that: the notes cause them, so they would never stop."""
 LOOK_MS = 50  # how often the lines that wait for another partition are checked
 LOOK_VALUES = 256  # lines or values in one such check, during which the event loop does nothing else
 
@@ -94,6 +97,8 @@ class Strays:
     read and noted, so they need one search."""
     _has_searched = False
     """Whether any search has ended since then."""
+    _search_began_ms = 0
+    """When the latest search began (monotonic clock)."""
     _awaiting_task: OrderedDict[tuple[int, bytes], _HeldLine] = field(factory=OrderedDict, init=False)
     """The lines that wait for an earlier task of their value in another partition. Here and below, a line is named
     by its partition and the key of its value."""
@@ -276,6 +281,7 @@ class Strays:
             if self._indexer.is_outdated:
                 self._drop_index()
             needs_store = any(map(self._may_have_strays, self._orders.values()))
+            self._search_began_ms = self._now_ms
             self._indexer.begin(needs_store, {} if self._index is None else self._times.look_ups(self._index))
         yield from self._indexer.steps()
 
@@ -318,7 +324,7 @@ class Strays:
         if self._index is None and not self._noted.has_met_any and not self._awaiting_task:
             return
         searched = self._orders.values() if self._indexer.is_complete else ()
-        self._noted.poll(now_ms, self._indexer.with_strays(), (order.name for order in searched))
+        self._noted.poll(now_ms, self._orders_to_note(), (order.name for order in searched))
         if now_ms < self._look_ms:
             return
         self._look_ms = now_ms + LOOK_MS
@@ -341,6 +347,12 @@ class Strays:
         else:
             self._drop_index()
             self._renew_ms = RENEW_MS_MIN
+
+    def _orders_to_note(self) -> Iterator[str]:
+        """Yields the orders whose strays still wait, or may: an unfinished search proves nothing."""
+        yield from self._indexer.with_strays()
+        if self._indexer.is_searching and self._now_ms >= self._search_began_ms + SLOW_SEARCH_MS:
+            yield from filter(self._noted.is_noted, (order.name for order in self._orders.values()))
 
     def _may_renew(self) -> bool:
         tasks = 0 if self._index is None else self._index.tasks
