@@ -3,14 +3,16 @@
 The *ledger* is the replicated record of who may run which task. Here a *record* is one submit in the task log. Some
 logs store every submit of an idempotency key, and in each log a producer may name a number (a *range id*) that is
 not its own. Then several records have one id, in any partitions, and they may differ. A *fingerprint* is a checksum
-of a record. The first command that asks to run the task *binds* the id to its record's fingerprint, and a person's
-retry binds it anew. The ledger lets no record with another fingerprint run. So all attempts of a task have the same
-arguments, and the same options as far as the fingerprint covers them.
+of a record. A node that asks to run tasks sends their fingerprints if one of them may have other records: a key in
+such a log, or a number that another producer may have named, or that was bound before. The ledger *binds* each id
+to the first fingerprint that it gets, and a person's retry binds it anew. It lets no record with another
+fingerprint run. So all attempts of a task have the same arguments, and the same options as far as the fingerprint
+covers them.
 
 A fingerprint is two checksums: that of handler and arguments, and that of the options for time limit, priority,
 ``after`` and ``if_fails`` (oncekeeper/log/fingerprints.py). It is kept until its task is executed or forgotten. For
-an executed task, the checksum of handler and arguments is kept for up to two days. So people can still be told if a
-later submit of the id had other arguments.
+an executed task, the checksum of handler and arguments is kept for up to two days. By it, a node drops a repeat
+of the task, and makes a dead letter of a later submit with other arguments, unless its submitter accepts any.
 """
 
 from __future__ import annotations
@@ -30,7 +32,9 @@ ARGUMENTS_BYTES: Final = 4  # the first part of a fingerprint: the checksum of h
 FINGERPRINT_BYTES: Final = 8
 RECENT_MS: Final = 86_400_000
 RECENT_MAX: Final = 2_000_000
-"""A period of ``RecentArguments`` ends after RECENT_MS, or after so many tasks. Two periods are kept."""
+"""A period of ``RecentArguments`` ends after RECENT_MS, or after so many tasks, and two periods are kept. Both
+numbers are rules of the ledger. If a bound number was executed and its checksum is gone, a node drops a record that
+is older than RECENT_MS, because it may be the first submit, read again. A newer one becomes a dead letter."""
 _NAME_BYTES: Final = 8  # of the hash that stands for an id in RecentArguments
 _BUCKETS: Final = 16_384  # of the hash table in RecentArguments
 
@@ -93,7 +97,8 @@ def _place(task_id: TaskId) -> tuple[int, bytes]:
 class FirstSubmitsRow(msgspec.Struct, frozen=True, array_like=True):
     """``FirstSubmits`` as it stands in a snapshot, with the same fields.
 
-    A snapshot keeps the order of the dictionaries. That order depends only on the commands."""
+    A snapshot keeps the order of the dictionaries. That order depends only on the commands. It stores all fields by
+    their position, so a further one would change the bytes of version 8."""
 
     unknown_until: int = 0
     bound: dict[TaskId, bytes] = {}
@@ -111,15 +116,17 @@ class FirstSubmits:
         claim has at most this index (its *fence*), the task may have run although it has no fingerprint here. So
         a node must not conclude from the missing fingerprint that the task's record is a later submit."""
         self.unknown_until_ms = row.unknown_until_ms
-        """The same limit as a time (wall clock), for executed tasks: the ledger does not keep their fences. A
-        record of such a task that was ready to run by this time may be the one that ran; a newer one is a later
+        """The same limit as a time (wall clock), because the ledger keeps no fences of executed tasks. A node uses
+        it if another producer's record names an executed number that never had a fingerprint. If that record was
+        stored and due by this time, it may be the one that ran. Otherwise the node searches the log for the first
         submit."""
         self.bound = dict(row.bound)
-        """The fingerprint of each id's first submit, until its task is executed or forgotten."""
+        """The fingerprint of each bound id, until its task is executed or forgotten. raft/ledger/fingerprints.py
+        also adds keys directly, without ``bind``."""
         self.numbers: RunMap[bool] = RunMap()
-        """The range ids that have ever had a fingerprint here, also if it is forgotten by now. The value is always
-        True. A number that the cluster has given to its submitter needs no fingerprint, unless another producer has
-        named it, too. By this set a node knows of that, however late the rightful record comes."""
+        """All range ids that were ever bound; the value is always True. Nodes always send fingerprints for these,
+        so the rightful record is compared, too, however late it comes. If another producer names a used number that
+        is not here, the node searches the log for the first submit."""
         self._recent = list(row.recent)
         """The checksums of executed tasks' arguments, for at most two periods, the newest first."""
         for ids in row.numbers:
@@ -145,7 +152,8 @@ class FirstSubmits:
             self.numbers.set(ids_of([task_id]), True)
 
     def has_any(self, ids: Ids) -> bool:
-        """Whether one of the keyed ids is bound, or one of the numbers ever was."""
+        """Whether one of the keyed ids is bound, or one of the numbers ever was. Nodes rely on the latter to notice
+        that a number was used before."""
         if ids.keys and not self.bound.keys().isdisjoint(ids.keys):
             return True
         return bool(ids.runs and self.numbers) and any(was for _, was in self.numbers.spans(ids))

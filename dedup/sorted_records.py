@@ -10,7 +10,8 @@ for the records before a time. A page is a MessagePack array of some dozen recor
 - A *view*, from which a snapshot is written, shares all pages. So it is made quickly, and another thread may read
   it while the original changes.
 
-Where one page ends and the next begins differs between replicas. No result and no stored byte depends on that.
+Where one page ends and the next begins differs between replicas. Only ``size`` depends on that, so no rule of
+the ledger may use it.
 """
 
 from __future__ import annotations

@@ -14,7 +14,7 @@ Joining must not change what users see:
 
 - each task keeps its header, its offset and its row in the store (``JoinedSlice`` in base/slices.py);
 - only tasks that were stored at nearly the same time change places;
-- the second copy of a task is not joined, so it stays behind the first one;
+- the second submit of a key is not joined, so it stays behind the first one;
 - tasks are not joined if their own times decide what happens to them: delayed ones, those of schedules,
   those that wait for other tasks, and those for which ``may_join`` says no.
 """
@@ -35,7 +35,8 @@ WINDOW_MS = 50
 """A task joins a slice if it was *stored* (appended to the log) within this time of the slice's first task. For
 tasks from the store, the time of the submit counts instead."""
 AGE_PART = 8
-"""In an old backlog, it may also be stored later than that: by up to 1 / AGE_PART of the first task's age."""
+"""In an old backlog, it may be stored later by 1 / AGE_PART of the first task's age, if that is more than
+WINDOW_MS."""
 JOINED_TASKS_MAX = 1024  # in one slice
 SPLIT_TASKS_MAX = 16
 """``join_admitted`` does not take a piece apart if it has more tasks than this: it is cheap enough by itself."""
@@ -67,7 +68,8 @@ def join(
 ) -> Iterator[TaskSlice]:
     """Yields the pieces of one read or fetch, joined where possible. A slice stands where its first task stood.
 
-    ``may_join`` is asked about the first task of each slice.
+    ``may_join`` says no if a task's own times or exact order matter, as with an expiry or a limit. It is asked only
+    about the first task of each slice, so its yes must hold for all later tasks with the same ``alike``.
     """
     if len(pieces) < 2:
         yield from pieces
@@ -80,8 +82,9 @@ def join(
         ids = batch.ids
         has_times = batch.due_ms or batch.after.runs or batch.after.keys or (ids.keys and scheduled_ms(batch))
         if len(batch.bodies) > 1 or has_times:
-            # Note the keys, so that a later copy of one is not joined, and so moved ahead of this one. Copies
-            # without a key are equal, so their order does not matter.
+            # Note the keys, so that a later submit of one is not joined, and so moved ahead of this one. Numbers
+            # are not noted, because our own copies of a task are equal. If another producer has used the number,
+            # either task may be claimed first, and the other is compared with it.
             seen.update(ids.keys)
             found.append(piece)
             continue
@@ -95,7 +98,10 @@ def join(
         if row is None:
             source = None
             stored_ms = piece.ready_ms
-        else:  # a fetch has rows of several partitions, and does not tell when their tasks were stored
+        else:
+            # A fetch has rows of several partitions, and does not tell when their tasks were stored. For such rows
+            # ``due_ms`` is no time: it encodes the queue, and whether the ledger may have forgotten a run of the
+            # task. The node reads that from one row for the whole slice.
             source = (piece.partition, row.due_ms)
             stored_ms = batch.submitted_ms
         alike = _options_of(batch), not ids.keys, not piece.weight, not batch.traceparent, source
@@ -121,9 +127,13 @@ def join(
 
 
 def join_admitted(pieces: Sequence[TaskSlice], may_join: Callable[[TaskSlice], bool]) -> list[TaskSlice]:
-    """Joins tasks of one partition that have just got *permits*, which let a task start under the order or limits
-    of its customer or other value of ``per``. So their order does not matter any more, and they may come from any
-    batches. But either all of them must have keys, or none."""
+    """Joins tasks of one partition that have just got *permits*, or ask for them in the proposal that claims them.
+    A permit lets a task start under the order or limits of its customer or other value of ``per``. So their order
+    does not matter here, and they may come from any batches.
+
+    All must have the same handler, and keys or none. The caller must leave out ``unique`` and ``debounce`` tasks,
+    and those so old that the ledger may have forgotten their run. ``may_join`` is asked only about the first
+    piece."""
     if len(pieces) < 2 or not may_join(pieces[0]):
         return list(pieces)
     found: list[TaskSlice] = []
@@ -162,8 +172,8 @@ def _joined(group: _Group) -> TaskSlice:
         ids=ids,
         bodies=tuple([member.batch.bodies[member.at] for member in members]),
         keys=(),
-        # Use the newest submit time. For the case of a crash, a node records up to which submit time its tasks may
-        # have started (node/session/reach.py), and that must hold for all members.
+        # Use the newest submit time. A node records up to which submit time its tasks may have started
+        # (node/session/reach.py), and a recovery from the loss of the ledger takes newer tasks for never started.
         submitted_ms=max([member.batch.submitted_ms for member in members]),
         submitted_by="",
     )

@@ -82,8 +82,9 @@ def start_ids(state: LedgerState, command: StartIds) -> Done:
 
 
 def cancel(state: LedgerState, command: Cancel) -> Answered:
-    """Cancels the tasks among ``ids`` that never started or wait for a retry. Only a revive lets them start. With
-    ``running`` or ``after_attempt``, it also denies running tasks a further attempt."""
+    """Cancels the tasks among ``ids`` that never started or wait for a retry. They cannot start until a revive, or
+    until the ledger forgets them after ``closed_retention_ms``. With ``running`` or ``after_attempt``, it also
+    denies running tasks a further attempt."""
     state.check_ids("ids", command.ids)
     check_text("by", command.by)
     state.check_room("ids", command.ids)
@@ -197,7 +198,8 @@ def _was_cancelled_later(state: LedgerState, command: Revive, value: object) -> 
 
 
 def close(state: LedgerState, command: Close) -> Answered:
-    """Closes the dead letters among ``ids``. All other tasks stay as they are."""
+    """Closes the dead letters among ``ids``. With ``forgotten`` it also closes unknown ids, whose failure the
+    proposer has found elsewhere. All other tasks stay as they are."""
     state.check_ids("ids", command.ids)
     check_text("by", command.by)
     check_text("reason", command.reason)
@@ -230,14 +232,16 @@ def close(state: LedgerState, command: Close) -> Answered:
 
 
 def hold(state: LedgerState, command: Hold) -> Answered:
-    """Delays the tasks among ``ids`` that have not started or wait for a retry. ``hold_ms=0`` ends any delay.
+    """Delays the tasks among ``ids`` that have not started or wait for a retry. ``hold_ms=0`` ends that, and
+    the delay of a retry.
 
     A reschedule holds a task, writes its new time to the task log, and ends the hold. ``due_ms`` is that time (wall
-    clock), or 0 for none.
+    clock). With 0, the time of an earlier reschedule stays in force.
 
     Reschedules of one task take turns. ``turn`` 0 asks for one: the answer has its number in place of a fence, or
-    is HELD while another reschedule works. Later commands name that number, and get STALE if the turn is lost.
-    None: no turn is needed."""
+    is HELD while another reschedule works. Later commands name that number. A waiting task answers STALE if
+    another one has taken the turn, or if the task was claimed or cancelled in between. A recovery sends None, which
+    needs no turn."""
     state.check_ids("ids", command.ids)
     check_number("hold_ms", command.hold_ms, 0, HOLD_MS_MAX)
     new_ms = command.due_ms if state.version >= STEERING_SINCE else 0
@@ -249,7 +253,8 @@ def hold(state: LedgerState, command: Hold) -> Answered:
     fence = 0 if turn is None else turn or state.index
 
     def note_turn(ids: Ids) -> None:
-        # The turn ends before the hold. So if this reschedule dies, a repeat of it can keep the task from starting.
+        # After two thirds of the hold, another reschedule may take the turn. So if this one dies, its repeat can
+        # take over before the task starts.
         if fence:
             state.steering.turns.set(ids, Turn(fence, state.now_ms + command.hold_ms * 2 // 3))
 

@@ -78,15 +78,22 @@ class _Body(msgspec.Struct, frozen=True, array_like=True):
     """The seed of the hashes in the executed set. Each cluster has its own."""
     settings: LedgerSettings
     index: int  # of the last Raft entry that was applied
-    now_ms: int  # the ledger's own clock
-    timekeeper: str  # the last node to report elapsed time for that clock; "": none yet
-    next_id: int  # the lowest number that no client has got as a task's id
+    now_ms: int
+    """The ledger's own clock. It starts at 0, and only the leader's reports of elapsed time move it."""
+    timekeeper: str
+    """The node that last reported elapsed time; "": none yet. The first report of another node normally adds no
+    time, because the former node may have reported the same time already."""
+    next_id: int
+    """The first number of the next range of task ids. The ledger never gives out a lower one."""
     last_session: int  # the number of the newest session
     sessions: tuple[Session, ...]  # the registrations of the live nodes
-    nodes: tuple[tuple[str, NodeSeen], ...]  # the last join of each node, by name
+    nodes: tuple[tuple[str, NodeSeen], ...]
+    """For each node, by name: its *incarnation* at its last join, and the ledger's time of that. A node raises this
+    number at each start, and after it has lost its session. The ledger refuses a join with a lower one."""
     queues: tuple[tuple[str, QueueSetting], ...]  # whether each is paused, by name
     classes: tuple[tuple[str, HandlerClass], ...]  # by handler: whether its tasks compute, and are long
     schedules: tuple[tuple[str, Schedule], ...]
+    """By name: each schedule's definition, whether it is paused, and up to which time it has fired."""
     proposers: tuple[ProposerRow, ...]
     """The answers to each node's recent batches of commands, so that a repeated batch changes nothing
     (``LedgerState.tokens``)."""
@@ -100,15 +107,19 @@ class _Body(msgspec.Struct, frozen=True, array_like=True):
     executed: memoryview
     """The bytes of the executed set. Empty if they follow the row."""
     firings: tuple[Firing, ...] = ()
-    """The tasks that schedules are about to submit. Snapshots from before there were schedules lack this field and
-    all later ones."""
+    """The tasks that schedules have decided to submit, until the leader reports that the task log has them. So some
+    may be in the log already. Snapshots from before there were schedules lack this field and all later ones."""
     version: int = 1  # of the ledger's rules
     limits: LimitsRow = LimitsRow()  # the limits of queues and handlers, and what is used of them
-    stopped: tuple[tuple[Ids, str], ...] = ()  # tasks that were cancelled while they ran, and by whom
-    access: tuple[tuple[str, Access], ...] = ()  # who may use the cluster, by name
+    stopped: tuple[tuple[Ids, str], ...] = ()
+    """Tasks that were cancelled while they ran, and by whom. They stay here while they are in doubt, unless a
+    person must decide. If such a task would wait for another attempt, the ledger cancels it instead."""
+    access: tuple[tuple[str, Access], ...] = ()
+    """The people and programs that have an access key of their own, by name. The cluster's token, and the tokens of
+    roles, work without an entry here."""
     pasts: tuple[tuple[Ids, Past], ...] = ()  # what is known of tasks' earlier attempts
     limit_tickets: tuple[LimitTicket, ...] = ()
-    """The sessions that wait for a limit, in their order."""
+    """The sessions that wait for a limit, in their order (``LedgerState.limits.queue.tickets``)."""
     leases: tuple[WorkerLease, ...] = ()  # the registrations of the live remote workers
     leases_given: int = 0  # how many leases there have ever been; the next one's number follows from it
     codes: tuple[tuple[bytes, WorkerCode], ...] = ()
@@ -122,36 +133,59 @@ class _Body(msgspec.Struct, frozen=True, array_like=True):
     """With ``absent_leases``: the silent nodes and remote workers whose tasks may still run
     (``LedgerState.absent``)."""
     absent_leases: tuple[WorkerLease, ...] = ()
-    key_keeping: KeyKeeping = KeyKeeping()  # for how long the nodes want executed keys to be remembered
+    key_keeping: KeyKeeping = KeyKeeping()
+    """For how long each node asks the ledger to remember executed keys. The longest time counts: the ledger raises
+    ``settings.keyed_retention_ms`` to it at once, or lowers it slowly."""
     queues_of_permits: tuple[tuple[TaskId, str], ...] = ()
-    """What version 7 has added to ``LedgerState.values``: the queue of each task into which ``unique="waiting"``
-    still merges new ones (``ValueTable.queues``)."""
+    """With a handler's option ``unique="waiting"``, the ledger merges new tasks into one that has not started,
+    unless only that one's queue is paused. So this has the queue of each such task (``ValueTable.queues``)."""
     overruled: tuple[tuple[Ids, Overruled], ...] = ()
-    """Attempts that were resolved as "not executed" while their node or worker was silent."""
-    late_effects: tuple[tuple[Ids, LateEffect], ...] = ()  # such attempts that went on after all
+    """Attempts that a check, ``on_doubt`` or a person has declared "not executed" while their node or worker was
+    silent. Each stays until that one reports, or is too old. So a late report of success can still prevent a second
+    run."""
+    late_effects: tuple[tuple[Ids, LateEffect], ...] = ()
+    """Tasks that may have taken effect twice, because such an attempt has finished after all, or has outlasted its
+    deadline. These notes only inform people."""
     added_to_values: AddedRow = AddedRow()
-    """What version 8 has added to ``LedgerState.values``."""
+    """The tables that version 8 has added to ``LedgerState.values``, such as the submit times of unique and
+    debounced tasks. In ``value_permits`` they would change the bytes of older versions."""
     steering: SteeringRow = SteeringRow()  # keeps late commands from undoing a cancel or reschedule
     node_codes: tuple[tuple[bytes, NodeCode], ...] = ()  # the versions of nodes' applications, by digest
     code_of: tuple[tuple[str, bytes], ...] = ()  # the digest that each node runs, by the node's name
-    ranks: tuple[tuple[bytes, int], ...] = ()  # the order in which nodes' and workers' versions first ran
-    schedule_clocks: tuple[tuple[str, ScheduleClock], ...] = ()  # how each followed jumps of the wall clock
-    set_aside: tuple[tuple[str, SetAside], ...] = ()  # schedules whose code has gone, and may come back
+    ranks: tuple[tuple[bytes, int], ...] = ()
+    """A number for each version of code, in the order in which they first ran. For each application, the leader
+    takes the schedules of the highest version that runs. The key is a node's digest, or a remote worker's digest of
+    handlers followed by that of its source."""
+    schedule_clocks: tuple[tuple[str, ScheduleClock], ...] = ()
+    """For each schedule that has had any: its last jumps (a changed wall clock, or a long outage), and how often
+    the leader has moved it back to before a time that had fired. That count is part of its tasks' ids, so such a
+    time can fire again."""
+    set_aside: tuple[tuple[str, SetAside], ...] = ()
+    """Schedules as they were before the leader deleted them or changed their times, because the code that declares
+    them stopped running. If that code returns within a day, they go on from here. A name may be in ``schedules``,
+    too."""
     declared_index: int = 0
     """The last entry in which the leader changed the schedules that the code declares. A change from a leader that
     has not seen this entry is refused."""
     database_ms: int = 0
-    """The database's clock at the timekeeper's last report; 0 before the first, and for nodes with disks. With
-    ``worked_ms``, it tells how far ``now_ms`` must catch up after a time in which no node reached the database."""
+    """If the ledger is in PostgreSQL: the database's clock at the timekeeper's last report; otherwise, and before
+    the first, 0. ``now_ms`` stands still while no node reaches the database. The next report sees the gap by this
+    time, and adds it, within the bounds of standstills.py."""
     worked_ms: int = 0
-    """The wall clock at that report, or when a node last asked for or ended a task; 0 if ``database_ms`` is."""
+    """The sender's wall clock at that report, or at a later command that asked for or ended a task; 0 while
+    ``database_ms`` is 0. No more than the time since then is added, so a retry delay that has just begun is not cut
+    short."""
     firsts: FirstSubmitsRow = FirstSubmitsRow()
     """For ids that may have several submits: a checksum of the first."""
     lost_fences: tuple[tuple[Ids, int], ...] = ()
-    """For tasks of which an attempt was put in doubt or given back unstarted: the Raft index that granted the first
-    such attempt. It goes into the idempotency key of the notice that the task has failed, so that the application
-    is told only once."""
-    run_doubt: RunDoubt = RunDoubt()  # which runs of workflows a restore has put in doubt
+    """The *fence* (granting Raft index) of each task's first attempt that was put in doubt or given back unstarted.
+    A node tells the application of a failure before it tells the ledger. If it dies in between, the attempt ends in
+    one of these ways, and the task may fail again. Each notice's idempotency key has this fence, or without an
+    entry the present one, so the application gets only one. A person's retry removes the entry."""
+    run_doubt: RunDoubt = RunDoubt()
+    """After the task log was restored from a backup, any workflow that was submitted before ``before_ms`` may
+    repeat a step; 0: there was no restore. Nodes put the first attempts of their steps in doubt, unless these are
+    safe to repeat. A person ends that for all workflows at once."""
 
 
 _FIELDS = {
@@ -212,7 +246,8 @@ class FrozenState:
         yield from self._executed.pieces()
 
     def sealed(self) -> Iterator[bytes]:
-        """Yields a snapshot: a header with a checksum (raft/ledger/codec.py), and then the bytes."""
+        """Yields a snapshot: a header with a checksum (raft/ledger/codec.py), and then the bytes. It calls
+        ``pieces`` twice, first for the checksum, so both calls must yield equal bytes."""
         yield from seal_pieces(self._version, self.pieces)
         self.free()
 
@@ -249,7 +284,7 @@ class FrozenState:
 
 
 def freeze(state: LedgerState) -> FrozenState:
-    """Returns the state as it is now, ready to be turned into bytes. ``state`` may change meanwhile."""
+    """Returns the state as it is now, ready to be turned into bytes. Later changes of ``state`` do not show."""
     body_fields, setting_fields = _FIELDS[state.version]
     absent = [state.absent[number] for number in sorted(state.absent)]
     body = _Body(
@@ -306,7 +341,7 @@ def freeze(state: LedgerState) -> FrozenState:
 
 def _without_grace(value: TaskValue) -> object:
     """Returns a state as versions before 7 store it: a running task (``OpenClaim``, with the tag "o") lacks
-    ``grace_ms``, the time for which it may run on after its node or remote worker has gone silent."""
+    ``grace_ms``, the time for which it may run on after its node's or remote worker's registration has expired."""
     return ("o", value.fence, value.session, value.attempt) if isinstance(value, OpenClaim) else value
 
 
