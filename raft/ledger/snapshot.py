@@ -1,11 +1,11 @@
 """Turns the whole ledger into bytes, and back.
 
 The *ledger* is the replicated record of tasks. Its *map of states* has each task that is neither new nor executed:
-ids that are numbers as *runs* (start, count), and hashed idempotency keys one by one. Equal ledgers give equal
-bytes, because each table is written either sorted, or in an order that depends only on the applied commands. The
-indexes and counters beside the map of states are not written; they are built again from that map. A snapshot
-contains the ledger's settings, because answers depend on them. A replica that restores the snapshot takes them
-over.
+ids that are numbers as *runs* (start, count), and hashed idempotency keys one by one. The *executed set* has the
+ids of the executed tasks. Equal ledgers give equal bytes, because each table is written either sorted, or in an
+order that depends only on the applied commands. The indexes and counters beside the map of states are not written;
+they are built again from that map. A snapshot contains the ledger's settings, because answers depend on them. A
+replica that restores the snapshot takes them over.
 
 The ledger's rules have versions. A field that a later version adds must be at the end of ``_Body`` (or of
 ``LedgerSettings``), with a default. It is written only from that version on (``_FIELDS``), so that the bytes and
@@ -79,7 +79,7 @@ class _Body(msgspec.Struct, frozen=True, array_like=True):
     settings: LedgerSettings
     index: int  # of the last Raft entry that was applied
     now_ms: int
-    """The ledger's own clock. It starts at 0, and only the leader's reports of elapsed time move it."""
+    """The ledger's own clock. It starts at 0, and only reports of elapsed time (``Advance``) move it."""
     timekeeper: str
     """The node that last reported elapsed time; "": none yet. The first report of another node normally adds no
     time, because the former node may have reported the same time already."""
@@ -88,9 +88,10 @@ class _Body(msgspec.Struct, frozen=True, array_like=True):
     last_session: int  # the number of the newest session
     sessions: tuple[Session, ...]  # the registrations of the live nodes
     nodes: tuple[tuple[str, NodeSeen], ...]
-    """For each node, by name: its *incarnation* at its last join, and the ledger's time of that. A node raises this
-    number at each start, and after it has lost its session. The ledger refuses a join with a lower one."""
-    queues: tuple[tuple[str, QueueSetting], ...]  # whether each is paused, by name
+    """By the node's name: its *incarnation* at its last join, and the ledger's time of that. A node raises this
+    number at each start, and after it has lost its session. The ledger refuses a join with a lower one. Beyond the
+    setting ``nodes_max``, the node without a session that joined longest ago is forgotten."""
+    queues: tuple[tuple[str, QueueSetting], ...]  # those that were ever paused or resumed, by name
     classes: tuple[tuple[str, HandlerClass], ...]  # by handler: whether its tasks compute, and are long
     schedules: tuple[tuple[str, Schedule], ...]
     """By name: each schedule's definition, whether it is paused, and up to which time it has fired."""
@@ -128,7 +129,7 @@ class _Body(msgspec.Struct, frozen=True, array_like=True):
     """The permits that let tasks run under the limits or the order of one customer or the like (``per``), and the
     starts that count for such rates. From ``LedgerState.values``."""
     overlaps: tuple[tuple[str, Overlap], ...] = ()
-    """For each schedule: whether its tasks may overlap, and its last task."""
+    """By the schedule's name: whether its tasks may overlap, and its last task."""
     absent_sessions: tuple[Session, ...] = ()
     """With ``absent_leases``: the silent nodes and remote workers whose tasks may still run
     (``LedgerState.absent``)."""
@@ -141,8 +142,8 @@ class _Body(msgspec.Struct, frozen=True, array_like=True):
     unless only that one's queue is paused. So this has the queue of each such task (``ValueTable.queues``)."""
     overruled: tuple[tuple[Ids, Overruled], ...] = ()
     """Attempts that a check, ``on_doubt`` or a person has declared "not executed" while their node or worker was
-    silent. Each stays until that one reports, or is too old. So a late report of success can still prevent a second
-    run."""
+    silent. Each stays until that one reports, it is too old, or there are too many. So a late report of success can
+    still prevent a second run."""
     late_effects: tuple[tuple[Ids, LateEffect], ...] = ()
     """Tasks that may have taken effect twice, because such an attempt has finished after all, or has outlasted its
     deadline. These notes only inform people."""
@@ -151,7 +152,7 @@ class _Body(msgspec.Struct, frozen=True, array_like=True):
     debounced tasks. In ``value_permits`` they would change the bytes of older versions."""
     steering: SteeringRow = SteeringRow()  # keeps late commands from undoing a cancel or reschedule
     node_codes: tuple[tuple[bytes, NodeCode], ...] = ()  # the versions of nodes' applications, by digest
-    code_of: tuple[tuple[str, bytes], ...] = ()  # the digest that each node runs, by the node's name
+    code_of: tuple[tuple[str, bytes], ...] = ()  # the digest that each node has declared last, by its name
     ranks: tuple[tuple[bytes, int], ...] = ()
     """A number for each version of code, in the order in which they first ran. For each application, the leader
     takes the schedules of the highest version that runs. The key is a node's digest, or a remote worker's digest of
@@ -172,9 +173,9 @@ class _Body(msgspec.Struct, frozen=True, array_like=True):
     the first, 0. ``now_ms`` stands still while no node reaches the database. The next report sees the gap by this
     time, and adds it, within the bounds of standstills.py."""
     worked_ms: int = 0
-    """The sender's wall clock at that report, or at a later command that asked for or ended a task; 0 while
-    ``database_ms`` is 0. No more than the time since then is added, so a retry delay that has just begun is not cut
-    short."""
+    """The sender's wall clock at that report, or at a later ``Claim`` (a request to run tasks) or ``Settle`` (a
+    report of how attempts have ended); 0 while ``database_ms`` is 0. No more than the time since then is added, so
+    a delay that one of these two commands has just begun is not cut short."""
     firsts: FirstSubmitsRow = FirstSubmitsRow()
     """For ids that may have several submits: a checksum of the first."""
     lost_fences: tuple[tuple[Ids, int], ...] = ()
@@ -183,9 +184,9 @@ class _Body(msgspec.Struct, frozen=True, array_like=True):
     one of these ways, and the task may fail again. Each notice's idempotency key has this fence, or without an
     entry the present one, so the application gets only one. A person's retry removes the entry."""
     run_doubt: RunDoubt = RunDoubt()
-    """After the task log was restored from a backup, any workflow that was submitted before ``before_ms`` may
-    repeat a step; 0: there was no restore. Nodes put the first attempts of their steps in doubt, unless these are
-    safe to repeat. A person ends that for all workflows at once."""
+    """After the task log was restored from a backup, any workflow that was submitted before ``before_ms`` (wall
+    clock; 0: there was no restore) may repeat a *step*, one of its tasks. Nodes put the first attempts of their
+    steps in doubt, unless these are safe to repeat. A person ends that for all workflows at once."""
 
 
 _FIELDS = {

@@ -1,14 +1,15 @@
 """Lets the ledger's clock catch up after it has stood still, because no container ran or reached the database.
 
 A *container* is a node without a disk, whose *ledger* (the replicated record of tasks) is in the database. *Ledger
-time* moves only by the leader's command ``Advance``. Retries, rates, debounces and the memory of idempotency keys
-count in it. So the first ``Advance`` after a standstill adds the time that has passed. Three rules keep that from
-ending anything early:
+time* moves only by the command ``Advance``. The leader sends it, and so does a starting container that finds the
+clock behind. Retries, rates, debounces and the memory of idempotency keys count in ledger time. So the first
+``Advance`` after a standstill adds the time that has passed. A *proposal* is a batch of commands, and its
+*proposer* is its sender. Three rules guard against ending things early:
 
 - The time is measured by the database's clock and by the containers' wall clocks, and the shorter one counts.
-- It counts from the last command that asked to run a task (a *claim*) or ended an attempt (a *settlement*), or
-  from the previous ``Advance`` if that is later. After an outage such commands may come before the first
-  ``Advance``, and the delays that they begin must not be cut short.
+- It counts from the last *claim* (``Claim``, which asks to run tasks) or *settlement* (``Settle``, which reports
+  how attempts have ended), or from the previous ``Advance`` if that is later. After an outage these two commands
+  may come before the first ``Advance``, and the delays that they begin must not be cut short.
 - The deadlines of nodes and remote workers (*holders*) move with the clock, and so does the time until which the
   ledger recognises a repeated proposal (``state.tokens``). A holder may still be running, and only have lost the
   database. Its tasks must not be put in doubt, and a proposal that it sends again must not be applied twice.
@@ -31,14 +32,15 @@ Holder = TypeVar("Holder", bound=Session | WorkerLease)
 
 STANDSTILLS_SINCE: Final = 8  # the first version of the ledger's rules whose clock catches up
 STANDSTILL_MS: Final = 5_000
-"""Only a longer gap between two ``Advance`` commands is a standstill. A change of the leader takes less."""
+"""Only a longer gap between two ``Advance`` commands is a standstill. A change of the leader usually takes less."""
 RETURN_MS_MAX: Final = 60_000
 """After an outage of the database, other containers may come back later than the first. So all holders get as much
 extra time as the outage lasted, but this much at most."""
 RETENTION_PARTS: Final = 4
 """The ledger remembers for a time, the *retention*, how tasks have ended. One standstill counts for at most the
-retention divided by this number. Other tasks may wait for ended ones, and the leader must be able to renew their
-memory before it is forgotten (node/leader/memory_renewer.py)."""
+retention (of executed keys or of failed tasks, whichever is shorter) divided by this number. Other tasks may wait
+for ended ones, and the leader must be able to renew their memory before it is forgotten
+(node/leader/memory_renewer.py)."""
 
 
 def note_work(state: LedgerState) -> None:

@@ -8,12 +8,13 @@ A *claim* is the right to run a task, and its *fence* is the index of the entry 
 *session* of a node, or the *lease* of a remote worker. A *suspect* is a task in doubt. An *entry* is one proposal,
 a batch of commands, in the replicated log; only in ``entries`` is it an item of ``states``. A *range id* is a
 task's id that is a number, and a *key* is one that is the hash of an idempotency key. A *container* is a node
-without a disk. ``Advance`` is the leader's command that moves the ledger's clock.
+without a disk. ``Advance`` is the command that moves the ledger's clock. A *proposer* is a proposal's sender.
 
 Every id that is neither new nor executed has one value in ``states``; executed ids are in ``executed``; every
-other id is new. An id changes only by ``move``, ``amend``, ``execute`` and ``forget``. They also update the indexes
-and counters beside that map, and raise ``LedgerCorrupt`` if these contradict it. Then the node must stop, because
-the ledger could grant a task a second start.
+other id is new. Commands change an id's value only by ``move``, ``amend``, ``execute`` and ``forget``. These also
+update the indexes and counters beside that map. If they find a contradiction, they raise ``LedgerCorrupt``. Then
+the node must stop, because the ledger could grant a task a second start. Old keys leave ``executed`` in another
+way, and so become new again (retention.py).
 
 Nothing here reads a clock or draws a random number, and every loop runs in an order that is the same on all
 replicas. The rules that decide which change to make are in the modules beside this one (see ledger.py).
@@ -82,7 +83,8 @@ TaskValue = task_states.TaskValue
 STOPPED_SINCE = 2
 """The first version of the ledger that remembers which running tasks were cancelled."""
 SEEN_ENDS_SINCE = 7
-"""From this version on, a person's retry that arrives late does not undo a later cancel."""
+"""From this version on, a person's retry names the index and time that its sender had seen, and does not undo a
+later cancel. A cancel within the same step of the ledger's clock is safe only from version 8 on (steering.py)."""
 FAILED_APART_SINCE = 7
 """The first version of the ledger in which failed tasks (dedup/failed.py) do not count for ``entries_max``, are
 forgotten a few at a time, and have their own part of a snapshot."""
@@ -97,9 +99,10 @@ class LedgerCorrupt(Exception):
 class Counts(msgspec.Struct, frozen=True):
     """How many ids are in each state.
 
-    ``suspect`` includes the ``held`` ones, about which a person must decide. ``cancelled`` includes the dead
-    letters that were closed. ``retrying`` are all ids in the state Waiting, also those that were given back
-    unstarted or rescheduled."""
+    ``suspect`` includes the ``held`` ones, about which a person must decide. ``cancelled`` includes expired tasks,
+    and dead letters that were *closed*: given up for good, so that only the retry of their workflow can reopen
+    them. ``retrying`` are all ids in the state Waiting, also those that were given back unstarted or
+    rescheduled."""
 
     executed: int  # without the keys that the ledger has forgotten
     claimed: int
@@ -139,8 +142,8 @@ class LedgerState:
 
         No rule may depend on it, because a replica that started from a snapshot knows fewer heartbeats."""
         self.clocks: dict[int, int] = {}
-        """The wall clock of each live session's node at its last heartbeat, by the session's number. So the leader
-        can notice a clock that has jumped. No rule may depend on it either."""
+        """The wall clock of each live session's node at its last heartbeat, by the session's number; 0 from
+        older programs. So the leader can notice a clock that has jumped. No rule may depend on it either."""
         self.wall_ms = 0
         """The proposer's wall clock, in the proposal that is being applied; 0 from older programs."""
         self.settings = settings
@@ -157,9 +160,10 @@ class LedgerState:
         while no container runs or reaches the database. The next ``Advance`` sees from this how long that has
         lasted, and catches up (standstills.py). 0 before the first, and for nodes with disks."""
         self.worked_ms = 0
-        """The proposer's wall clock at that ``Advance``, or at a later command that claims tasks or ends attempts.
-        The clock catches up by at most the shorter of two times: that since ``database_ms``, and that since this,
-        each by its own clock. So a delay which has just begun is not cut short. 0 while ``database_ms`` is 0."""
+        """The proposer's wall clock at that ``Advance``, or at a later ``Claim`` or ``Settle`` (which reports how
+        attempts have ended). The clock catches up by at most the shorter of two times: that since ``database_ms``,
+        and that since this, each by its own clock. So a delay which one of those two commands has just begun is not
+        cut short. 0 while ``database_ms`` is 0."""
         self.next_id = 1
         """The lowest range id that was not allocated yet."""
         self.last_session = 0
@@ -170,7 +174,8 @@ class LedgerState:
         """The number of each node's live session, by the node's name."""
         self.nodes: dict[str, NodeSeen] = {}
         """The last *incarnation* with which each node has joined, by name, so that an older process of the node
-        cannot join again. That number grows with each start, and each time that the node has lost its session."""
+        cannot join again. That number grows with each start, and each time that the node has lost its session.
+        Beyond the setting ``nodes_max``, the node without a session that joined longest ago is forgotten."""
         self.leases: dict[int, WorkerLease] = {}
         """The live leases of remote workers, by number."""
         self.lease_of: dict[str, int] = {}
@@ -187,7 +192,8 @@ class LedgerState:
         that ``code_of`` and ``ranks`` use, too. An application's newest version stays even if no node runs it. Its
         nodes may only be restarting, so the leader must know which schedules to keep in ``set_aside``."""
         self.code_of: dict[str, bytes] = {}
-        """The digest that each node has declared last, by the node's name."""
+        """The digest that each node has declared last, by the node's name. Nodes that have gone are dropped when
+        a node next declares one."""
         self.ranks: dict[bytes, int] = {}
         """For each version of the application, by a digest of handlers and source: a number that grows in the order
         in which nodes and remote workers first ran them. The highest is the newest."""
@@ -197,9 +203,10 @@ class LedgerState:
         """What keeps a command that arrives late from undoing a person's cancel or reschedule, and which running
         tasks get no further attempt."""
         self.run_doubt = RunDoubt()
-        """After the task log was restored from a backup, a run of a workflow may start tasks again that it had
-        started before. This has the time before which such runs were submitted. Until a person trusts these runs,
-        nodes put their tasks in doubt instead of starting them, unless they are safe to repeat (run_doubts.py)."""
+        """A *run* is one call of a workflow. After the task log was restored from a backup, a run may start tasks
+        again that it had started before. This has the time before which such runs were submitted (wall clock; 0: no
+        restore). Until a person trusts these runs, nodes put their tasks in doubt instead of starting them, unless
+        they are safe to repeat (run_doubts.py)."""
         self.firsts = FirstSubmits()
         """For ids of which the task log may have several submits: a checksum of the first that asked to run, so
         that one with other arguments or options cannot. A person's retry replaces it by that of the retried
@@ -225,8 +232,8 @@ class LedgerState:
         self.limits = LimitTable()
         """The limits of queues and handlers, and what is used of them."""
         self.values = ValueTable()
-        """The *permits* of tasks with ``per``. Such a task can be claimed only while it has one, which limits or
-        orders the tasks of each customer or the like."""
+        """The *permits* of tasks with ``per``, which limit or order the tasks of each customer or the like. A node
+        claims such a task with ``Claim.needs_permit``, and only then does the ledger require a permit."""
         self.merged = IdIndex()
         """The tasks that never run, because another one, their *lead*, runs in their place (``unique``,
         ``debounce``). They are listed under a number in the lead's permit (``Permit.merge``)."""
@@ -252,11 +259,12 @@ class LedgerState:
         self.schedules: dict[str, Schedule] = {}
         """The schedules, by name."""
         self.firings: dict[tuple[str, int], Firing] = {}
-        """The tasks that schedules have decided to submit, and that may not be in the task log yet, by schedule and
-        time."""
+        """The tasks that schedules have decided to submit, and that may not be in the task log yet, by the
+        schedule's name and the due time (wall clock)."""
         self.overlaps: dict[str, Overlap] = {}
         """For each schedule, by its name: its last task, and its choice for a due time at which that task has not
-        ended: to submit the next one anyway (the default), or to skip that time."""
+        ended: to submit the next one anyway (the default), or to skip that time. No entry stands for the default,
+        with no task noted yet."""
         self.schedule_clocks: dict[str, ScheduleClock] = {}
         """If a wall clock was far ahead and is set right, the leader moves a schedule back, and times that came too
         early get a task again. By the schedule's name, this has how often that happened, so that these tasks get
@@ -278,7 +286,9 @@ class LedgerState:
         self.events: list[Event] = []  # events of the proposal that is being applied
         self.retiring = IdIndex()
         """The ids in the state Waiting, by the number of the step of ``FORGET_STEP_MS`` in which their retention
-        ends. Then those that were never claimed are forgotten, unless they have a permit (retention.py)."""
+        ends. Then those that were never claimed, such as a new task that was only rescheduled, are forgotten unless
+        they have a permit. For the others the retention begins anew. Before version 6, claimed ones were forgotten,
+        too (retention.py)."""
         self.count_by_state: dict[type[TaskValue], int] = {
             OpenClaim: 0,
             Suspect: 0,
@@ -309,8 +319,8 @@ class LedgerState:
         """Changes the value of ``ids`` from ``old`` (None: they are new) to ``new``.
 
         ``count`` is the number of ids. No id may be in the batch twice."""
-        # Somebody may have cancelled a task while it ran or was in doubt: wholly (``stopped``), or only its further
-        # attempts (``last_attempts``). If it would now wait for another attempt, it is cancelled instead.
+        # Somebody may have cancelled a running task (``stopped``), or the further attempts of one that runs or is
+        # in doubt (``last_attempts``). If it would now wait for another attempt, it is cancelled instead.
         last_attempts = self.steering.last_attempts
         if last_attempts and isinstance(old, OpenClaim | Suspect) and isinstance(new, Waiting):
             for part, _, by in cut(ids, last_attempts.spans(ids)):
@@ -368,7 +378,8 @@ class LedgerState:
         self.suspects_version += 1
         self.held += count * (bool(new.held_by) - bool(old.held_by))
         if new.held_by and self.stopped:
-            self.stopped.remove(ids)  # the person decides whether the task runs again
+            # The person decides whether the task runs again, unless ``steering.last_attempts`` forbids that.
+            self.stopped.remove(ids)
 
     def execute(self, ids: Ids, count: int, old: TaskValue) -> None:
         """Marks ``ids``, which have the value ``old``, as executed. For ``count``, see ``move``."""
@@ -393,7 +404,8 @@ class LedgerState:
             self._follow(ids, None)
 
     def forget(self, ids: Ids, count: int, old: TaskValue) -> None:
-        """Makes ``ids``, which have the value ``old``, new again, because their retention is over."""
+        """Makes ``ids``, which have the value ``old``, new again, because their retention is over. They must be
+        waiting, dead or cancelled, and have no permit."""
         self._leave(count, old)
         self.states.change(ids, old, None)
         self.steering.forget(ids)
@@ -500,7 +512,8 @@ class LedgerState:
         """Yields ``ids`` in parts that have one value each: (ids, count, value).
 
         The caller may change a part before it asks for the next one. So if a command names an id twice, the second
-        occurrence sees the change made for the first."""
+        occurrence sees the change made for the first. If a change also affects other ids, as the end of a lead
+        (see ``merged``) does, later parts may have outdated values."""
         if not repeats(ids):
             return cut(ids, self.states.spans(ids))
         return (part for single in single_parts(ids) for part in cut(single, self.states.spans(single)))
@@ -560,7 +573,9 @@ class LedgerState:
         return total
 
     def check_room(self, field: str, ids: Ids) -> None:
-        """Raises BadInput if ``entries`` might pass the setting ``entries_max`` when these ids get a value."""
+        """Raises BadInput if one more item for each range and key of ``ids`` would pass the setting
+        ``entries_max``. This is an estimate: a range may split into several items, so ``entries`` can still pass
+        that setting."""
         entries = self.entries + len(ids.runs) + len(ids.keys)
         if entries > self.settings.entries_max:
             reject(f"{field}: the ledger would hold {entries} entries, more than entries_max="
@@ -569,8 +584,8 @@ class LedgerState:
 
 def put(spans: list[Span], count: int, outcome: Outcome, fence: int = 0, detail: int = 0) -> None:
     """Appends an answer for ``count`` ids to a command's answer, which has one *span* for each stretch of ids with
-    the same outcome. The last span is extended if it has the same answer. ``detail`` depends on the outcome: an
-    attempt's number, a holder's number, or milliseconds to wait."""
+    the same outcome. The last span is extended if it has the same answer. ``Outcome`` (answers.py) says what
+    ``fence`` and ``detail`` mean for each outcome."""
     if spans:
         last = spans[-1]
         if last.outcome is outcome and last.fence == fence and last.detail == detail:

@@ -6,7 +6,7 @@ clock. A *reschedule* gives a waiting task another due time.
 A person may retry a dead or cancelled task, whose message is *parked* (stored apart) for that. The command may
 arrive late, when somebody else has retried the task and it was cancelled again. The parked message is used up then,
 and a task that the late command made waiting would wait for ever. So the command names the Raft index and the
-ledger time that its proposer had seen, and does not undo a later cancel. But the state of a cancelled task has only
+ledger time that its sender had seen, and does not undo a later cancel. But the state of a cancelled task has only
 the time, and the ledger's clock moves in steps. So if a cancel falls into the same step as a retry, the ledger also
 keeps the index of the cancel's entry (``cancels``).
 
@@ -69,8 +69,9 @@ class Steering:
         self.revived_ms = row.revived_ms
         """The ledger time of the last retry of any dead or cancelled task; -1: there was none."""
         self.cancels = _map_of(row.cancels)
-        """For tasks that were cancelled while the ledger's clock still showed ``revived_ms``: the index of the
-        entry that did it. The clock cannot tell whether such a cancel came before or after a retry."""
+        """For tasks that had a state in the ledger, and were cancelled while its clock still showed ``revived_ms``:
+        the index of the entry that did it. The clock cannot tell whether such a cancel came before or after a
+        retry."""
         self.due_times = _map_of(row.due_times)
         """For waiting tasks that were rescheduled, or retried with a due time: the time before which no copy of
         them may start (wall clock)."""

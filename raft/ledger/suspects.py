@@ -1,10 +1,11 @@
 """Tasks in doubt (``Suspect``): how a claim becomes one, what evidence counts, and what resolves it.
 
 The *ledger* is the replicated record of tasks. A claim is the right to run a task, and its *fence* is a number that
-tells it from the task's other claims. Its *holder* is a node or a remote worker; a *session* is its registration in
-the ledger. Its *incarnation* grows with each start, and each time that it has lost its session. If the holder or
-its worker process is lost, the task may or may not have taken effect. A holder that has only gone silent first gets
-a *grace*, a time in which its tasks may still finish. Two things end the doubt:
+tells it from the task's other claims. Its *holder* is a node or a remote worker. A node's registration in the
+ledger is a *session*, and a worker's is a *lease*; here "session" means either. A holder's *incarnation* grows with
+each start, and each time that it has lost its session. If the holder or its worker process is lost, the task may or
+may not have taken effect. A holder that has only gone silent first gets a *grace*, a time in which its tasks may
+still finish. Two things end the doubt:
 
 - *testimony* (the command ``Testify``): the holder reports what its own records say of the attempt;
 - a *resolution* (the command ``Rule``): the handler's check (a function that looks for the effect) or its policy
@@ -18,10 +19,13 @@ So a timeout alone never frees a task for another attempt. With ``on_doubt="reru
             --testimony: failed--> waiting (next)            --resolution: held-->         suspect, for a person
             --testimony: started, unknown, ran on--> suspect
 
+"Gave up" (the handler said that a retry is useless) counts as "failed". A task that somebody has cancelled may
+become cancelled instead of waiting (``LedgerState.move``).
+
 Only the holder can testify (a remote worker through a node), in the incarnation that had the claim or a later one.
-Each incarnation can testify once about a suspect; its later testimonies change nothing. If the holder settles its
-claim (reports the attempt's result in the usual way) when it is a suspect already, that counts as the testimony of
-the claim's incarnation.
+Each incarnation can testify once about a suspect; its later testimonies change nothing. (The ledger checks this
+only for the first eight that testify.) If the holder settles its claim (reports the attempt's result in the usual
+way) when it is a suspect already, that counts as the testimony of the claim's incarnation.
 
 A claim that is resolved as "not executed" while its holder is silent is *overruled*. The holder may yet report that
 the task went on. Then the ledger stops the next attempt, or notes a possible second effect (late_reports.py).
@@ -93,7 +97,7 @@ def suspect_claim(
 ) -> None:
     """Turns an open claim into a suspect. Call it only when the holder has ended, or the claim's grace is over: a
     holder that cannot reach the ledger kills its tasks before then, unless its machine is frozen. ``why``: how the
-    holder was lost."""
+    holder was lost. A doubt that the holder reports itself is handled in claims.py."""
     suspect = Suspect(
         claim.fence, holder.session, holder.node, holder.incarnation, claim.attempt, why, state.now_ms
     )
@@ -159,7 +163,8 @@ def take_report(
 ) -> bool:
     """Records the testimony of this incarnation of the suspect's node, and closes the suspect if it is sufficient.
 
-    Returns False if the testimony is refused because it contradicts an earlier one."""
+    Returns False if the testimony is refused: this incarnation has testified before and now names a result, or it
+    says "never started" after any earlier testimony."""
     if incarnation in suspect.testified:
         # This incarnation has told a fact of ``_OPEN`` before. Any of those is accepted again, and changes nothing.
         return report.fact in _OPEN

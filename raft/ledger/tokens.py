@@ -7,7 +7,7 @@ counts as one more.
 
 A node that got no answer proposes the same again. It must then get the first answers, and the commands must not
 take effect twice. The memory is limited: it holds the last sequences of each proposer, a number of proposers, and a
-total size. A sequence that is older than the remembered ones is refused, because it may have been applied before.
+total size. A sequence so old that its answers may be forgotten is refused, because it may have been applied before.
 So a proposer must not run so far ahead that an unanswered sequence is forgotten (node/effects/proposer.py). It
 takes a new random id at each start, because its sequences begin at 1 again.
 

@@ -35,17 +35,18 @@ class Admit(msgspec.Struct, frozen=True, array_like=True, tag="AD"):
     """The *key* of each task's value: a hash of 16 bytes. They follow each other without a gap."""
     partition: int
     offsets: tuple[int, ...]
-    """With ``partition``: where each task stands in the task log."""
+    """With ``partition``: where each task stands in the task log. A recovery names the offset 0 for its tasks,
+    which wait for a person and stand in no partition."""
     times_ms: tuple[int, ...] = ()
-    """Only with debounce: when each task was submitted, or became ready if that was later (wall clock). The
-    debounce counts from this time."""
+    """Only with debounce: when each task was submitted, or became ready if that was later, as after a delay or
+    a wait for other tasks (wall clock). The debounce counts from this time."""
     parents: tuple[TaskId, ...] = ()
     """For each task, the task whose handler has submitted it, or 0. Empty if none has a parent, or the rule is not
     ``unique="unfinished"``. A task is not merged into its own parent. Version 7."""
     queue: str = ""
     """The tasks' queue. With ``unique="waiting"``, they are not merged into a task that waits in a paused queue,
     unless theirs is paused, too. Version 7 has it only with that rule. From version 8 on, the ledger also counts
-    the permits of each queue."""
+    the permits of each queue. "": the sender names none."""
     submits: tuple[SubmitTimes, ...] = ()
     """For each task, when it was submitted and whether later submits may have overtaken it. By this the ledger
     tells which task of a value is newer, and when it expires. Empty unless the rule merges. Version 8."""
@@ -60,8 +61,8 @@ class Admit(msgspec.Struct, frozen=True, array_like=True, tag="AD"):
 
 
 class ChangeRule(msgspec.Struct, frozen=True, array_like=True, tag="CU"):
-    """After a deploy: the permits of these tasks get this rule, if the tasks do not run, and their rule differs
-    only in numbers, or in whether later tasks wait for a dead letter (``if_dead``). Version 7."""
+    """After a deploy: the permits of these tasks get this rule, if the tasks do not run, and their rule agrees
+    with it in ``per``, ``ordered``, ``unique``, and in whether it debounces. Version 7."""
 
     ids: Ids
     rule: ValueRule

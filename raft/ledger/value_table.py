@@ -1,8 +1,10 @@
 """The permits that tasks hold for their values (``per``). A part of the ledger's state from version 6 on.
 
 A handler's option ``per`` names some of its arguments. What a task has there is its *value*, such as one customer,
-and a ``ValueRule`` limits or orders the tasks of each value. The *ledger*, the replicated record of tasks, grants a
-*claim* (the right to run) for such a task only while the task has a *permit* (raft/ledger/values.py gives it one).
+and a ``ValueRule`` limits or orders the tasks of each value. A node asks for a *claim* (the right to run) for such
+a task with ``Claim.needs_permit``. The *ledger*, the replicated record of tasks, then grants it only while the task
+has a *permit* (raft/ledger/values.py gives it one).
+
 The ledger keeps no list of the tasks that wait for a permit: the nodes do. A *lead* is a task that runs in place of
 others, which were *merged* into it (``unique``: the first of them runs; ``debounce``: the last). It *stands for*
 them. Each merged task has a state in the ledger, but no permit. *Ledger time* is the ledger's own clock. A
@@ -11,7 +13,8 @@ them. Each merged task has a state in the ledger, but no permit. *Ledger time* i
     the rule has       the task keeps its permit until
     only limits        its attempt has ended or is in doubt; a retry needs a new permit
     ordered            it is executed or cancelled; a dead letter keeps it if ``if_dead`` is "wait"
-    unique, debounce   it has ended, because the tasks that were merged into it end with it
+    unique, debounce   it has ended, because the tasks that were merged into it end with it; or, with debounce,
+                       a newer task replaces it
 
 A task has *ended* when it is executed, cancelled, or a *dead letter*: it has failed for good, and only a person can
 retry it. The rule's ``if_dead`` says whether the later tasks of its value wait for that person.
@@ -86,7 +89,7 @@ class Permit(msgspec.Struct, array_like=True, gc=False):
     handler: str
     rule: ValueRule
     partition: int  # with ``offset``: where the task stood in the log when it got the permit
-    offset: int
+    offset: int  # 0 if a recovery has given the permit, because such a task stands in no partition
     since_ms: int
     """When the permit was given (ledger time). With debounce, a newer task that replaces this one takes over this
     time."""
@@ -101,10 +104,11 @@ class Permit(msgspec.Struct, array_like=True, gc=False):
     """The tasks that were merged into this one name it by this number, and not by its id. So with debounce, a newer
     task can take them all over at once. 0: there are none."""
     first_ms: int = 0
-    """With debounce: when the first of the tasks that this one stands for, itself included, was submitted, or
-    became ready if that was later (wall clock). Otherwise 0."""
+    """With debounce: the earliest time at which this task, or one that it has replaced, was submitted, or became
+    ready if that was later (wall clock). An older task that is merged into this one afterwards does not count.
+    Otherwise 0."""
     last_ms: int = 0
-    """The same for the last of these tasks."""
+    """The latest of these times; 0 without debounce."""
 
     @property
     def due_ms(self) -> int:
@@ -177,10 +181,11 @@ class ValueTable:
         open task. Without an entry, the queues count as equal. From version 7 on. It is in neither row:
         raft/ledger/snapshot.py saves and restores it."""
         self.submits = dict(added.submits)
-        """When each task with a permit was submitted and from when its expiry counts, if its rule merges. From
-        version 8 on."""
+        """When each task with a permit was submitted and from when its expiry counts, if its rule merges. A permit
+        from before version 8, or from a recovery, may have no entry."""
         self.last_runs = LastRuns(added.last_runs)
-        """The last executed task of debounced values, so that an older one does not run after it."""
+        """The last executed task of a limited number of debounced values, so that an older one does not run after
+        it."""
         self.lost_leads = LostLeads(added.lost_leads)
         """A recovery takes a task for executed if the nodes had read past it in the log, and it waits nowhere else.
         But it may only have been merged, into a lead that has yet to run. For each such task, this has the possible

@@ -3,10 +3,10 @@
 A handler's option ``per`` names some of its arguments. What a task has there is its *value*, such as one customer.
 The value's *key* is a hash of it, and its *rule* has the options that hold for each value: limits, ``ordered``,
 ``unique`` (of waiting tasks, only the first runs) or ``debounce`` (only the last runs). A node runs a task only
-under a *claim* that the ledger, the replicated record of tasks, has granted. A task with a rule can be claimed only
-while it has a *permit* for its value. ``state.values`` has the permits (raft/ledger/value_table.py). With
-``unique`` or ``debounce``, tasks are *merged*: one of them, the *lead*, runs and *stands for* the others. A
-*suspect* is a task of which nobody knows yet whether it took effect.
+under a *claim* that the ledger, the replicated record of tasks, has granted. Nodes claim a task with a rule on the
+condition (``Claim.needs_permit``) that the task has a *permit* for its value. ``state.values`` has the permits
+(raft/ledger/value_table.py). With ``unique`` or ``debounce``, tasks are *merged*: one of them, the *lead*, runs and
+*stands for* the others. A *suspect* is a task of which nobody knows yet whether it took effect.
 
 ``Admit`` answers for each task SETTLED (it has a permit), LIMITED (no permit is free), MERGED, STALE (another
 submit of its id has asked first), or else the state that the task is in. A late debounced task may also get HELD:
@@ -14,15 +14,16 @@ ask again. The other commands here keep the table up to date: ``ChangeRule``, ``
 ``NoteLostMerges`` and ``NoteStrays``. Old Raft entries must replay as they did, so later rules ask for the ledger's
 version: IN_TURNS_SINCE brought ``Admit.queue`` and ``Admit.parents``, and SUBMITS_SINCE ``Admit.submits``.
 
-**Exclusion and limits.** A value has only as many permits as its rule allows, with two exceptions. With a rule that
-merges, the limits are checked only at the claim. And a *dead letter* (a task that has failed for good) or a suspect
-that waits for a person gets a permit even if none is free. These are stored outside of the task log's partitions,
-so no node would ask for them a second time.
+**Exclusion and limits.** A task gets a permit only if its rule allows one more, with two exceptions. With a rule
+that merges, the limits are checked only at the claim. And if a *dead letter* (a task that has failed for good) or a
+suspect waits for a person, and must hold back later tasks, it gets a permit even if none is free. These are stored
+outside of the task log's partitions, so no node would ask for them a second time.
 
-**Order.** The ledger does not check whose turn it is. All tasks of a value stand in one partition (but see
-``note_strays``), and each owner of that partition asks for them in the order of the log. An ordered task keeps its
-permit until it has ended, so the next one cannot overtake it. After a recovery from a backup, suspects and dead
-letters may lack their permits. Nodes ask for these, too, so that the later tasks wait again.
+**Order.** ``Admit`` does not check that ordered tasks ask in the right order. All tasks of a value stand in one
+partition (but see ``note_strays``), and each owner of that partition asks for them in the order of the log. An
+ordered task keeps its permit until it has ended, so the next one cannot overtake it. After a recovery from a
+backup, suspects and dead letters may lack their permits. Nodes ask for these, too, so that the later tasks wait
+again.
 
 **No submit is swallowed.** A new task is merged only into the *open* task of its value, the one that still takes
 such tasks. A task stops being open with its first claim, so its run begins after all submits that it stands for.
@@ -33,9 +34,10 @@ while it runs, or cannot stand for the next task, as when its own handler submit
 ``expires``. A task that stands for others expires only when the last of them would. With ``unique``, an open task
 that has expired stands for no new one: it is cancelled when the new one asks for a permit.
 
-**Older arguments never run last.** A debounced task may ask late, because it has waited or a person has retried it.
-So for debounced tasks the ledger does compare offsets and submit times. It merges the late task into a newer one of
-its value, even if that one has started or was executed (last_runs.py).
+**Older arguments must not run last.** A debounced task may ask late, because it has waited or a person has retried
+it. So for debounced tasks the ledger does compare offsets and submit times. It merges the late task into a newer
+one of its value, even if that one has started or was executed. It remembers the last executed task only for a
+limited number of values (last_runs.py).
 
 A merged task never runs. It counts as executed when its lead is executed, and is cancelled if the lead dies or is
 cancelled. Another task may wait for the merged one and for all tasks that its handler submits. That handler ran
@@ -120,8 +122,9 @@ def _holds_back(rule: ValueRule, outcome: Outcome) -> bool:
 
 
 def change_rule(state: LedgerState, command: ChangeRule) -> Done:
-    """After a deploy: gives these tasks' permits the new rule, if it differs only in numbers and ``if_dead``.
-    Running tasks keep the old one. With ``if_dead="run"``, an ordered dead letter loses its permit."""
+    """After a deploy: gives these tasks' permits the new rule, if both agree in ``per``, ``ordered``, ``unique``,
+    and in whether they debounce. Running tasks keep the old one. With ``if_dead="run"``, an ordered dead letter
+    loses its permit."""
     state.check_ids("ids", command.ids)
     rule = _checked(command.rule)
     for permit in list(state.values.of(command.ids)):
@@ -216,8 +219,8 @@ def _bound_standings(state: LedgerState, command: Admit) -> Iterator[tuple[Ids, 
 
 
 def _standings(state: LedgerState, ids: Ids) -> Iterator[tuple[Ids, int, Outcome, int, int]]:
-    """Yields the ids in parts that are in one state: (ids, count, outcome, fence, detail). NEW: the task may be
-    claimed. ``fence`` is the fencing token of a suspect's lost claim, and ``detail`` the session that holds an open
+    """Yields the ids in parts that are in one state: (ids, count, outcome, fence, detail). NEW: the task is new or
+    waits. ``fence`` is the fencing token of a suspect's lost claim, and ``detail`` the session that holds an open
     claim; otherwise they are 0."""
     for part, count, task_state in state.parts(ids):
         if task_state is None:
@@ -227,7 +230,7 @@ def _standings(state: LedgerState, ids: Ids) -> Iterator[tuple[Ids, int, Outcome
 
 
 def _give_permits(state: LedgerState, command: Admit, ids: Ids, at: int) -> list[tuple[int, bool]]:
-    """Gives permits to tasks that may be claimed, and whose rule does not merge. ``at``: the position of the first
+    """Gives permits to new or waiting tasks whose rule does not merge. ``at``: the position of the first
     of ``ids`` in the command. Returns (how many tasks in a row, whether they have a permit)."""
     values = state.values
     rule = command.rule
@@ -320,8 +323,7 @@ def _submit_of(state: LedgerState, command: Admit, at: int, task_id: TaskId) -> 
 
 def _is_late(submit: SubmitTimes) -> bool:
     """Whether a newer task may have got its permit first: this one had a delay or waited for other tasks
-    (``has_waited``), or was appended to the log again (``has_moved``). All other tasks ask in the order of their
-    submits."""
+    (``has_waited``), or was appended to the log again (``has_moved``)."""
     return submit.has_waited or submit.has_moved
 
 

@@ -4,7 +4,8 @@ The *ledger* is the cluster's replicated state machine. A program *speaks* the v
 All replicas must give the same answer to every command, but a cluster is upgraded node by node. So the rules depend
 on the version that is part of the ledger's state, never on the release of the program. A new ledger has version 1.
 The leader proposes the next version when every node has reported that its program knows it
-(node/leader/version_raiser.py).
+(node/leader/version_raiser.py). If no node has joined the ledger yet, a starting node raises it at once to the
+newest version that it speaks.
 
 What version 1 answers, and the bytes and digests of its state, never change, because new programs replay old
 *journals* (Raft's log on disk). The same holds for every version that was released.
@@ -101,8 +102,8 @@ programs that know only version 2 would count other majorities (raft/messages.py
    A late retry does not undo a later cancel (``SEEN_ENDS_SINCE``).
    A request to run tasks can name others that must be executed first (raft/ledger/claims.py).
 8  A lost node's report counts also after its task's doubt was resolved (raft/ledger/late_reports.py).
-   A task that runs in place of newer ones does not expire before they would, and an older debounced task never
-   runs last (``SUBMITS_SINCE``).
+   A task that runs in place of newer ones does not expire before they would, and a late debounced task is merged
+   into a newer one that the ledger knows of (``SUBMITS_SINCE``).
    Permits that wait for a worker are counted for each queue (``ValueTable.unclaimed``).
    A recovery from a backup can name the tasks that may have run in place of others (raft/ledger/lost_leads.py).
    A recovery can put the runs of workflows in doubt (raft/ledger/run_doubts.py).

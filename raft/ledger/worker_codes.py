@@ -14,7 +14,7 @@ from oncekeeper.raft.ledger.input_checks import check_number, reject
 from oncekeeper.raft.ledger.records import WorkerCode
 from oncekeeper.raft.ledger.state import LedgerState
 
-CODES_MAX = 64  # how many different codes the live workers may run
+CODES_MAX = 64  # while the live workers run so many different codes, the ledger takes no new one
 
 
 def new_code(state: LedgerState, command: Enlist) -> WorkerCode:
