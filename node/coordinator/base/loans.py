@@ -52,8 +52,8 @@ class Offer(msgspec.Struct, frozen=True, array_like=True):
     """How many such tasks wait."""
     waited_ms: int
     """How urgent the first of them is; higher is more urgent. For an ordinary task that is how long it has waited.
-    A higher priority adds far more than any wait, and a lower one subtracts as much (scheduling/urgency.py). It is
-    a duration, so the nodes' clocks need not agree."""
+    A higher priority, or a delay that has ended, adds far more than any wait, and a lower priority subtracts far
+    more (node/coordinator/scheduling/urgency.py). It is a duration, so the nodes' clocks need not agree."""
 
     @property
     def kind(self) -> Kind:
@@ -88,7 +88,7 @@ class LentTasks(msgspec.Struct, frozen=True):
     """With ``partition``: where the first of them stands in the log."""
     batch: TaskBatch
     row: WaitRow | None
-    """Their row in the store, which keeps delayed and blocked tasks on disk, if they came from there."""
+    """Their row in the *store*, a table of waiting tasks beside the log. None: they came from the log."""
     ready_ms: int
     """Since when they could run (wall clock); 0: unknown."""
     waited_ms: int

@@ -295,7 +295,7 @@ class Dispatch(msgspec.Struct, frozen=True):
 
     work: Work
     ready: Ready | None = None
-    """None: that time is unknown, or the tasks ran before, or the worker only checks them."""
+    """None: that time is unknown, or the tasks ran before, or the worker only checks them, or ``is_adopted``."""
     seat: Seat | None = None
     """The remote worker that gets the tasks, and whose lease holds the claim. None: this node's own workers get
     them. Only a check, which needs no claim, may then go to any remote worker, if this node lacks the handler."""
@@ -333,7 +333,7 @@ class Park(msgspec.Struct, frozen=True):
     tasks in doubt, for which none follows, so the node logs and counts them now."""
     notices: tuple[TaskBatch, ...] = ()
     """Tasks that tell the application about the parked tasks. They are appended to the log once ``tasks`` are
-    stored. After a crash they may be appended again, but their keys make them run only once."""
+    stored. After a crash they may be appended again, but their idempotency keys make them run only once."""
 
 
 class Confirm(msgspec.Struct, frozen=True):
@@ -383,7 +383,8 @@ class Remember(msgspec.Struct, frozen=True):
 
 class CheckUnsure(msgspec.Struct, frozen=True):
     """Tell people that the handler's check could not find out whether these tasks in doubt took effect, and why.
-    The check will be asked again."""
+    It is sent only for the first such answer. The check is asked again until ``check_wait_ms`` (settings.py) is
+    over."""
 
     ids: Ids
     handler: str

@@ -18,18 +18,18 @@ class PartitionView(msgspec.Struct, frozen=True):
     """All tasks below this offset have ended, or are on disk elsewhere: in the store, parked for a person, or moved
     to another partition."""
     frontier: int
-    """The offset up to which the partition was read."""
+    """The next offset to be read."""
     waiting: int = 0
-    """With the next three: how many of the tasks that were read or fetched are in each state. ``waiting`` includes
-    those that wait for other tasks or a permit, or stay on disk for lack of room. ``delayed``: they wait for a
-    time, as before a retry. ``suspect``: in doubt. ``running``: all other unsettled ones, also if they are being
-    claimed or settled, or run on another node."""
+    """With the next three: how many of the tasks that were read from the log, or are ``in_hand``, are in each
+    state. ``waiting`` includes those that wait for other tasks or a permit, or stay on disk for lack of room.
+    ``delayed``: they wait for a time, as before a retry. ``suspect``: in doubt. ``running``: all other unsettled
+    ones, also if they are being claimed or settled, run on another node, or wait to be fetched from the store."""
     delayed: int = 0
     running: int = 0
     suspect: int = 0
     in_hand: int = 0
-    """How many tasks the node has taken from the store into memory. Their rows are still there, so a count of the
-    store includes them, too."""
+    """How many tasks of the store the node has taken up because their wait there may be over, whether it has them
+    in memory or not. Their rows are still there, so a count of the store includes them, too."""
     in_hand_untimed: int = 0
     """Those of them that did not wait for a time, but for a paused queue, room in memory, a permit or other
     tasks."""

@@ -202,7 +202,7 @@ class Partitions:
 
     def may_have_run(self, piece: TaskSlice) -> bool:
         """Whether a task that the ledger calls new may have run so long ago that the ledger has forgotten it. It
-        forgets only tasks that have an idempotency key.
+        forgets a run only if the task has an idempotency key.
 
         For a task from the store, its age does not count. Its row says whether that was possible when the row was
         written, and a run since then would have deleted the row.
@@ -216,13 +216,13 @@ class Partitions:
     # --- waiting by time --------------------------------------------------------------------------------------
 
     def wait(self, piece: TaskSlice, until_ms: int, why: Outcome | None, value: bytes = b"") -> None:
-        """Lets the piece wait in memory until ``until_ms`` (monotonic clock).
+        """Lets the piece wait in memory until ``until_ms`` (monotonic clock). One of an earlier epoch is dropped.
 
         ``why`` names the reason by an answer of the ledger. HELD: a node or remote worker may have their *claim*,
         the sole right to run them, or our request for it was refused as a whole. EARLY: the ledger gives that right
         only later, because of a retry's delay or a reschedule (the command ``Hold`` leads to EARLY, not to HELD).
         NEW: they wait for their due time, a debounce or a limit of their value. None: only another node can run
-        them. ``value``: the key of their value, if ``take_freed`` may end the wait early."""
+        them. ``value``: the *key* (a hash) of their value, if ``take_freed`` may end the wait early."""
         piece.enter(_WAITING.get(why, SliceState.TIMED))
         if self.is_ours(piece):
             self._waiting.add(piece, until_ms, why, value)
@@ -237,9 +237,10 @@ class Partitions:
 
     def take_early(self, numbers: frozenset[int]) -> list[TaskSlice]:
         """Takes out and returns the pieces of these partitions that wait as EARLY, and may have a row in the store
-        (``is_delayed``).
+        (``is_delayed``). Other pieces wait until their time.
 
-        Call it after a reschedule: the ledger refused its tasks meanwhile, and they may be free to run now."""
+        Call it when a reschedule has changed the store. While a reschedule works, the ledger answers EARLY for its
+        tasks, so that none starts before the new time is stored. They may be free to run now."""
 
         def is_meant(piece: TaskSlice, why: Outcome | None) -> bool:
             return why is Outcome.EARLY and piece.partition in numbers and piece.is_delayed
@@ -305,9 +306,10 @@ class Partitions:
         """Returns what to read next, for at most about ``room`` tasks.
 
         ``may_read_on``: whether further tasks of a partition may be read. ``wanted``: how many tasks a stream
-        wants back, of those that it has left in a partition. ``in_overflows``: how many tasks of a partition do not
-        count for ``window_max``, the bound on its unsettled tasks, because their memory has its own bound
-        (node/coordinator/waiting/value_overflows.py).
+        wants back, of those that it has left in a partition. ``in_overflows``: how many tasks of a partition wait
+        in whole batches behind very many others of their value. Their memory has its own bound
+        (node/coordinator/waiting/value_overflows.py), so they do not count for ``window_max``, the bound on a
+        partition's tasks in memory.
         """
         reads = []
         for number, partition in self._owned.items():
@@ -389,10 +391,12 @@ class Partitions:
         """Counts the tasks of each partition. Unsettled ones that are not ready, delayed or in doubt count as
         running.
 
-        ``kept``: the tasks on their way to the store. ``in_hand``: by partition, how many tasks in memory came from
-        the store. They are counted as ready, delayed and so on like all others, but the position has passed them.
-        ``further_ready``: by partition, how many tasks wait behind others of their value, or in the store for room
-        in memory.
+        ``kept``: tasks that count as delayed, because they are being stored with a due time, looked up in the
+        store, or checked after a write. ``in_hand``: by partition, how many tasks of the store are due and not yet
+        deleted there, whether they are in memory or not. Their offsets do not count them, so they are added to the
+        unsettled ones. Those that wait to be fetched count as running. ``further_ready``: by partition, how many
+        tasks wait behind others of their value, or in the store for room in memory. The latter are a part of
+        ``in_hand``.
         """
         early = [piece for piece, why in self._waiting if why in (Outcome.EARLY, Outcome.NEW)]
         elsewhere = [piece for piece, _ in self._waiting if piece.state is SliceState.ELSEWHERE]

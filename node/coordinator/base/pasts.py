@@ -22,7 +22,7 @@ def divided(piece: TaskSlice, spans: Iterable[tuple[int, T]]) -> Iterator[tuple[
 
 
 def by_past(ledger: LedgerReads, piece: TaskSlice) -> Iterable[tuple[TaskSlice, Past]]:
-    """Returns the parts of the piece whose tasks have the same past."""
+    """Divides the piece into parts whose tasks have the same past, and returns each part with that past."""
     return divided(piece, ledger.pasts(piece.ids)) if ledger.has_pasts else ((piece, NO_PAST),)
 
 

@@ -3,8 +3,8 @@
 A *run* is one call of a workflow, and its *steps* are the tasks that it starts. After a restore from a backup, a
 run goes on from an older state, and may start steps that it has started before. The restored *ledger* (the
 cluster's replicated record of tasks) has no trace of these (raft/ledger/run_doubts.py). So the node puts the steps
-of such a run in doubt instead of starting them, unless they are safe to repeat. That ends when a person *trusts*
-the runs (``oncekeeper workflow trust``).
+of such a run *in doubt* (it is unknown whether they took effect) instead of starting them, unless they are safe to
+repeat. That ends when a person *trusts* the runs (``oncekeeper workflow trust``).
 """
 
 from __future__ import annotations
@@ -29,8 +29,8 @@ def restored_steps(
 ) -> list[tuple[int, bool]]:
     """Divides the claimed tasks of ``piece``, in order, into (count, whether they may have run before a restore).
 
-    The answer depends on ``fence``, the number of the claim. So it stays the same for this claim when a person
-    trusts the runs afterwards."""
+    The answer depends on ``fence``, the number of the *claim* (the ledger's grant to run them). So it stays the
+    same for this claim when a person trusts the runs afterwards."""
     doubt = ledger.run_doubt
     # A later attempt comes only after the doubt about the first one was decided. A handler with "rerun" may run
     # twice, and one with ``stops_repeats`` rolls a second effect back by itself.

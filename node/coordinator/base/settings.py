@@ -39,12 +39,13 @@ class ValueSettings(msgspec.Struct, frozen=True):
     overflow_copies: int = 128
     """Tasks of overflows that go to the store in one step, if the store needs a copy of each, as on Kafka."""
     overflows_bytes_max: int = 256 << 20
-    """The memory of all overflows on Kafka; other logs get a 32nd of it. Beyond this, they go to the store as fast
+    """The bytes of all overflows on Kafka; other logs get a 32nd of it. Beyond this, they go to the store as fast
     as it takes them."""
 
 
 class CoordinatorSettings(msgspec.Struct, frozen=True):
-    """Limits of a node's work. A full queue pauses the step before it: too many ready tasks pause reading.
+    """Limits of a node's work. A step that has too much work pauses the one before it: too many ready tasks pause
+    reading.
 
     A node *claims* a task to get the ledger's grant to run it, and *settles* the claim with the result. A task is
     *in doubt* if its *holder*, the node or remote worker with the claim, was lost in between, or does not know the
@@ -61,7 +62,7 @@ class CoordinatorSettings(msgspec.Struct, frozen=True):
     handler this node lacks waits only about ``check_wait_ms`` for a node that has it."""
     has_links: bool = True
     """Whether this node reaches the remote workers that are connected to other nodes. Containers do not. If it
-    does, it gives another node's tasks to a remote worker only if they are more urgent than its own."""
+    does, it borrows another node's tasks for a remote worker only if they are more urgent than its own."""
     claim_max: int = 32_768  # tasks that are claimed for one of this node's own pools, and have not ended
     work_ms: int = 20
     """About how long the tasks run that a worker gets in one message (a Work)."""
@@ -78,7 +79,7 @@ class CoordinatorSettings(msgspec.Struct, frozen=True):
     read_max: int = 8_192  # tasks of one read
     window_max: int = 500_000
     """Tasks of one partition that were read, and are in memory only: they have not ended, and were not stored
-    elsewhere. Beyond this, no new tasks of that partition are read."""
+    elsewhere. Beyond this, no new tasks of that partition are read. Overflows (``ValueSettings``) do not count."""
     held_look_ms: int = 100  # how often to look again at tasks that others hold, or after a refused claim
     testimony_wait_ms: int = 1_500
     """How long a task in doubt waits for its former holder to come back and report on it, from when this node
@@ -98,6 +99,6 @@ class CoordinatorSettings(msgspec.Struct, frozen=True):
     lost_attempts_max: int = 20
     """An attempt that is lost with its worker or node need not use up a retry. So that this ends, a task gets at
     most ``1 + retries + lost_attempts_max`` attempts in all. Then it becomes a dead letter."""
-    served: frozenset[str] = frozenset()  # the queues whose tasks this node runs; empty: all
+    served: frozenset[str] = frozenset()  # the queues that this node's own workers serve; empty: all
     tells_errors: bool = True  # whether texts of errors go into the ledger, which encrypts nothing
     values: ValueSettings = ValueSettings()

@@ -46,14 +46,15 @@ class Closing:
     registered in the ledger."""
     attempt: int  # the number of the attempt, from 1
     claimed_ms: int
-    """With ``started_ms`` and ``ended_ms``: the times for the history (wall clock); 0: that did not happen."""
+    """With ``started_ms`` and ``ended_ms``: the times for the history (wall clock). This one is when the tasks went
+    to the worker, or else when the node got the claim. The other two are 0 if no worker has reported them."""
     started_ms: int = 0
     ended_ms: int = 0
     run_us: float = 0  # how long each task ran: the mean of the worker's report; 0: unknown
     results: tuple[bytes, ...] | None = None
     """What each task has returned, as JSON. None: all returned null, or the report has no results."""
     error: str = ""
-    """What went wrong, as a line for the history."""
+    """A line for the history: what went wrong, or with DONE a note, such as why there is no result. "": none."""
     trace: str = ""  # the traceback, if the handler has raised
     cause: Cause | None = None  # what similar failures have in common, so that they can be grouped
     number: int = 0
@@ -247,7 +248,8 @@ def end_before_start(attempt: int, past: Past, info: HandlerInfo, lost_attempts_
 def retry_delay_ms(ids: Ids, attempt: int, info: HandlerInfo) -> int:
     """Returns an exponentially growing delay, of which the upper half is random (jitter).
 
-    The random part is computed from the id, so that a simulation can be repeated exactly.
+    ``attempt``: how often the task has failed. The random part is computed from that and the id, so that a
+    simulation can be repeated exactly.
 
     Source: Brooker, "Exponential Backoff And Jitter", AWS Architecture Blog, 2015.
     """

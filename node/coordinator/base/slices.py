@@ -1,8 +1,8 @@
 """Task slices: neighbouring tasks of one batch of the log that are in the same state.
 
 A batch of 1,000 tasks is one slice while all of them are in the same state; otherwise it is split. So the
-coordinator's work grows with the number of slices, not of tasks, and it touches a body only when a worker gets it.
-Single submits, and tasks that got permits together, are joined into slices (node/coordinator/joined_tasks.py).
+coordinator's work grows mostly with the number of slices, not of tasks. Single submits, and tasks that got permits
+together, are joined into slices (node/coordinator/joined_tasks.py).
 
 The parts of the coordinator hand slices to each other. Each part that takes a slice calls ``enter`` with the state
 that it stands for, and ``MOVES`` has the transitions that are allowed. In the code a single slice is a ``piece``,
@@ -134,7 +134,7 @@ class TaskSlice(msgspec.Struct, eq=False):
 
     ``epoch`` changes whenever this node gets the partition anew. Tasks of an earlier epoch may still run to their
     end, but move no position. ``row`` is set if the tasks came from the store of waiting tasks
-    (oncekeeper/log/delay_port.py). Then the position has passed them already.
+    (oncekeeper/log/delay_port.py). Then their end deletes the row, and moves no position.
     """
 
     checks_moves: ClassVar[bool] = False
@@ -153,7 +153,7 @@ class TaskSlice(msgspec.Struct, eq=False):
     ready_ms: int = 0
     """Since when the tasks could run (wall clock): when the log got them, when they were due, or when the tasks
     that they waited for ended. 0: unknown. Their wait counts from here: for statistics, for their order under a
-    limit, and for moving old tasks to the store."""
+    limit of rate or concurrency, and for moving old tasks to the store."""
     weight: int = 0
     """The bytes of all bodies of the batch, because the piece keeps them all in memory. 0 if they have at most
     1 KiB on average: such tasks are bounded by their number."""

@@ -101,7 +101,7 @@ class LineWanted(msgspec.Struct, frozen=True, gc=False):
     """Asks for up to ``tasks_max`` tasks of the line with this ``short_hash``."""
 
     short_hash: int
-    offset: int  # of the first task that is wanted
+    offset: int  # from which tasks are wanted; ALL: none are, only reservations
     tasks_max: int
     end: int = 0
     """The offset above all tasks that the line has had in memory; 0: it has had none. Reservations are wanted

@@ -4,8 +4,9 @@ This finds *strays*. Tasks that must run in order, such as those of one customer
 stray was submitted without knowing that, so it may stand in any partition. A waiting task may have moved
 to the *store*, a table beside the log, so a search may read that, too.
 
-Usually there is no stray, but there may be millions of other tasks. So a search first looks only at the rule that
-each message carries, and reports nothing. If it meets a stray, it begins again, and reports all tasks."""
+Usually there is no stray, but there may be millions of other tasks. So a search first looks only at the *rule* that
+each message carries (the option ``per``, as its submitter knew it), and reports nothing. If it meets a stray, it
+begins again, and reports all tasks."""
 
 from __future__ import annotations
 
@@ -109,6 +110,8 @@ class StraySearch(msgspec.Struct, frozen=True):
 
 
 class StraysSearched(msgspec.Struct, frozen=True):
+    """The answer to one step of a StraySearch."""
+
     rest: StraySearch
     """The next step. The search is over if it has no cursors."""
     found: tuple[Entry, ...] = ()

@@ -18,8 +18,8 @@ class TimedWaits:
         self._serials = itertools.count(1)
         """Gives each waiting piece a number."""
         self._pieces: dict[int, tuple[TaskSlice, Outcome | None, bytes]] = {}
-        """By that number: the piece, why it waits (as given to ``add``, and only handed back), and the key of the
-        value that may end its wait early (empty: none)."""
+        """By that number: the piece, why it waits (as given to ``add``, and only handed back), and the *key* (a
+        hash) of the value that may end its wait early (empty: none)."""
         self._times: list[tuple[int, int]] = []
         """A heap of (until when it waits, its number). A piece that is taken out early leaves its entry behind."""
         self._by_value: dict[bytes, dict[int, None]] = {}

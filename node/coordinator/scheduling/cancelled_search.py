@@ -37,12 +37,12 @@ class CancelledSearch:
         self._cancelled.append(ids)
 
     def next_look_ms(self) -> int | None:
-        """Returns when ``take_due`` will search next; None if nothing was cancelled."""
+        """Returns when ``take_due`` will search next; None if nothing was cancelled since the last search."""
         return self._look_ms if self._cancelled else None
 
     def take_due(self, now_ms: int) -> list[TaskSlice]:
-        """Takes out and returns the pieces that may have cancelled tasks: all, after ``note(None)``. The
-        caller must put back the tasks that are not cancelled."""
+        """If a search is due, takes out and returns the pieces that may have cancelled tasks: all, after
+        ``note(None)``. The caller must put back the tasks that are not cancelled."""
         if not self._cancelled or now_ms < self._look_ms:
             return []
         named = [ids for ids in self._cancelled if ids is not None]

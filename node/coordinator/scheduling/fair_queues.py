@@ -9,8 +9,7 @@ which it has no slot to the other nodes, and one with a free slot *borrows* and 
 Between queues: start-time fair queueing (Goyal, Vin and Cheng, SIGCOMM 1996). Each queue has a virtual start time,
 which grows by the slot time that its tasks take, divided by the queue's weight. The queue with the lowest start is
 next. So queues that have tasks waiting share the workers' time by their weights, however many tasks one of them
-has. A queue that was empty begins at the start of the queue that was served last. So it neither saves up time nor
-owes any.
+has. A queue that was empty catches up to the highest start at which a queue was served. So it saves up no time.
 
 Within a queue: the task with the lowest sort key is next. That key combines two things (urgency.py): the task's
 *level*, and the time since which it is ready. A higher level is more urgent. It comes from the priority; at equal
@@ -19,7 +18,7 @@ priority, delayed tasks that are due *go ahead* of the others (``_goes_ahead``).
 Celery's workers can take their tasks from Oncekeeper. If they are set up as for Redis, they expect what Redis does:
 priorities count between queues, and perhaps the queues have a fixed order, which then is a part of the level. In
 that *strict* mode the highest level of all queues is next, and only queues whose first tasks have the same level
-share the workers.
+share the workers. Going ahead does not count between queues.
 
 A task usually counts as ready since it came here (``push``), and a debounced one since its due time. Under a limit
 it is ready since it could first have run, because then the nodes compare their tasks with each other
@@ -105,7 +104,8 @@ class _Taken(msgspec.Struct):
 class _Queue(msgspec.Struct, eq=False):
     name: str
     start: float
-    """Its virtual start time. The queue with the lowest one is next."""
+    """Its virtual start time: slot time, divided by its weight. The queue with the lowest one is next; in strict
+    mode, among those of the highest level."""
     tasks: int = 0
     """How many of its tasks wait."""
     streams: dict[tuple[str, int], Stream] = {}
@@ -234,7 +234,8 @@ class FairQueues:
         return best
 
     def take(self, stream: Stream, count: int, cost: float, weight: int = 1) -> TaskSlice:
-        """Takes up to ``count`` tasks of the stream's first piece. ``cost``: the slot time of one task."""
+        """Takes up to ``count`` tasks of the stream's first piece. ``cost``: the slot time of one task. ``weight``:
+        that of its queue."""
         self._last_cost = cost
         self.charge(stream.queue.name, min(count, stream.pieces[0].count) * cost / weight)
         return self.give_away(stream, count)
@@ -294,7 +295,7 @@ class FairQueues:
     ) -> None:
         """Notes that tasks of the queue ``name`` have gone first, with the sort key ``by``. They may be borrowed
         from another node. Each stream of a lower level, except ``but``, gets an equal part of their slot time as
-        credit towards a lift."""
+        credit towards a lift. Streams of other queues do so only in strict mode."""
         level = level_of(by)
         below = [
             stream
