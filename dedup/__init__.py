@@ -1,1 +1,1 @@
-"""Data structures for the ids of executed, claimed and suspect tasks. They are pure: no clock, I/O or threads."""
+"""Data structures for the ids and states of tasks. They read no clock, do no I/O and start no thread."""

@@ -12,7 +12,8 @@ and 10.5 bits a key, instead of 7 probes and 9.6 bits.
 
 Keys come in batches, because C code is much faster than Python loops: one ``struct.unpack`` splits all hashes, and
 a bitarray reads and writes a whole list of positions at once. A query makes the first probe for all keys, the
-second for those that are still possible, and so on. So a batch of new keys costs about two probes a key at any k.
+second for those that are still possible, and so on. So unless the filter is overfull, a batch of new keys costs at
+most about two probes a key at any k.
 
 A *view* shows the filter as it was at one moment, so that a thread can write a snapshot while keys are added.
 """
@@ -33,7 +34,7 @@ from oncekeeper.dedup.byte_reader import ByteReader
 from oncekeeper.dedup.views import PIECE_BYTES, Views
 
 SEED_MAX = 2**64 - 1
-PROBES_MAX = 64
+PROBES_MAX = 64  # the highest k
 
 _SIZE_SLACK = 1.15
 """The filter may be so many times as large as the smallest one, if that saves probes."""

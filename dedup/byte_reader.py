@@ -1,4 +1,4 @@
-"""Reads a snapshot from its start to its end, so that its bytes need not be in memory beside the state."""
+"""Reads a snapshot from its start to its end, so that not all its bytes need be in memory while it is loaded."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ class ByteReader:
         return self.peek(len(self))
 
     def peek(self, size_max: int, skip: int = 0) -> bytes:
-        """Returns the bytes that follow the next ``skip`` ones, and takes none."""
+        """Returns up to ``size_max`` bytes that follow the next ``skip`` ones, and takes none."""
         return self._read(self._at + skip, min(size_max, len(self) - skip))
 
     def peek_pieces(self, size: int) -> Iterator[bytes]:

@@ -1,9 +1,10 @@
-"""The states of a task that is neither new nor executed, and ``IdIndex``, which lists ids by fence.
+"""The states of a task that is neither new nor executed, and ``IdIndex``, which lists ids under a number.
 
 The *ledger* is the record of tasks that Raft replicates. It maps each id to at most one state
-(dedup/task_states.py). States are frozen and compared by content: ids that one command moved together share one
-state and are one entry of the map. A *claim* is the right to run a task, held by a node's *session* or a remote
-worker's *lease* (their registrations). To *settle* is to close a claim with a result.
+(dedup/task_states.py). An id is a number, or a *key* of 16 bytes. A batch of ids (``Ids``) has *runs* of
+consecutive numbers, and then keys. States are frozen and compared by content, so a run with an equal state is one
+entry of the map. A *claim* is the right to run a task. Its *holder* is a node's *session* or a remote worker's
+*lease* (their registrations). To *settle* is to close a claim with a result.
 
 A claim's *fence* is the index of the Raft entry that granted it, so it grows with each claim of a task. The fence
 of a state is that of the last claim (0: the ledger knows of none). So the ledger can tell whether a settlement
@@ -56,10 +57,10 @@ class Waiting(msgspec.Struct, frozen=True, array_like=True, tag="w", gc=False):
     how: str
     """How it came to wait. "retry": an attempt has failed. "released": its holder gave the claim back unstarted.
     "testimony": it was in doubt, and its holder has reported that it never started, or failed. "ruled": it was in
-    doubt, and a check, a policy, a person or the outside program that ran it has said "not executed". "revived": it
-    was dead or cancelled, and a person's retry or a recovery from a backup lets it run again. "held": it was new,
-    and a reschedule blocked its claims for the moment that it took to store the new time. It stays "held" after
-    that.
+    doubt, and its handler's check or policy for doubts, a person, or the outside program that ran it has said "not
+    executed". "revived": it was dead or cancelled, and a person's retry or a recovery from a backup lets it run
+    again. "held": it was new, and a reschedule blocked its claims for the moment that it took to store the new
+    time. It stays "held" after that.
 
     Decisions depend on this word: for example whether a settlement is a repeat, and whether the task may still be
     merged into another (``MergedTask``)."""
@@ -78,13 +79,14 @@ class Dead(msgspec.Struct, frozen=True, array_like=True, tag="d", gc=False):
 
 
 class Cancelled(msgspec.Struct, frozen=True, array_like=True, tag="x", gc=False):
-    """The task was cancelled, has expired, or was merged into a task that has failed or was cancelled
+    """The task was cancelled, has expired, or was merged into a task that became a dead letter or was cancelled
     (``MergedTask``). It may not start until it is revived (``Waiting.how``), or the ledger forgets it
     (``at_ms``)."""
 
     fence: int
     by: str
-    """Who or what has cancelled it, in words for people."""
+    """Who or what has cancelled it, in words for people. Code also recognises an expiry, and the end of the task
+    that it was merged into, by these words (EXPIRED and LEAD_FAILED in raft/ledger/value_table.py)."""
     at_ms: int
     """When it was cancelled, at first. The ledger forgets the task ``closed_retention_ms`` after this time, and its
     id then counts as new. While another task waits for it, the ledger keeps moving this to the present time."""
@@ -100,9 +102,9 @@ class Closed(Cancelled, frozen=True, array_like=True, tag="z", gc=False):
 
 
 class MergedTask(msgspec.Struct, frozen=True, array_like=True, tag="m", gc=False):
-    """The task never runs, because another one with the same value of ``per``, such as the same customer, runs in
-    its place: with ``unique`` the one that was there first, with ``debounce`` the newest. It counts as executed
-    when that task is, and is cancelled if that task becomes a dead letter or is cancelled."""
+    """The task does not run, because another one with the same value of the option ``per``, such as the same
+    customer, runs in its place: with ``unique`` the one that was there first, with ``debounce`` the newest. It
+    counts as executed when that task is, and is cancelled if that task becomes a dead letter or is cancelled."""
 
     fence: int
     merge: int
@@ -126,7 +128,7 @@ class IdIndex:
 
     The ledger has one for the claims of each session or lease, and one for the suspects of each node or remote
     worker, where the number is the fence; one for merged tasks, by ``MergedTask.merge``; and one for waiting ids,
-    where the number is the minute in which the ledger checks whether it may forget them."""
+    where the number is the minute of ledger time after which the ledger checks whether it may forget them."""
 
     __slots__ = ("_numbers", "count")
 
@@ -147,7 +149,7 @@ class IdIndex:
         self.count += count
 
     def drop(self, number: int, count: int) -> int:
-        """Lowers the count under ``number`` by ``count``. The ids stay listed until ``relist``.
+        """Lowers the count under ``number`` by ``count``. The ids stay listed until ``relist`` or a count of 0.
 
         Returns how many ids remain there: a negative number if fewer than ``count`` were there."""
         self.count -= count
@@ -160,7 +162,7 @@ class IdIndex:
         return listed.count
 
     def wasteful(self, number: int) -> bool:
-        """Whether most of the ids listed under ``number`` have left, so that the caller should ``relist``."""
+        """Whether the list under ``number`` is long and most of its ids have left. Then call ``relist``."""
         listed = self._numbers.get(number)
         return listed is not None and listed.listed > 1024 and listed.listed > 4 * listed.count
 

@@ -1,11 +1,12 @@
 """The executed set: the ids of all tasks that count as executed.
 
-That includes a task whose doubt was decided so, and one that was merged into another, as by a debounce.
+That includes a task that was *in doubt* (nobody knew whether it took effect) and was declared executed. It also
+includes one that was merged into another, as by a debounce, once that one is executed.
 
-A *range id* is a number, and a *keyed id* (here also: a *key*) is the hash of an idempotency key. A task's id is
-one of the two. Range ids stay in the set for ever, because a *run* of consecutive ones needs next to no memory
-(dedup/ranges.py). Keyed ids stay for a set time, the *retention*. After that the task looks new, so a node that
-reads so old a task from the log puts it in doubt.
+A *range id* is a number, and a *keyed id* (here also: a *key*) is 16 bytes: the hash of an idempotency key, or
+random. A task's id is one of the two. Range ids stay in the set for ever, because a *run* of consecutive ones needs
+next to no memory (dedup/ranges.py). Keyed ids stay for a set time, the *retention*. After that the task looks new,
+so a node that reads so old a task from the log puts it in doubt.
 
 Keyed ids are kept in *generations*, one for each period of *ledger time*, the clock that all replicas share
 (dedup/key_generation.py). A generation takes new keys for a quarter of the retention, and is removed (*retired*) as
@@ -68,6 +69,7 @@ class ExecutedSet:
         self._seed = seed
         """The seed of the keys' hashes. Each cluster has its own."""
         self.keyed_retention_ms = keyed_retention_ms
+        """The retention of keys. The ledger overwrites it when its setting changes."""
         self._error_rate = error_rate
         """The share of new keys that a Bloom filter may take for known ones."""
         self._ranges = RangeSet()
@@ -99,7 +101,7 @@ class ExecutedSet:
 
     @property
     def generation_starts(self) -> list[int]:
-        """When each generation of keys began, the oldest first."""
+        """When each generation of keys began (ledger time), the oldest first."""
         return [generation.start_ms for generation in self._generations]
 
     def spans(self, ids: Ids) -> list[tuple[int, bool]]:
@@ -136,8 +138,8 @@ class ExecutedSet:
     def fading(self, keys: Sequence[bytes], now_ms: int) -> list[bytes]:
         """Returns those of the keys that are in the set, and may be removed within half of the retention.
 
-        A task that was submitted with ``after`` starts only when the set has the tasks that it names. While it
-        waits, the caller should ``renew`` their keys: a removed key looks like a task that has not run yet."""
+        A task that was submitted with ``after`` waits for the tasks that it names. Meanwhile the caller should
+        ``renew`` their keys: a removed key looks like a task that has not run yet."""
         keys = list(dict.fromkeys(keys))
         if not keys:
             return []
@@ -272,7 +274,7 @@ class ExecutedView:
         return len(self._header) + ranges + sum(view.size for view in self._generations) + _CHECKSUM.size
 
     def pieces(self) -> Iterator[bytes]:
-        """Yields the bytes for ``ExecutedSet.restore``, in pieces of about a MiB. Every call yields equal bytes."""
+        """Yields the bytes for ``ExecutedSet.restore``, in pieces. Every call yields equal bytes."""
         checksum = 0
         start = in_pieces(chain((self._header,), self._ranges.snapshot()))
         for piece in chain(start, *[view.pieces() for view in self._generations]):

@@ -2,16 +2,16 @@
 *closed* task is a dead letter that a person, its workflow or a recovery has given up.
 
 The ledger (the replicated record of tasks) remembers them for weeks, so there may be millions. This map from ids to
-states therefore keeps its entries as sorted bytes (dedup/sorted_records.py). An entry is a *key* (an id that is the
-hash of an idempotency key), or a *run* of consecutive *range ids* (numbers) with an equal state. Its *record* is a
-name, by which it is sorted, then ``at_ms``, then the rest of its state. ``at_ms`` is when the task ended, or when
-its retention was last renewed (ledger's clock). The name of a key's record is the key, and that of a run's record
-is (end, start). So only the first run that ends after an id can hold this id. Runs that touch have unequal states,
-so equal content has exactly one representation.
+states therefore keeps its entries as sorted bytes (dedup/sorted_records.py). An entry is a *key* (a 16-byte id:
+the hash of an idempotency key, or random), or a *run* of consecutive *range ids* (numbers) with an equal state. Its
+*record* is a name, by which it is sorted, then ``at_ms``, then the rest of its state. ``at_ms`` is when the task
+ended, by the ledger's own clock, or a later time if the ledger has chosen to remember it for longer. The name of a
+key's record is the key, and that of a run's record is (end, start). So only the first run that ends after an id can
+hold this id. Runs that touch have unequal states, so equal content has exactly one representation.
 
-Nearly all ids that are looked up are those of new tasks, and need no search. Their range ids lie above all entries.
-For keys, a bitmap has one bit for each possible *prefix* (a key's first bits), and a key whose bit is 0 is not
-here. Unlike a Bloom filter, this bitmap can forget a key.
+Most ids that are looked up are those of new tasks, and two shortcuts often save their search. A range id that lies
+above all entries is not here. For keys, a bitmap has one bit for each possible *prefix* (a key's first bits), and a
+key whose bit is 0 is not here. Unlike a Bloom filter, this bitmap can forget a key.
 """
 
 from __future__ import annotations

@@ -10,8 +10,8 @@ _NAMESPACE: Final = "@schedule"  # no queue can have this name, so no user's key
 
 
 def firing_id(name: str, at_ms: int, era: int = 0) -> bytes:
-    """Returns the id of the task that the schedule ``name`` submits for the time ``at_ms`` (a *firing*). Every node
-    computes the same id, so the task runs once even if two leaders submit it.
+    """Returns the id of the task that the schedule ``name`` submits for the wall-clock time ``at_ms`` (a
+    *firing*). Every node computes the same id, so the task runs once even if two leaders submit it.
 
     ``era``: how often the schedule has followed a clock that was set back to a time before its last firing. A time
     that comes again then gets a new id."""

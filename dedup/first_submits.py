@@ -6,8 +6,8 @@ not its own. Then several records have one id, in any partitions, and they may d
 of a record. A node that asks to run tasks sends their fingerprints if one of them may have other records: a key in
 such a log, or a number that another producer may have named, or that was bound before. The ledger *binds* each id
 to the first fingerprint that it gets, and a person's retry binds it anew. It lets no record with another
-fingerprint run. So all attempts of a task have the same arguments, and the same options as far as the fingerprint
-covers them.
+fingerprint run. So a later submit cannot change a bound task's arguments, or the options that the fingerprint
+covers.
 
 A fingerprint is two checksums: that of handler and arguments, and that of the options for time limit, priority,
 ``after`` and ``if_fails`` (oncekeeper/log/fingerprints.py). It is kept until its task is executed or forgotten. For
@@ -32,7 +32,7 @@ ARGUMENTS_BYTES: Final = 4  # the first part of a fingerprint: the checksum of h
 FINGERPRINT_BYTES: Final = 8
 RECENT_MS: Final = 86_400_000
 RECENT_MAX: Final = 2_000_000
-"""A period of ``RecentArguments`` ends after RECENT_MS, or after so many tasks, and two periods are kept. Both
+"""A period of ``RecentArguments`` ends after RECENT_MS, or after RECENT_MAX tasks, and two periods are kept. Both
 numbers are rules of the ledger. If a bound number was executed and its checksum is gone, a node drops a record that
 is older than RECENT_MS, because it may be the first submit, read again. A newer one becomes a dead letter."""
 _NAME_BYTES: Final = 8  # of the hash that stands for an id in RecentArguments
@@ -64,7 +64,7 @@ def compared(first: bytes | None, fingerprint: bytes) -> Likeness:
 
 
 class RecentArguments(msgspec.Struct, array_like=True):
-    """The checksums of the arguments of the tasks that were executed in one period, in 12 bytes each."""
+    """The checksums of handler and arguments of the bound tasks that were executed in one period, 12 bytes each."""
 
     start_ms: int = 0
     """When the period began, by the ledger's own clock."""
@@ -97,8 +97,8 @@ def _place(task_id: TaskId) -> tuple[int, bytes]:
 class FirstSubmitsRow(msgspec.Struct, frozen=True, array_like=True):
     """``FirstSubmits`` as it stands in a snapshot, with the same fields.
 
-    A snapshot keeps the order of the dictionaries. That order depends only on the commands. It stores all fields by
-    their position, so a further one would change the bytes of version 8."""
+    A snapshot keeps the order of the dictionaries. That order depends only on the commands. The fields are stored
+    by their position, so a further one would change the bytes of version 8."""
 
     unknown_until: int = 0
     bound: dict[TaskId, bytes] = {}
@@ -111,10 +111,11 @@ class FirstSubmits:
     def __init__(self, row: FirstSubmitsRow | None = None) -> None:
         row = row or FirstSubmitsRow()
         self.unknown_until = row.unknown_until
-        """Some claims (grants to run a task) name no fingerprints: those before version 8, and those of a recovery
-        from a backup. This is the index of the last Raft entry that may have granted such a claim. If a task's last
-        claim has at most this index (its *fence*), the task may have run although it has no fingerprint here. So
-        a node must not conclude from the missing fingerprint that the task's record is a later submit."""
+        """Some claims (grants to run a task) name no fingerprint even if the task needs one: those before version
+        8, and those of a recovery from a backup. This is the index of the last Raft entry that may have granted
+        such a claim; 0 before version 8. If a task's last claim has at most this index (its *fence*), the task may
+        have run although it has no fingerprint here. So a node must not conclude from the missing fingerprint that
+        the task's record is a later submit."""
         self.unknown_until_ms = row.unknown_until_ms
         """The same limit as a time (wall clock), because the ledger keeps no fences of executed tasks. A node uses
         it if another producer's record names an executed number that never had a fingerprint. If that record was
@@ -124,9 +125,9 @@ class FirstSubmits:
         """The fingerprint of each bound id, until its task is executed or forgotten. raft/ledger/fingerprints.py
         also adds keys directly, without ``bind``."""
         self.numbers: RunMap[bool] = RunMap()
-        """All range ids that were ever bound; the value is always True. Nodes always send fingerprints for these,
-        so the rightful record is compared, too, however late it comes. If another producer names a used number that
-        is not here, the node searches the log for the first submit."""
+        """All range ids that were ever bound; the value is always True. Nodes send fingerprints for these, so the
+        rightful record is compared, too, however late it comes. If another producer names a used number that is not
+        here, the node searches the log for the first submit."""
         self._recent = list(row.recent)
         """The checksums of executed tasks' arguments, for at most two periods, the newest first."""
         for ids in row.numbers:
@@ -142,7 +143,8 @@ class FirstSubmits:
         return FirstSubmitsRow(self.unknown_until, dict(self.bound), numbers, recent, self.unknown_until_ms)
 
     def note_unknown(self, fence: int, wall_ms: int) -> None:
-        """Notes that tasks may have been claimed without their fingerprints until now."""
+        """Notes that tasks may have been claimed without their fingerprints until now. ``fence`` is the index of
+        the Raft entry that is being applied."""
         self.unknown_until = fence
         self.unknown_until_ms = wall_ms
 

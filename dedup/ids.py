@@ -10,7 +10,8 @@ A task id is fixed before the first send. There are two kinds:
   that has no range ids also uses such ids for tasks without a key, and draws them at random (SERIAL_BYTES).
 
 An *idempotency key* is a name that the user gives a task. Submits with the same key and queue get the same id, and
-so are one task, until the cluster forgets that id some weeks after the task's end (raft/ledger/retention.py).
+so are one task, until the cluster forgets that id, by default weeks after the task's end
+(raft/ledger/retention.py).
 
 Text form (JSON, command line): decimal digits for a range id, ``k`` and 32 hexadecimal digits for a keyed id.
 """
@@ -32,8 +33,8 @@ SERIAL_BYTES = 4
 such an id are a counter, which keeps the order of the client's submits."""
 _SHOWN_CHARS = 80  # how much of a wrong id an error shows
 ORDERED_PARTS_MAX = 1000
-"""Up to so many runs and keys, ``in_order`` keeps the order in which they were named. It is also the most that a
-task can wait for with ``after`` (AFTER_MAX in oncekeeper/message/envelope.py)."""
+"""Up to so many runs and keys, ``in_order`` keeps the order in which they were named. A task's ``after`` may have
+at most as many runs and keys (AFTER_MAX in oncekeeper/message/envelope.py)."""
 
 TaskId = int | bytes
 
@@ -107,7 +108,8 @@ def _hasher_of(queue: str) -> hashlib.blake2b:
 
 
 def serial_of(task_id: TaskId) -> int:
-    """Returns a number that grows with the ids that a client gives out. It means nothing for an idempotency key."""
+    """Returns a number that grows with a client's range ids, and with its random ids. It does not order one kind
+    against the other, and means nothing for an idempotency key."""
     return task_id if isinstance(task_id, int) else int.from_bytes(task_id[-SERIAL_BYTES:], "big")
 
 
@@ -177,7 +179,8 @@ def as_named(ids: Ids) -> Iterator[TaskId]:
 def in_order(parts: Sequence[tuple[int, int] | bytes]) -> Ids:
     """Returns these runs and keys as a batch that keeps their order. A repeated id keeps its first place.
 
-    If the order needs more than ORDERED_PARTS_MAX parts, the range ids are sorted, which may need fewer."""
+    If the order needs more than ORDERED_PARTS_MAX parts, the range ids are sorted, which may need fewer. The keys
+    then follow them."""
     runs: list[tuple[int, int]] = []
     places: dict[bytes, int] = {}
     bounds: list[int] = []  # of the range ids seen so far, as in _add_new
@@ -200,8 +203,8 @@ def in_order(parts: Sequence[tuple[int, int] | bytes]) -> Ids:
 
 
 def _add_new(bounds: list[int], start: int, end: int) -> list[tuple[int, int]]:
-    """Adds a range to a set, and returns the ranges that were not in it. ``bounds``: the starts and ends of the
-    set's ranges in turn, ascending."""
+    """Adds ``start .. end - 1`` to a set, and returns the ranges that were not in it, as (start, end). ``bounds``:
+    the starts and ends of the set's ranges in turn, ascending. Ends are exclusive."""
     low = bisect_left(bounds, start)
     high = bisect_right(bounds, end)
     before = [start] * (low % 2 == 0)

@@ -13,9 +13,9 @@ more than ``_FILL`` keys on average, the next bucket in turn splits in two. Henc
 
 - No add has to rebuild the whole table. Sorted arrays would have to be merged, and a plain hash table rehashed:
   each takes seconds at ten million keys, and the node could send no heartbeats meanwhile.
-- A key needs 18 bytes in all, because a bucket is as long as its keys. Sorted arrays of 16-byte keys would be
-  hardly smaller, and a look-up there is a bisection in Python (23 steps at ten million keys) instead of one
-  ``find``.
+- A key needs about 17 bytes in the table, because a bucket is as long as its keys. Sorted arrays of 16-byte keys
+  would be hardly smaller, and a look-up there is a bisection in Python (23 steps at ten million keys) instead of
+  one ``find``.
 
 A Bloom filter cannot grow, so it is replaced. When it is three quarters full, we begin a filter of twice its
 capacity. Each add then copies the keys of a few buckets into the new filter, and by the time the old filter is
@@ -42,7 +42,7 @@ from oncekeeper.dedup.views import PIECE_BYTES, Views, untracked
 
 FILTER_KEYS_MIN = 4096
 """The capacity of a generation's first Bloom filter."""
-FILTER_ERROR_RATE = 0.01
+FILTER_ERROR_RATE = 0.01  # the share of new keys that a full Bloom filter takes for known ones
 
 _KEY_MASK = KEY_BYTES - 1  # ``offset & _KEY_MASK`` is 0 where a key begins in a bucket
 _FILL = 64  # mean number of keys in a bucket above which the next bucket splits
@@ -293,7 +293,7 @@ class GenerationView:
 def _holds(bucket: bytes, key: bytes, offset: int) -> bool:
     """Whether ``bucket`` holds ``key`` at a multiple of the key's size.
 
-    ``offset`` is the first match of its bytes."""
+    ``offset`` is the first match of its bytes; -1: there is none."""
     while offset & _KEY_MASK and offset >= 0:
         offset = bucket.find(key, offset + 1)
     return offset >= 0

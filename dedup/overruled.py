@@ -1,10 +1,11 @@
 """What the ledger remembers of claims that were resolved as "not executed" while their holder was silent.
 
 A *claim* is the right to run a task, and the *ledger* is the replicated record of claims. If a claim is lost, its
-task is in doubt (a ``Suspect``). A check, a policy or a person may then say "not executed". The claim is
-*overruled* if its *holder*, the node or remote worker that had it, was *silent*: it has neither signed off, nor
-reported the doubt itself. Such a holder may only have been frozen, and may still report that the task has finished
-(raft/ledger/late_reports.py). Without this record, that report would look like the repetition of an old settlement.
+task is in doubt (a ``Suspect``). The handler's check (a function that looks for the effect), its policy for doubts
+or a person may then say "not executed". The claim is *overruled* if its *holder*, the node or remote worker that
+had it, was *silent*: the claim was lost without the holder signing off or reporting the doubt itself. Such a holder
+may only have been frozen, and may still report that the task has finished (raft/ledger/late_reports.py). Without
+this record, that report would look like the repetition of an old result.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ OVERRULED_SINCE: Final = 8
 class Overruled(msgspec.Struct, frozen=True, array_like=True):
     """One claim that was resolved as "not executed"."""
 
-    suspect: Suspect  # as it was when it was resolved
+    suspect: Suspect  # as it was when it was resolved, but with an empty ``held_reason``
     at_ms: int  # when that was (ledger time)
     may_repeat: bool
     """Whether a second run of the task does no harm, as with ``on_doubt="rerun"``. Then a late report makes no
@@ -42,7 +43,8 @@ class LateEffect(msgspec.Struct, frozen=True, array_like=True):
     node: str
     attempt: int
     has_finished: bool
-    """True: the attempt has succeeded. False: it has run past its deadline, and nobody knows how far it came."""
+    """True: the attempt has succeeded. False: it still ran when its silent holder should have killed it, and nobody
+    knows how far it came."""
     at_ms: int
     """When the ledger heard of the effect, or when a person dismissed it, by the ledger's own clock."""
     dismissed_by: str = ""

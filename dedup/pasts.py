@@ -18,9 +18,10 @@ PASTS_SINCE: Final = 6
 
 class Past(msgspec.Struct, frozen=True, array_like=True, gc=False):
     lost: int = 0
-    """How many attempts were in doubt, and were then resolved as "not executed" by a check, a policy or a person,
-    without a failure of the handler. One that its node reports as never started does not count. Lost attempts use
-    up no retry, but a task that is lost too often becomes a dead letter, too."""
+    """How many attempts were in doubt, and were then resolved as "not executed" without a failure of the handler:
+    for example by a person, the handler's policy for doubts, or its *check*, a function that looks for the effect.
+    One that its node reports as never started does not count. Lost attempts use up no retry, but a task that is
+    lost too often becomes a dead letter, too."""
     runs_apart: bool = False
     """The task ran together with others in a process that died. It may have been the cause, so from now on it gets
     a process of its own."""
@@ -35,8 +36,8 @@ class Past(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The fencing token of the attempt for which ``away_until_ms`` holds; 0: none. A program outside of the cluster
     has pulled that attempt, and runs on even if the node that gave it the task is lost."""
     away_until_ms: int = 0
-    """That program may still be running the task until then (ledger time). If the task is in doubt, the handler's
-    policy or check does not resolve it earlier."""
+    """That program may still be running the task until then (ledger time); 0: none. If that attempt is in doubt,
+    the handler's policy or check does not resolve it earlier."""
 
     def failures(self, attempt: int) -> int:
         """Returns how often the task has failed, if this attempt fails."""

@@ -11,8 +11,8 @@ answered in *spans*: (how many ids in a row, whether they are in the set). The i
   took a range of ids and executed one of them costs some hundred bytes, and not 8 KB;
 - many runs: a bitmap of 8 KB.
 
-Adding or reading a run (start, count) takes a bisection and a splice, or an operation on many bits in C. So no
-Python loop goes through single ids. The limits for going from an array to a bitmap and back are far apart, so a
+Adding or reading a run (start, count) works on the bounds of runs, or on many bits at once in C. So no Python
+loop goes through a run id by id. The limits for going from an array to a bitmap and back are far apart, so a
 container needs hundreds of adds to become a bitmap again. The bytes in a snapshot depend on a container's ids
 alone, not on how it is stored, so equal sets give equal bytes.
 
@@ -187,7 +187,8 @@ class Container:
 
 
 FULL = Container()
-"""Stands for every container of which all ids are in the set. It is never changed."""
+"""Stands for every container of which all ids are in the set. It is never changed, and its fields are those of an
+empty container, so test for it with ``is``."""
 
 
 class RangeSet:

@@ -1,8 +1,8 @@
 """A map from task ids to values, which stores neighbouring ids with an equal value as one entry.
 
 The ledger (the replicated record of tasks) keeps task states, such as "claimed", in such a map. A *range id*
-is a number, and consecutive ones are one *run*, of any length. It is set, read and removed with a bisection and
-one splice, not id by id. A *keyed id* is the hash of an idempotency key. It has no neighbours, so each is
+is a number, and consecutive ones are one *run*, of any length. A run is set, read and removed as a whole, not id by
+id. A *keyed id* (or *key*) is 16 bytes: the hash of an idempotency key, or random. It has no neighbours, so each is
 an entry of its own. ``Ids`` is a batch of both kinds: runs as (start, count), and then keys. A *span* is (how many
 ids in a row, their common value).
 
@@ -11,7 +11,7 @@ Runs never overlap, none is empty, and two runs that touch have unequal values. 
 representation, whatever the order of operations, and ``items`` may feed a digest that replicas compare.
 
 A *splice*, which inserts or deletes items in the middle, moves all later items of the three lists. That takes about
-14 us at 100,000 runs. Only ids that are scattered one by one produce so many runs, so the lists are not divided
+14 us at 100,000 runs. It takes widely scattered ids to produce so many runs, so the lists are not divided
 into chunks. If one call changes many runs that lie near each other, they share one splice (``_section``).
 """
 
@@ -31,8 +31,8 @@ V = TypeVar("V")
 W = TypeVar("W")
 Runs = tuple[tuple[int, int], ...]
 MANY_RUNS = 16
-"""From this many runs on, ``set`` and ``remove`` change a copy of the section that has them, and splice it in
-once. They make no copy if the section has more than this many entries for each run."""
+"""From this many runs in one call on, ``set`` and ``remove`` change a copy of the section of the lists that has
+them, and splice it in once. They make no copy if the section has more than this many entries for each run."""
 _SORTED_AT_ONCE = 8192
 """How many keys one call of ``sorted`` gets in ``each_key``."""
 

@@ -1,6 +1,6 @@
 """Millions of small records, sorted, in pages of bytes.
 
-    record   name 16 | time in ms 6, big-endian | any further bytes
+    record   name (16 bytes) | time in ms (6 bytes, big-endian) | any further bytes
 
 A record's *name* is its sort key, and no two records have the same one. The caller chooses the time, and can ask
 for the records before a time. A page is a MessagePack array of some dozen records, like a leaf of a B-tree. Hence:
@@ -10,8 +10,8 @@ for the records before a time. A page is a MessagePack array of some dozen recor
 - A *view*, from which a snapshot is written, shares all pages. So it is made quickly, and another thread may read
   it while the original changes.
 
-Where one page ends and the next begins differs between replicas. Only ``size`` depends on that, so no rule of
-the ledger may use it.
+Where one page ends and the next begins may differ between the nodes' copies of the *ledger*, the replicated record
+of tasks. Only ``size`` depends on that, so no rule of the ledger may use it.
 """
 
 from __future__ import annotations
@@ -100,7 +100,8 @@ class SortedRecords:
             self._replace(number, kept)
 
     def older(self, time: bytes) -> Iterator[bytes]:
-        """Yields the records from before this time, by name. The caller must change nothing meanwhile."""
+        """Yields the records from before this time, which is encoded as in a record, in the order of their names.
+        The caller must change nothing meanwhile."""
         if self._none_before >= time:
             return
         for page in compress(self._pages, map(time.__gt__, self._oldest)):
@@ -112,7 +113,8 @@ class SortedRecords:
         return RecordsView(untracked(self._pages.copy()))
 
     def restore(self, data: ByteReader) -> Iterator[list[bytes]]:
-        """Fills an empty table from the pieces of a view, and yields the records that it has read.
+        """Fills an empty table from the pieces of a view, and yields the records that it has read. The table is
+        complete only when the caller has taken all of them.
 
         Raises ValueError or msgspec.DecodeError on damaged bytes."""
         last = b""
