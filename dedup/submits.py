@@ -2,7 +2,7 @@
 
 The *ledger* is the replicated record of tasks. With a handler's option ``unique`` or ``debounce``, one task runs in
 place of others that have the same *value*: they agree in the arguments that the option ``per`` names, such as the
-customer. It *stands for* them."""
+customer. It *stands for* them. A task's *offset* is its place in its partition of the task log."""
 
 from __future__ import annotations
 
@@ -15,10 +15,12 @@ class SubmitTimes(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The times are by the wall clock."""
 
     at_ms: int
-    """When the task was submitted."""
+    """When the task was submitted. If its message has no time, or one in the future, this is when its node asked
+    the ledger to let it run."""
     expires_from_ms: int
     """A task is dropped if it has not started within the handler's ``expires``, counted from this time: its submit,
-    or its due time if that is later. If the task stands for others, this is the latest time of them all."""
+    or its due time if that is later. If the task stands for others, this is the latest time of them all.
+    0: unknown."""
     has_waited: bool = False
     """Whether the task had a delay or waited for other tasks (``after``), so that later submits may have overtaken
     it. With ``debounce`` the ledger then looks for a newer task that can stand for it, as it does with
@@ -27,9 +29,9 @@ class SubmitTimes(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Whether the task was appended to the task log again: by a person's retry, or after its delay. Then its offset
     does not tell when it was submitted."""
     passes: bool = False
-    """Whether this task overtakes an earlier one of its value, which still waits for its time or for other tasks.
-    With ``debounce`` the ledger then remembers the value's last run, so that the earlier task does not run after
-    it."""
+    """Whether this task may be overtaking an earlier one of its value, which still waits for its time or for other
+    tasks. With ``debounce`` the ledger then remembers the value's last run, so that the earlier task does not run
+    after it."""
 
 
 class SubmitOrder(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -40,12 +42,12 @@ class SubmitOrder(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """When the task was submitted (wall clock)."""
     partition: int
     offset: int | None
-    """With ``partition``: where the task stands in the task log. None if it was appended again, because the new
-    offset does not tell when it was submitted."""
+    """With ``partition``: where the task stands in the task log. None with ``SubmitTimes.has_moved``, because
+    the new offset does not tell when it was submitted."""
 
     def is_before(self, other: SubmitOrder) -> bool:
-        """Whether this task was submitted first. Offsets decide if both are in one partition, because the clocks of
-        two submitters may differ."""
+        """Whether this task was submitted first. Offsets decide if both tasks have one in the same partition,
+        because the clocks of two submitters may differ."""
         if self.partition == other.partition and self.offset is not None and other.offset is not None:
             return self.offset < other.offset
         if self.at_ms == other.at_ms and isinstance(self.id, int) and isinstance(other.id, int):

@@ -1,16 +1,17 @@
 """Tasks in doubt (``Suspect``), and the evidence about them. Such a task may or may not have taken effect.
 
-A *claim* is the right to run a task, and its *fence* is its fencing token. Its *holder* is the node or remote
-worker that had it, and an *incarnation* is a number that grows when that program starts, or joins again after it
-has lost its registration. *Ledger time* is the clock that all replicas share. A *range id* is a task's number; a
-*run* is consecutive ones. Other tasks have the hash of a *key* as their id.
+The *ledger* is the replicated record of tasks, and *ledger time* the clock that its replicas share. A *claim* is
+the right to run a task, and its *fence* is a number that grows with each claim of the task. Its *holder* is the
+node or remote worker that had it, and an *incarnation* is a number that grows when that program starts, or joins
+again after it has lost its registration. A *range id* is a task's number; a *run* is consecutive ones. Other tasks
+have 16 bytes as their id (a *key*), such as the hash of an idempotency key.
 
 A suspect stays until evidence closes it: *testimony* (the holder's report from its own records), the handler's
 check (a user's function that looks for the effect) or its policy for doubts, or a person's decision. The
-testimonies "started", "unknown" and "ran past its deadline" close nothing, and the suspect only records which
-incarnation gave them. "Finished" and "failed" close it, and so does "never started" if no testimony was recorded
-before. Each incarnation of a node can testify only once about an id and fence; once it is in ``Suspect.testified``,
-its later testimonies change nothing.
+testimonies "started", "unknown" and "ran on" (after its silent holder should have killed it) close nothing, and the
+suspect only records which incarnation gave them. "Finished" and "failed" close it, and so does "never started" if
+no testimony was recorded before. Once an incarnation is in ``Suspect.testified``, its later testimonies do not
+change the suspect. A suspect that is left to a person is *held*.
 """
 
 from __future__ import annotations
@@ -24,7 +25,8 @@ import msgspec
 from oncekeeper.dedup.claims import merged, single_parts
 from oncekeeper.dedup.ids import Ids, TaskId
 
-# A node that restarts again and again testifies "started" each time. More than a few of them add no information.
+# The most entries in ``Suspect.testified``. A node that restarts again and again testifies "started" each time, and
+# more than a few of them add no information.
 TESTIMONIES_MAX = 8
 HELD_WITHOUT_MESSAGE = "restore:missing"
 """``Suspect.held_by`` if a recovery from a backup holds a task that the task log lacks."""
@@ -43,7 +45,7 @@ class Suspect(msgspec.Struct, frozen=True, array_like=True, tag="s"):
     time."""
 
     fence: int
-    """With ``attempt``: as in the claim that was lost."""
+    """With ``attempt``, which counts from 1: as in the claim that was lost."""
     session: int
     """The number under which the holder was registered: a node's session, or a remote worker's lease."""
     node: str
@@ -108,7 +110,8 @@ def ordered(found: Iterator[tuple[Ids, Suspect]]) -> list[SuspectRun]:
 
 
 def page(listing: list[SuspectRun], after: TaskId | None, limit: int) -> tuple[SuspectRun, ...]:
-    """Returns the first ``limit`` ids of a listing that come after ``after`` in canonical order."""
+    """Returns the first ``limit`` ids of a listing that come after ``after`` (None: from the start). The listing
+    must come from ``ordered``."""
     taken: list[SuspectRun] = []
     room = limit
     first = 0 if after is None else bisect_right(listing, sort_key(after), key=_last)

@@ -1,8 +1,11 @@
 """The state of each task that is neither new nor executed (dedup/claims.py has the states).
 
-The kind of its state decides which of two maps has an id. Tasks that have not ended are few, and change often:
-``unended`` keeps their states as objects. A task that was replaced by another is among them until that one ends.
-Dead letters and cancelled tasks may be millions, and hardly ever change: ``failed`` keeps theirs as bytes.
+A task is *new* if nothing is recorded of it, as is usual while it waits for its first attempt.
+
+The kind of its state decides which of two maps has an id. The states of tasks that have not ended are usually few,
+and change often: ``unended`` keeps them as objects. A task in whose place another one runs (with ``unique`` or
+``debounce``) is among them until that one ends. *Dead letters* (tasks that have failed for good) and cancelled
+tasks may be millions, and hardly ever change: ``failed`` keeps their states as bytes.
 """
 
 from __future__ import annotations
@@ -16,8 +19,9 @@ from oncekeeper.dedup.runmap import RunMap
 from oncekeeper.dedup.suspects import Suspect
 
 TaskValue = OpenClaim | Suspect | Waiting | Dead | Cancelled | Closed | MergedTask
-"""A task's state: claimed, in doubt, waiting for an attempt, a dead letter, cancelled, a dead letter that was given
-up for good, or replaced by another task."""
+"""A task's state, in this order: claimed (a node or remote worker may run it), in doubt (it may or may not have
+taken effect), waiting for an attempt, a dead letter, cancelled, a dead letter that was given up for good, or
+replaced by another task."""
 FAILURES = (Dead, Cancelled)  # Closed is a kind of Cancelled
 
 
@@ -33,7 +37,8 @@ class TaskStates:
         return self.failed.get(task_id) if value is None and self.failed.entries else value
 
     def spans(self, ids: Ids) -> Sequence[tuple[int, TaskValue | None]]:
-        """Returns the states of ``ids`` in their order, as (count, state). Neighbouring spans differ."""
+        """Returns the states of ``ids`` in their order, as *spans*: (number of ids, their state as in ``get``).
+        Neighbouring spans differ."""
         unended = self.unended.spans(ids)
         if not self.failed.entries:
             return unended

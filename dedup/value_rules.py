@@ -18,7 +18,7 @@ import msgspec
 from msgspec import Meta
 
 RULE_CHARS_MAX = 400  # of a rule's text
-ALL_ARGUMENTS = "*"
+ALL_ARGUMENTS = "*"  # as ``per``: all arguments together make up the value
 WAIT_MS_MAX = 31 * 86_400_000  # the longest debounce, and the longest window of a rate
 _NAME = r"[^\W\d]\w*(?:\.\w+(?:\|\w+)*)*"
 _NAMES = re.compile(rf"\*|{_NAME}(?:,{_NAME})*")
@@ -39,14 +39,15 @@ class ValueRule(msgspec.Struct, frozen=True, array_like=True, cache_hash=True, d
     window_ms: _Time = 0
     ordered: str = ""
     """The name of an order. The tasks of all handlers that name the same order run one at a time for each value, in
-    the order of their submits."""
+    the order of their submits. But a task that still waits for its time, or for other tasks, may be overtaken."""
     if_dead: Literal["wait", "run"] = "wait"
     """If an ordered task has failed for good: whether the later tasks of its value wait for a person, or run."""
     unique: Literal["", "waiting", "unfinished"] = ""
     """A new task is *merged* into an earlier one of its value: only the earlier one runs, for both. That happens
     while the earlier one has not started ("waiting"), or has not ended ("unfinished")."""
     debounce_ms: _Time = 0
-    """A task waits so long after its submit. A newer task of its value replaces it meanwhile."""
+    """A task waits so long after its submit, or after it became ready if that was later, as with a delay. A newer
+    task of its value replaces it meanwhile."""
     debounce_max_ms: _Time = 0
     """New submits may prolong that wait again and again. It ends at the latest so long after the first of them.
     It must be at least ``debounce_ms``, so a debounce always has this bound."""
@@ -57,7 +58,8 @@ class ValueRule(msgspec.Struct, frozen=True, array_like=True, cache_hash=True, d
     (oncekeeper/message/value_forms.py)."""
     call: str = ""
     """Set if the body has the arguments in ``args`` and ``kwargs`` (oncekeeper/message/calls.py). "a,b;c" says that
-    the function takes a and b by position or name, and c only by name."""
+    the function takes a and b by position or name, and c only by name. Names that ``per`` does not need are left
+    out: ",b;" says that b is the second parameter."""
 
     @cached_property
     def merges(self) -> bool:
@@ -137,7 +139,7 @@ def parse_rule(text: str) -> ValueRule | None:
 
 def rule_in_force(declared: str, carried: str) -> str:
     """Returns the text of the rule that a task obeys. ``declared``: the rule in this node's code; ``carried``: the
-    rule that the submitter has put into the task's message.
+    rule that the submitter has put into the task's message. "" stands for no rule.
 
     During a deploy nobody knows which of the two is newer. So the code's rule counts, unless it promises less: an
     order is more than a debounce, a debounce more than any other rule, and each rule more than none."""

@@ -5,9 +5,10 @@ keys are not copied then. Instead, the object tells its views what it is about t
 value. So a snapshot of fifty million keys does not stop the thread that adds keys, and needs memory only for what
 changes meanwhile, and for a copy of the Bloom filters that still get keys.
 
-This is safe between two threads, because CPython runs each list, dict and bitarray operation as one step. The
-object must call its views *before* it changes a value. The reader must first copy the present value, and only then
-look whether the view has kept an old one. In the reverse order it could miss a change in between.
+This is safe between two threads, because CPython runs the simple list, dict and bitarray operations that views use
+as one step each. The object must call its views *before* it changes a value. The reader must first copy the present
+value, and only then look whether the view has kept an old one. In the reverse order it could miss a change in
+between.
 
 To store a snapshot of the ids of executed tasks, the event loop makes such a view, and a thread writes it to the
 snapshot's file. We do not fork for that, because Python's reference counts would double the memory, and a fork is
@@ -30,8 +31,8 @@ not hold up other threads."""
 
 
 def in_pieces(parts: Iterable[bytes]) -> Iterator[bytes]:
-    """Joins many small parts into pieces of an eighth of PIECE_BYTES. Making so many parts takes long, so a piece
-    of the full size would keep other threads waiting."""
+    """Joins many small parts into pieces of about an eighth of PIECE_BYTES; a part is never split. Making so many
+    parts takes long, so a piece of the full size would keep other threads waiting."""
     piece = bytearray()
     for part in parts:
         piece += part

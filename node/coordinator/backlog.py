@@ -8,25 +8,29 @@ is some neighbouring tasks of one batch; ``piece.row`` is its row in the store, 
 A node has room for ``ready_max`` tasks that wait only for a worker and their *claim*, the grant of the *ledger*
 (the cluster's replicated record of tasks) to run them. The tasks of one handler in one queue are a *stream*. No
 stream may take all of the room, or the node would not even read the tasks that stand behind it. So a stream's
-*share* is only as large as the room that is still unused (Choudhury and Hahne, "Dynamic Queue Length Thresholds for
-Shared-Memory Packet Switches", IEEE/ACM Transactions on Networking 6 (2), 1998).
+*share* is only as large as the room that is still unused, down to a small minimum (Choudhury and Hahne, "Dynamic
+Queue Length Thresholds for Shared-Memory Packet Switches", IEEE/ACM Transactions on Networking 6 (2), 1998).
 
 Each priority given at a submit makes a separate stream, and so does a delay: a stream's name is (queue, handler,
 priority or None, whether delayed). So a flood of ordinary tasks cannot keep an urgent one out of memory, nor the
 reverse.
 
-A stream is *slow* if it has a limit of rate or concurrency, if its tasks count as long (declared so, stuck, or
-measured at over about 0.1 s), or if they wait for an outside program to pull them. It may keep its room for days,
-so it gets much less, and an equal part for each partition. Thus the oldest tasks of all partitions are in memory.
+A stream is *slow* if its queue or handler has a limit of rate or concurrency, if its tasks count as long (declared
+so, overdue at the workers, or measured at over about 0.1 s), or if they wait for an outside program to pull them.
+It may keep its room for days, so it gets much less, and an equal part for each partition. Thus each partition has
+room for its oldest tasks.
 
     a task for which there is no room   waits          and comes back
     if it was just read from the log    in the log     by a second read
     if it came from the store           in the store   by another fetch
     if it has been in memory            in the store   by a fetch, once the node has written it there
 
-A retry queues up behind the tasks that wait already, like a new task. So it waits in the store while older tasks of
-its stream are not in memory. Otherwise tasks that are tried again and again would keep their room for ever, and the
-others would never be read.
+The last case is for slow streams; the others keep such a task even beyond their share. And some tasks are not left
+in the log, however little room there is (``_may_be_left``).
+
+A retry queues up behind the tasks that wait already, like a new task. So it waits in the store while other tasks of
+its stream and partition wait on disk for room. Otherwise tasks that are tried again and again would keep their room
+for ever, and the others would never be read.
 
 Tasks with large arguments (*bodies*) are *heavy*, and are bounded by their bytes, too (base/body_room.py).
 ``piece.weight`` is the size of a heavy piece's batch, and 0 for all other pieces.
@@ -66,7 +70,7 @@ SLOW_TASKS_MIN = 2
 needs that refusal, because only a refused claim gives it a place among those who wait for the limit."""
 OLD_MS = 86_400_000  # tasks are old after this wait, or sooner if the ledger forgets early (``take_old``)
 OLD_LOOKS = 288
-"""How often in OLD_MS a node looks for tasks that have waited so long."""
+"""How many times a node looks for old tasks during the wait that makes a task old: usually every five minutes."""
 OLD_LOOK_MS_MIN = 100  # the least time between two such looks
 
 
@@ -107,10 +111,10 @@ class Backlog:
     # --- room -------------------------------------------------------------------------------------------------
 
     def free(self) -> int:
-        """Returns how many more tasks may be read or fetched.
+        """Returns how many more tasks may be read or fetched; 0 or less: none.
 
         Slow streams must not stop the reading for all others. So together they count for at most half of the room.
-        The exception is when no more tasks may wait in the store (``_may_store``): then further tasks of slow
+        The exception is when the list of rows that wait in the store for room is full: then further tasks of slow
         streams would have to stay in memory, so all count.
         """
         if self._bodies.free <= 0:
@@ -123,7 +127,7 @@ class Backlog:
         return min(self._settings.ready_max, free + max(0, slow - half))
 
     def _unused(self) -> int:
-        """Returns how much of ``ready_max`` is unused.
+        """Returns how much of ``ready_max`` is unused; negative if it is exceeded.
 
         If queues have partitions of their own, those of a paused queue are not read. Its tasks that were read
         before the pause do not count here, so that other queues can still be read."""
@@ -147,13 +151,13 @@ class Backlog:
 
     def wanted(self, stream: StreamName, partition: int) -> int:
         """Returns how many tasks the stream wants back from the log or the store; 0 while it has more than half of
-        its share."""
+        its share, or too many bytes of heavy tasks."""
         share, waiting = self._share(stream, partition)
         return share - waiting if 2 * waiting <= share and self._bodies.wants(stream, partition) else 0
 
     def wanted_from_store(self, stream: StreamName, partition: int) -> int:
-        """Like ``wanted``, but no more than fit into the room for bodies. Further tasks would be fetched in
-        vain."""
+        """Like ``wanted``, but fewer if the stream's heavy tasks have found no room before. Further tasks would
+        be fetched in vain."""
         wanted = self.wanted(stream, partition)
         if size := self._stored_bytes.get(stream):
             # All partitions together fetch up to a quarter of the free bytes.
@@ -209,9 +213,9 @@ class Backlog:
         """Returns the tasks that the stream gets back from a second read, which went up to the offset ``end``."""
         left = self._partitions.left(partition).streams[stream]
         share, waiting = self._share(stream, partition)
-        # The read was no larger than the free room. So a stream that is not slow takes all its tasks, and none is
-        # read a third time. A slow stream asked for this read when half of its share was free (``wanted``). It gets
-        # that half, even if tasks from the store have filled it meanwhile.
+        # The read was no larger than the free room. So a stream that is not slow takes all its tasks, unless they
+        # are too heavy, and need not read them a third time. A slow stream asked for this read when half of its
+        # share was free (``wanted``). It gets that half, even if tasks from the store have filled it meanwhile.
         room = max(share - waiting, share // 2) if self._is_slow(stream) else self._settings.ready_max
         since_ms = left.since_ms
         first = left.first
@@ -257,7 +261,7 @@ class Backlog:
         there are no such tasks."""
         if self._must_go(piece):
             return None, piece
-        # The piece was in memory and has kept its place in the order, for example after a limit has refused its
+        # A piece with a ``sort_key`` has its place in the order already, for example after a limit has refused its
         # claim.
         if piece.sort_key is not None:
             return piece, None
@@ -270,8 +274,8 @@ class Backlog:
         return here, stored
 
     def _would_pass_left(self, piece: TaskSlice) -> bool:
-        """Whether this retry or delayed piece must wait in the store, because older tasks of its stream wait on
-        disk.
+        """Whether this retry or delayed piece must wait in the store, because other tasks of its stream and
+        partition wait on disk for room.
 
         That does not apply if the piece was just fetched because it is the oldest. Nor if it has waited for other
         tasks (``after``), or under a rule of ``per``: such tasks have queued once already."""
@@ -311,7 +315,8 @@ class Backlog:
         return 0 < since_ms < self._old_ms and self._may_store
 
     def take_old(self, now_ms: int, wall_ms: int) -> list[TaskSlice]:
-        """Takes the old tasks out of the lanes, and returns them for the store. It looks only every few minutes."""
+        """Takes the old tasks out of ``_lanes``, and returns them for the store. It looks only at intervals
+        (OLD_LOOKS)."""
         if self._old_look_ms is not None and now_ms < self._old_look_ms:
             return []
         kept = self._ledger.settings

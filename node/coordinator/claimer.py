@@ -1,7 +1,7 @@
 """Decides what to propose to the *ledger* (the cluster's replicated record of tasks), and passes each answer on to
 the tasks that it concerns (pure).
 
-One proposal carries all settlements, rulings and claims that have gathered, and at most ``proposals_max``
+One proposal carries the settlements, rulings and claims that have gathered, and at most ``proposals_max``
 proposals are unanswered. So batches are small when the node is idle, and grow under load.
 
 A *claim* asks for the right to run tasks, and a *settlement* tells how their attempt has ended; a *closing* is a
@@ -48,7 +48,8 @@ from oncekeeper.raft.ledger.limits import Scopes
 from oncekeeper.raft.ledger.value_table import EXPIRED, SUBMITS_SINCE
 
 CLAIMS_MAX = 1_000
-"""Claim commands in one proposal. There can be many, because each remote worker needs its own."""
+"""At this many Claim commands, a proposal takes no more tasks from the lanes. There can be many, because each
+remote worker needs its own."""
 EXPIRED_MAX = 256
 """About how many tasks one proposal cancels because they have waited longer than their handler's ``expires``. A
 whole backlog at once would stall every node."""
@@ -120,9 +121,9 @@ class Claimer:
             return True
         if self._borrower.has_business:
             return True
-        # If any task has used ``per``: lines may want permits, and the ledger may have to hear of *strays*. These
-        # are ordered tasks whose submitter lacked the handler's rule, so they may be in another partition of the
-        # log than the rest of their value. The note makes all nodes search for them
+        # If this node has met a rule of ``per``: lines may want permits, and the ledger may have to hear of
+        # *strays*. These are ordered tasks whose submitter lacked the handler's rule, so they may be in another
+        # partition of the log than the rest of their value. The note makes all nodes search for them
         # (node/coordinator/waiting/strays.py).
         if self._state.lines.has_met_rules and (
             self._state.admissions.has_business or self._state.strays.notes
@@ -170,7 +171,7 @@ class Claimer:
         return is_soon and self._may_claim and self._closings.are_done and not self._dependents
 
     def _propose(self) -> bool:
-        """Proposes all that has gathered, in one proposal. Returns False if there was nothing to propose now."""
+        """Proposes what has gathered, in one proposal. Returns False if there was nothing to propose now."""
         ticket = Ticket(self._state.session)
         commands: list[Command] = []
         for rule, pieces in self._suspects.rulings():
@@ -195,7 +196,7 @@ class Claimer:
             )
             claims += self._claims_at_once(admits)
             # ``_claims_of_next`` needs the settlements in this proposal. If there is no other claim, and an earlier
-            # proposal is unanswered, the settlements wait for that answer (see below), and so must these claims.
+            # proposal is unanswered, the settlements may wait for its answer (see below), so these claims do, too.
             if claims or not self.tickets:
                 claims += self._claims_of_next()
             ticket.admits = admits
@@ -239,8 +240,9 @@ class Claimer:
         if ticket.claims:
             self._next_claim_ms = self._state.now_ms + self._settings.next_claim_ms
         # Each proposal costs all nodes a write to the disk. So settlements alone wait until the proposal before
-        # them is answered, as in Nagle's algorithm (RFC 896). They do not wait while open claims count against a
-        # limit (``charged``), because other tasks may be waiting for that room.
+        # them is answered, as in Nagle's algorithm (RFC 896), or for the next claim (``_awaits_claim``). They do
+        # not wait while any open claim in the cluster counts against a limit (``charged``), because other tasks may
+        # be waiting for that room.
         if commands or not (self.tickets or self._awaits_claim) or self._ledger.limits.charged:
             settles: list[Command] = []
             for session, settlements, closings in self._closings.gather():
@@ -263,9 +265,9 @@ class Claimer:
     def _gather_claims(self) -> tuple[list[Claiming], list[list[TaskSlice]]]:
         """Takes from the lanes what may be claimed now, and what has expired.
 
-        A task's id is a number (a *range id*), or the hash of its idempotency key. The two kinds are in separate
-        claims. ``Ids`` puts all range ids first, so in a mixed claim the answers would not be in the order of the
-        pieces.
+        A task's id is a number (a *range id*), or 16 bytes, such as the hash of its idempotency key. The two kinds
+        are in separate claims. ``Ids`` puts all range ids first, so in a mixed claim the answers would not be in
+        the order of the pieces.
         """
         claims: _Claims = {}
         expired: dict[tuple[bool, int], list[TaskSlice]] = {}
@@ -291,7 +293,7 @@ class Claimer:
         Guests that have arrived are first. Then slots are kept for tasks that other nodes offer, if those are more
         urgent than this node's own. Then come its own tasks, and last any other offered ones. For offered tasks,
         this sends a request (a *wish*), and yields nothing yet. The caller adds to ``enough`` the handlers of which
-        it wants no more tasks."""
+        it wants no more tasks. A lane stops after a piece of such a handler, and the last step is then left out."""
         state = self._state
         borrower = self._borrower
         yield from borrower.guests(state.paused, state.now_ms)
@@ -302,8 +304,9 @@ class Claimer:
             state.effects += borrower.wishes(state.session, state.paused, state.now_ms, only_urgent=False)
 
     def _claims_at_once(self, admits: list[Admitting]) -> list[Claiming]:
-        """Claims tasks in the proposal that asks for their permits, if workers are free for them and no other task
-        waits for those workers. That saves an entry of the ledger."""
+        """Claims tasks in the proposal that asks for their permits, which saves an entry of the ledger. This node's
+        own workers must be free for them, with no other task waiting. Tasks that may be merged, or may have to wait
+        for more than their permit, are claimed later."""
         claims: _Claims = {}
         for admitting in admits:
             pieces = admitting.pieces
@@ -317,9 +320,9 @@ class Claimer:
         return list(claims.values())
 
     def _claims_of_next(self) -> list[Claiming]:
-        """Claims a task that waits for others (``after``) in the proposal that settles those, if workers are free
-        for it and no other task waits for those workers. So each step of a chain needs only one entry of the
-        ledger."""
+        """Claims a task that waits for others (``after``) in the proposal that settles those, if it waits for
+        nothing else, not even for one of this node's own workers. Then a step of a chain needs only one entry of
+        the ledger."""
         if not self._dependents.tasks or self._ledger.version < AFTER_SINCE:
             return []
         claims: _Claims = {}
@@ -378,7 +381,7 @@ class Claimer:
             return False
         if tells_of_recent_death(piece.batch, self._ledger, expires_ms):
             return False
-        # If a newer task was merged into this one, this one must still run, because the newer one has not expired.
+        # If a newer task was merged into this one, this one must still run, unless the newer one has expired, too.
         # A task into which others were merged is alone in its piece, so the first id is enough.
         return not self._ledger.values.stands_for_newer(next(iter(piece.ids)), before_ms)
 

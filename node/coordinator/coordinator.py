@@ -18,7 +18,8 @@ what it ran (*testimony*), or by the handler's ``on_doubt`` (*policy*), which ma
 that needs a person is *parked*: stored outside of the partitions.
 
 ``on(event)`` returns effects. The node performs them (node/effects/performer.py) and passes their outcomes back as
-events. This class only passes each event on to one of five duties, which share a ``CoordinatorState``:
+events. This class passes each event on to the part that it concerns, and then lets five duties do what has become
+possible. They share a ``CoordinatorState``:
 
 - ``Reading`` reads the log and the store;
 - ``Intake`` decides where each task waits, and its ``LineUp`` queues those that are due;
@@ -36,8 +37,8 @@ Rules that hold:
   another partition. Settle first, then commit: the reverse order loses the task in a crash;
 - "executed" is final, but "dead", "cancelled" and "held for a person" are not: somebody may have revived the task
   or ruled on it. Then the task was appended again, and this node may read the new copy while its replica of the
-  ledger still has the old state. So the coordinator believes these three only after a ``Confirm``, which waits
-  until that replica is up to date.
+  ledger still has the old state. So the coordinator believes its replica about these three only after a
+  ``Confirm``, which waits until that replica is up to date.
 """
 
 from __future__ import annotations
@@ -93,8 +94,8 @@ class Coordinator:
         self._holders: tuple[TaskHolder, ...] = (
             *waiting, state.closings, self._claimer, state.parking, self._intake, state.working
         )  # fmt: skip
-        """All parts that have tasks in memory, except those that wait for a permit under ``per``
-        (``value_lines``)."""
+        """The parts that have tasks in memory. Left out are borrowed tasks that are not being claimed yet, and the
+        *lines*: tasks that wait for the ledger's *permit* for their value of ``per``, such as one customer."""
         self._owes_poll = False
         """Whether an event was handled, and ``_poll`` has not run since. Events come in batches, and it runs only
         after the last one of each."""
@@ -307,7 +308,7 @@ class Coordinator:
         return self._state.partitions.is_current(read.partition, read.epoch)
 
     def commit_positions(self) -> dict[int, int]:
-        """Returns the positions that moved since the last call.
+        """Returns the positions that moved since the last call, by partition.
 
         The caller asks for them at intervals. A commit after each task would cost a write for each task.
         """
@@ -321,10 +322,12 @@ class Coordinator:
 
     @property
     def session(self) -> int:
+        """0 while this node has no lease."""
         return self._state.session
 
     @property
     def settled_tasks(self) -> int:
+        """How many tasks this node has settled as executed or dead since it started."""
         return self._dispatcher.settled_tasks
 
     @property
@@ -365,6 +368,7 @@ class Coordinator:
 
     @property
     def running_tasks(self) -> int:
+        """How many tasks this node is claiming, or has claimed and not settled yet. Not all of them run now."""
         return len(self._state.claimed_ids)
 
     @property
@@ -387,17 +391,18 @@ class Coordinator:
         return found.state.value if found is not None else ""
 
     def claimed_ms(self, task_id: TaskId) -> int:
+        """Returns when this node handed the task to a worker (wall clock); 0 if it awaits no report on it."""
         return self._state.working.claimed_ms(task_id)
 
     def in_hand(self) -> Iterator[TaskSlice]:
-        """Yields all slices that this node has in memory."""
+        """Yields the slices in memory: those of the lines, and those of ``_holders``."""
         yield from self._state.lines.pieces()
         yield from self.outside_of_lines()
 
     def by_queue(self) -> dict[str, tuple[int, int]]:
-        """Returns for each queue at least how many of its tasks wait here, and how many run. Of the waiting ones,
-        it counts only those that are ready for a worker, or in an *overflow*: the batches that are kept whole when
-        one value of ``per`` has very many tasks (waiting/value_line.py)."""
+        """Returns for each queue at least how many of its tasks wait here, and how many are being claimed or are
+        at the workers. Of the waiting ones, it counts only those that are ready for a worker, or in an *overflow*:
+        the batches that are kept whole when one value of ``per`` has very many tasks (waiting/value_line.py)."""
         found = self.lanes.by_queue()
         for piece in self._state.lines.in_overflows():
             waiting, running = found.get(piece.batch.queue, (0, 0))
@@ -419,7 +424,7 @@ class Coordinator:
         return self._state.line_loads.longest_absent()
 
     def outside_of_lines(self) -> Iterator[TaskSlice]:
-        """Yields the slices in memory that stand in no line of a value."""
+        """Yields the slices of ``_holders``, which stand in no line of a value."""
         for holder in self._holders:
             yield from holder.pieces()
 

@@ -84,7 +84,7 @@ def batch_of(item: Fetched | Undecodable) -> TaskBatch:
 
 
 def _message(piece: TaskSlice, at: int) -> bytes:
-    """Returns the message to park for the task at position ``at`` of the piece."""
+    """Returns the message to park for the task at index ``at`` of the piece."""
     if isinstance(piece.batch, UndecodableBatch):
         return piece.batch.raw
     batch = piece.part(at, 1).own_batch
@@ -97,9 +97,9 @@ def refused(task: TaskSlice, why: str) -> TaskSlice:
     """Returns an entry that becomes a dead letter in place of one task, which must not run under its id.
 
     The entry's id is made of the task's id, handler and arguments, so all copies of the task share one dead letter.
-    If the task's id was a number, a person can retry the letter, which then runs under this new id. That is not
-    possible for a task with an idempotency key, nor for one that may be a repeat (ID_USED): a retry of all dead
-    letters would run these twice."""
+    A person can retry the letter, which then runs under this new id. But that is not possible for a task with an
+    idempotency key, nor for one that may be a repeat (ID_USED): a retry of all dead letters could run these
+    twice."""
     batch = task.own_batch
     (task_id,) = batch.ids
     content = blake2b(batch.bodies[0], digest_size=8).hexdigest()
@@ -136,8 +136,9 @@ def occasions_of(put: Closing | TaskSlice, fence: int, ledger: m.LedgerReads) ->
 
 
 def may_wait(kind: str, ledger: m.LedgerReads) -> bool:
-    """Whether notices wait for the end of their tasks. With older ledgers, a retry may be no new occasion. A notice
-    whose handler was not called would then have used up the key of a later, real one."""
+    """Whether notices of this ``kind`` wait for the end of their tasks. Those of dead letters do, except with older
+    ledgers, where a retry may be no new occasion (``occasions_of``). A notice whose handler was not called would
+    then have used up the key of a later, real one."""
     return kind == "dead" and ledger.version >= LOST_FENCES_SINCE
 
 
@@ -153,7 +154,7 @@ def notices(
 ) -> tuple[TaskBatch, ...]:
     """Returns tasks that tell the application of dead letters or held suspects, if it wants to be told.
 
-    ``kind``: "dead" or "suspect". ``occasions``: from ``occasions_of``. A notice that would have more than
+    ``kind``: "dead" or "suspect". ``occasions``: from ``occasions_of``. A notice whose body would have more than
     ``bytes_max`` comes without the task's arguments. ``waits``: from ``may_wait``.
     """
     refused_task = piece.batch.refused if isinstance(piece.batch, UndecodableBatch) else None
@@ -184,8 +185,9 @@ def notices(
 
 
 def is_false_alarm(batch: TaskBatch, ledger: m.LedgerReads) -> bool:
-    """Whether this is the notice of a dead letter, and its task was executed or cancelled instead. A dead letter
-    that somebody has given up ("closed") is cancelled, too, but its notice is no false alarm."""
+    """Whether this is the notice of a dead letter, and may be skipped because its task was executed or cancelled
+    instead. A dead letter that somebody has given up ("closed") is cancelled, too, but its notice is no false
+    alarm."""
     if not _is_waiting_notice(batch):
         return False
     if (rule := parse_rule(batch.per)) is not None and rule.merges:
@@ -211,9 +213,9 @@ def _is_waiting_notice(batch: TaskBatch) -> bool:
 def _left_to_runs(piece: TaskSlice, handlers: Mapping[str, HandlerInfo]) -> set[int]:
     """Returns the indexes of the dead tasks that get no notice, because they are steps of a workflow.
 
-    The workflow's run hears of the failure, and closes the step's dead letter. If it does not catch the failure,
-    the run becomes a dead letter itself. But with ``unique`` or ``debounce`` a step may run in place of other
-    tasks, so it keeps its letter and its notice."""
+    The *run* (the call of the workflow that has started the step) hears of the failure, and closes the step's dead
+    letter. If it does not catch the failure, the run becomes a dead letter itself. But with ``unique`` or
+    ``debounce`` a step may run in place of other tasks, so it keeps its letter and its notice."""
     info = handlers.get(piece.batch.handler)
     rules = map(parse_rule, (piece.batch.per, "" if info is None else info.per))
     if any(rule is not None and rule.merges for rule in rules):
@@ -258,8 +260,8 @@ class Parking:
         wall_ms: int,
         notices: tuple[TaskBatch, ...] = (),
     ) -> m.Park:
-        """Parks the tasks of ``put``: a claim to settle once they are stored, or suspects, which have no open
-        claim. ``kind``: "dead" or "suspect"."""
+        """Returns the request that parks the tasks of ``put``: a claim to settle once they are stored, or suspects,
+        which have no open claim. ``kind``: "dead" or "suspect"."""
         piece = put.piece if isinstance(put, Closing) else put
         piece.enter(SliceState.PARKING)
         ticket = next(self._numbers)

@@ -2,8 +2,10 @@
 decides how each claim is settled (pure).
 
 A *claim* is the ledger's grant to run a task, and its *fence* is the claim's number. To *settle* it is to tell the
-ledger how the attempt has ended; RELEASED means that it never started. Settlements wait as *closings* for the next
-proposal (claimer.py). A task that has failed for good is *parked* before that: its message is stored for a person.
+ledger how the attempt has ended; RELEASED means that it never started. A ``Closing`` is a granted claim with
+its tasks, from before their start until it is settled. Settlements wait for the next *proposal*, the commands that
+go to the ledger together (claimer.py). A task that has failed for good (a *dead letter*) is *parked* before that:
+its message is stored for a person.
 
 A *piece* is some neighbouring tasks of one batch, and a *Work* the tasks that a worker gets in one message.
 ``piece.seat`` names the remote worker that gets them; it is None for this node's own workers. A *suspect* is a task
@@ -70,7 +72,7 @@ class Dispatcher:
         """Knows whether another node has a handler that this one lacks, or has with other parameters."""
         self._suspects = state.suspects  # this node's tasks in doubt
         self._parking = state.parking  # the tasks that are being parked
-        self._stops = state.stops  # the tasks that somebody has cancelled since this node claimed them
+        self._stops = state.stops  # claimed tasks that must not start any more, because of a cancel
         self._gate = state.gate  # knows the weight of each queue, by which queues share the workers
         self._intake = intake  # gets the tasks back after their claim, and decides where they wait next
         self.settled_tasks = 0
@@ -88,8 +90,8 @@ class Dispatcher:
         holder = session if piece.seat is None else piece.seat.lease
         closing = Closing(piece, span.fence, holder, span.detail, self._state.wall_ms)
         if not self._may_start(session, span.fence):
-            # The node is stopping, or has lost its lease since. Tell the ledger that it never started. Then the
-            # next node can claim it at once, and it is not in doubt.
+            # The node is stopping, or has lost its lease since (see ``_may_start``). Tell the ledger that the tasks
+            # never started. Then the next node can claim them at once, and they are not in doubt.
             self._closings.append(closing.ended(Result.RELEASED))
         elif (
             info is None
@@ -127,7 +129,7 @@ class Dispatcher:
 
     def _dispatch_or_doubt(self, claim: Closing, info: HandlerInfo, asked_ms: int) -> None:
         """Hands the tasks to workers. But steps of a workflow that was restored from a backup are put in doubt,
-        because they may have run before the restore."""
+        unless they are safe to repeat, because they may have run before the restore."""
         at = 0
         for count, is_restored in restored_steps(self._ledger, claim.piece, claim.fence, claim.attempt, info):
             part = claim.part(at, count)

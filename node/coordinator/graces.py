@@ -2,9 +2,9 @@
 *lease*, its registration in the cluster (pure).
 
 A *claim* is the grant of the *ledger* (the cluster's replicated record of tasks) to run tasks. A longer grace lets
-more tasks finish while the cluster pauses. But if their node is dead, the tasks are put in doubt, and can be
-decided, only when the grace is over. So it is long only where that delay costs little. docs/internals/pauses.md
-gives the reasons."""
+more tasks finish while the cluster pauses. But if their node is dead and does not come back, the tasks wait for the
+end of the grace before they are *in doubt* (they may or may not have taken effect), and can be decided. So it is
+long only where that delay costs little. docs/internals/pauses.md gives the reasons."""
 
 from __future__ import annotations
 
@@ -16,9 +16,11 @@ from oncekeeper.raft.ledger.limits import Scopes
 
 
 def grace_ms_of(state: CoordinatorState, piece: TaskSlice, scopes: Scopes, rule: ValueRule | None) -> int:
-    """``scopes``: the queues and handlers whose limits hold for the tasks. ``rule``: their limits for each customer
-    or other value of ``per``, if any. A piece without a ``seat`` is for this node's own workers. Returns 0, no
-    grace, if the ledger's version has no graces yet, or this node does not know the handler."""
+    """Returns the grace for the tasks of ``piece``. It is 0, no grace, if the ledger's version has no graces yet,
+    or this node does not know the handler.
+
+    ``scopes``: the queues and handlers whose limits hold for the tasks. ``rule``: their limits for each customer or
+    other value of ``per``, if any. A piece without a ``seat`` is for this node's own workers."""
     ledger = state.ledger
     settings = state.settings
     info = state.lanes.info(piece)
@@ -27,8 +29,8 @@ def grace_ms_of(state: CoordinatorState, piece: TaskSlice, scopes: Scopes, rule:
     if settings.began_alone and piece.seat is None and len(ledger.sessions) == 1:
         return settings.grace_ms_max  # a cluster of one node: no other could take the tasks over
     # With ``on_doubt="hold"``, a task in doubt would only wait for a person. So it may as well get its whole time
-    # limit to finish. Not under a limit of concurrency, where a dead node's task would keep others from starting
-    # for that long.
+    # limit (``ttr_ms``) to finish, up to ``grace_ms_max``. Not under a limit of concurrency (a scope's
+    # ``running``), where a dead node's task would keep others from starting for that long.
     if info.on_doubt != "hold" or (rule is not None and rule.concurrency):
         return settings.grace_ms
     if scopes and any(ledger.limits.by_scope[scope].running for scope in scopes):

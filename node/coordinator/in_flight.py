@@ -1,7 +1,7 @@
 """What this node has begun and not finished: claimed ids, and proposals without an answer (pure).
 
 - ``ClaimedIds``: the ids that this node has claimed or is claiming, until the claim is refused or settled.
-- ``Ticket``: a proposal to the ledger that is not answered yet.
+- ``Ticket``: a *proposal* (commands that go to the ledger together) that is not answered yet.
 
 A *claim* is the grant of the *ledger* (the cluster's replicated record of tasks) to run a task, and a *settlement*
 tells the ledger how the attempt has ended. With ``per``, a task also needs a *permit* for its value, such as one
@@ -23,9 +23,10 @@ from oncekeeper.raft.ledger.limits import Scopes
 
 
 class ClaimedIds:
-    """The ids that this node has claimed or is claiming. Each is in here at most once.
+    """The ids that this node has claimed or is claiming. Each is in here at most once. That includes tasks which
+    another node has claimed for a remote worker, once this node has taken over the wait for their result.
 
-    The ledger answers a repeated claim of the same node like the first one. So if the log has a task twice, both
+    If a node repeats a claim for its own workers, the ledger grants it again. So if the log has a task twice, both
     copies would be granted and run at the same time; this class lets only one of them be claimed.
     """
 
@@ -63,10 +64,11 @@ class ClaimedIds:
 
 
 class Claiming(msgspec.Struct):
-    """The tasks of one Claim. The limits of the same scopes hold for all of them."""
+    """The tasks of one Claim command. The same limits hold for all of them."""
 
     scopes: Scopes
-    """The limits that the tasks count for, such as "queue:mail"; empty: none."""
+    """The queue and the handler, as far as they have a limit of rate or concurrency, such as "queue:mail". Empty:
+    neither has, which the next fields call "without limits"."""
     asked_ms: int
     """When the claim was proposed (monotonic clock)."""
     start_within_ms: int
@@ -97,6 +99,7 @@ class Claiming(msgspec.Struct):
 
     @property
     def start_by_ms(self) -> int:
+        """When ``start_within_ms`` ends (monotonic clock); 0: there is no such time."""
         return self.asked_ms + self.start_within_ms if self.start_within_ms else 0
 
 
@@ -106,8 +109,9 @@ class Ticket(msgspec.Struct):
     may follow, whose answers do not matter."""
 
     session: int
-    """This node's session, its registration in the ledger, when it made the proposal. If the node has lost it by
-    the time of the answer, it gives the granted tasks back without starting them."""
+    """This node's session, its registration in the ledger, when it made the proposal; 0: it had none, and so
+    claimed nothing. If the node has lost it by the time of the answer, it gives the granted tasks back without
+    starting them."""
     settles: list[list[Closing]] = msgspec.field(default_factory=list)
     """The tasks of each Settle."""
     rulings: list[list[TaskSlice]] = msgspec.field(default_factory=list)
