@@ -14,9 +14,10 @@ other how many slots they use, and for which queues they find no room: for those
   just ended would always be first, and the tasks of the other partitions would wait. The shares rotate with the
   ledger's clock, so that a worker with one slot serves all nodes, too.
 
-A task is *short* if its handler is known to average under 50 to 100 ms (learned_classes.py), and otherwise *long*.
-A long task takes a whole slot. A short one takes a part, so that the worker has the next ones at hand while this
-node claims more. Nothing here decides whether a task may run: a wrong guess only costs time.
+The caller classes tasks as *short* or *long*. Usually they are short if their handler is known to average under 50
+to 100 ms (learned_classes.py). A long task takes a whole slot. A short one takes a part, so that the worker has the
+next ones at hand while this node claims more. A wrong guess about room only costs time, because the ledger decides
+whether a task may run.
 """
 
 from __future__ import annotations
@@ -56,7 +57,7 @@ class _Group(msgspec.Struct, eq=False):
     queues: frozenset[str]
     """The queues that they serve. Empty: all."""
     takes: Mapping[str, str]
-    """For each of their handlers: a text that stands for the types of its arguments."""
+    """For each of their handlers: a text that stands for the names and types of its arguments; "": unknown."""
     size: int = 0
     """How many workers there are."""
     open: dict[str, OrderedDict[int, RemoteWorker]] = {}
@@ -71,7 +72,7 @@ class _Group(msgspec.Struct, eq=False):
 
 
 def parts_of(run_us: float, is_short: bool) -> int:
-    """Returns how many parts of a slot a task takes."""
+    """Returns how many parts of a slot a task takes. ``run_us``: how long such tasks run on average."""
     return max(1, min(SHORT_PARTS_MAX, int(SLOT * run_us / AHEAD_US))) if is_short else SLOT
 
 
@@ -143,7 +144,8 @@ class Fleet:
         return any(group.serves(queue) for group in self._groups.values())
 
     def is_at_work(self, queue: str, handler: str) -> bool:
-        """Whether a worker that takes this queue and handler has any tasks now, from any node."""
+        """Whether a worker that takes this queue and handler has tasks now, from any node. Other nodes tell only
+        whole slots (``load``), so a few short tasks of theirs do not show."""
         workers = (self.workers.get(lease) for lease, _, _ in self._used)
         return any(
             each is not None and handler in each.takes and (not each.queues or queue in each.queues)
@@ -217,8 +219,8 @@ class Fleet:
     def seat(
         self, piece: TaskSlice, lane: str, parts: int, reserved: Mapping[str, int]
     ) -> tuple[Seat, int] | None:
-        """Returns a seat for the first tasks of the piece, and how many get it; None if no worker has room.
-        ``parts``: of a slot, for each task.
+        """Returns a seat for the first tasks of the piece, and how many get it; None if no worker has room,
+        or this look has reached WORKERS_A_LOOK. ``parts``: of a slot, for each task.
 
         ``reserved``: for each queue, the slots that long tasks of other queues must not take."""
         if len(self._seated[lane]) >= WORKERS_A_LOOK:

@@ -7,9 +7,9 @@ the *ledger* (the cluster's replicated record of tasks) to run it. If the node t
 may or may not have taken effect.
 
 A node claims only tasks that it is about to start, so that few are in doubt when it dies. "About to" is a span of
-time and not a number of tasks. The target is twice what was finished of a handler in the last ``horizon_ms`` (an
-exponentially weighted rate), and never less than one task for each free slot and a small prefetch. So tasks of five
-microseconds are claimed by the thousand.
+time, the *horizon* (the setting ``horizon_ms``), and not a number of tasks. For short tasks (see below), the target
+is twice what was finished of their handler in the last horizon (an exponentially weighted rate), and at least one
+task for each free slot and a small prefetch. So tasks of five microseconds are claimed by the thousand.
 
 The factor of two lets the claim grow while the workers keep up: it doubles with each round trip, as in TCP's slow
 start (Jacobson, 1988). When something limits the workers (their number, a lock, a disk),
@@ -22,11 +22,11 @@ Handlers with ``on_doubt="rerun"`` get a longer horizon, because their tasks in 
 check.
 
 A handler's tasks count as *short* or *long* by their measured times (learned_classes.py). Long tasks are claimed
-only for a slot that is free, and not for the last slots of a pool: these are kept for short tasks, so that they
-need not wait behind long ones. A pool of one slot keeps none, nor does a pool that the application has limited to
-fewer than 16 threads, nor the isolated pool if ``App(processes=...)`` sets its size. While a task is *stuck*, which
-means that it does not come back from the workers in time (node/coordinator/working.py), its handler counts as long,
-too.
+only for a slot that no other long task has, and not for the last slots of a pool: these are kept for short tasks,
+so that they need not wait behind long ones. A pool of one slot keeps none, nor does a pool that the application has
+limited to fewer than 16 threads, nor the isolated pool if ``App(processes=...)`` sets its size. While a task is
+*stuck*, which means that it does not come back from the workers in time (node/coordinator/working.py), its handler
+counts as long, too.
 """
 
 from __future__ import annotations
@@ -222,8 +222,9 @@ class Lane:
         return min(self._settings.claim_max - total, max(by_time, by_slots, at_least))
 
     def idle_slots(self, name: str, ready: int, is_claimed_ahead: Callable[[str], bool]) -> int:
-        """Returns in how many slots a task of the handler would start at once. ``ready``: the slots in processes
-        that have started. ``is_claimed_ahead``: whether a handler's tasks are claimed before a slot is idle.
+        """Returns in how many slots a task of the handler would start at once; 0 or less: in none. ``ready``: the
+        slots in processes that have started. ``is_claimed_ahead``: whether a handler's tasks are claimed before a
+        slot is idle.
 
         Short tasks that are claimed ahead do not count as taking a slot. There are so many that no slot would ever
         seem idle, and yet a new task need not wait for them, because the workers take the handlers in turns.
@@ -314,5 +315,6 @@ class Lane:
 
 
 def slots_for_short(slots: int) -> int:
-    """How many slots of a pool long tasks never take. A pool of one slot has none to spare."""
+    """How many slots a pool with ``Lane.keeps_spare`` keeps for short tasks. A pool of one slot has none to
+    spare."""
     return max(1, slots // 10) if slots > 1 else 0

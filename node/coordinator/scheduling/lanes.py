@@ -4,10 +4,10 @@ A *lane* is a pool of workers with the tasks that wait for it. The pool has a *s
 at once. Before a task runs, the node *claims* it in the *ledger* (the cluster's replicated record of tasks), and
 lane.py says how much may be claimed for a pool. The *gate* says how much the cluster's limits of rate and
 concurrency allow. A *piece* is some neighbouring tasks of one batch, and a *stream* the waiting tasks of one queue,
-handler and priority. *Pulled* tasks are fetched and run by a program outside of the cluster.
+handler and level of urgency (urgency.py). *Pulled* tasks are fetched and run by a program outside of the cluster.
 
-An I/O handler that turns out to compute moves to the lane COMPUTING, and moves back when it stops computing. All
-its tasks move with it, those that wait and those that run. So their counts stay right.
+An I/O handler that turns out to compute moves to the lane COMPUTING, if the node has that lane, and moves back when
+it stops computing. Its tasks move with it, those that wait and those that run. So their counts stay right.
 
 A task that was in a shared process when that crashed may be the cause, so it runs alone in a process from then on.
 Such tasks have the lane APART, because there are few such processes. Otherwise they would take the slots of other
@@ -54,8 +54,8 @@ from oncekeeper.worker.messages import (
 )
 
 UNKNOWN_KIND = "?"
-"""The lane of handlers that no worker knows. Their tasks never run, but become dead letters. The ledger records
-that only for a claimed task, so they wait for a claim like all others."""
+"""The lane of handlers that this node has never known. Their tasks become dead letters, unless the handler turns up
+first. The ledger records a dead letter only for a claimed task, so they wait for a claim like all others."""
 UNKNOWN_SLOTS = 64  # how many slots that lane counts with, which bounds its claims
 LEARNED_LOOK_MS = 50  # how often ``learn`` reads the handlers' classes from the ledger
 
@@ -86,8 +86,9 @@ class Lanes:
         """The handlers that were moved to the lane COMPUTING."""
         self.ready: dict[str, int] = {}
         """For each lane: how many of its slots are in processes that have started. The coordinator fills it only on
-        a node without a disk, which claims for no other slots (``_own_room``). All are 0 while that node's database
-        refuses its login. A lane without an entry claims for all its slots."""
+        a node without a disk, which claims for no other slots, except for handlers with ``on_doubt="rerun"``
+        (``_own_room``). All are 0 while that node's database refuses its login. A lane without an entry claims for
+        all its slots."""
         self.lack_workers: dict[str, None] = {}
         """An ordered set of the lanes that would claim more if they had more ``ready`` slots. The coordinator takes
         each out, and has a process started for it."""
@@ -101,7 +102,8 @@ class Lanes:
         self.round_trip = RoundTrip()
         """How long the ledger usually takes to answer a claim."""
         self.counts = StreamCounts()
-        """How many tasks wait in all lanes, by stream and partition."""
+        """How many tasks wait in all lanes, by partition and by a name: (queue, handler, the priority given at the
+        submit, whether they are delayed)."""
         self._order = QueueOrder()
         """Usually queues share a pool by their weights. Celery's workers may ask instead that priorities, and an
         order of the queues, decide between queues. This object holds that choice for all lanes."""
@@ -229,7 +231,8 @@ class Lanes:
     def claims(
         self, paused: frozenset[str], gate: LimitGate, now_ms: int, enough: set[str]
     ) -> Iterator[TaskSlice]:
-        """Takes out and yields what may be claimed now. The caller must call ``claimed`` for it at once.
+        """Takes out and yields what may be claimed now. If the caller claims a piece, it must call ``claimed``
+        before it takes the next one.
 
         The caller may add handlers to ``enough`` while it iterates. After a piece of such a handler, its lane
         yields no more. So the handler keeps its place and the free slots for the next call."""

@@ -6,16 +6,17 @@ LONG_US on average, and short if they took less than SHORT_US. A handler that wa
 long, whatever is measured. Any other is UNKNOWN until some node has measured SURE_TASKS of its tasks: it counts as
 long, but while none of its tasks runs, one may take one of the last slots.
 
-**I/O or CPU.** A handler on threads is a CPU handler if its tasks need more than CPU_US of processor time each
-(unless it was declared ``kind="io"``). Its tasks then run in other processes than those of I/O handlers, because
-only one thread of a process at a time can run Python code. The share of its run time that a task computes would be
-a bad measure: while many tasks compute in a process, each of them mostly waits for the others.
+**I/O or CPU.** A handler on threads is a CPU handler if its tasks need more than CPU_US of processor time on
+average (unless it was declared ``kind="io"``). If the node has processes for such handlers, its tasks then run
+there, because only one thread of a process at a time can run Python code. The share of its run time that a task
+computes would be a bad measure: while many tasks compute in a process, each of them mostly waits for the others.
 
 Between the thresholds a handler stays what it was, so that it does not change back and forth (hysteresis). But an
 UNKNOWN one becomes short there.
 
-Every node measures its own tasks. The classes that count are in the *ledger* (the cluster's replicated record of
-tasks). If a node finds a wrong one there, it proposes the right one (``PutClass``), and all nodes follow.
+Every node measures the tasks on which workers report to it, also remote ones. The classes that count are in the
+*ledger* (the cluster's replicated record of tasks). If a node finds a wrong one there, it proposes the right one
+(``PutClass``), and all nodes follow.
 """
 
 from __future__ import annotations
@@ -47,17 +48,18 @@ CPU = "cpu"
 
 
 class Average:
-    """The average time that the last tasks of a handler took on this node."""
+    """The average time that the last tasks of a handler took, by the workers' reports to this node."""
 
     __slots__ = ("changed_ms", "tasks", "us")
 
     def __init__(self) -> None:
         self.us = 0.0
-        """The average, in microseconds."""
+        """The average, in microseconds; 0 until a task was measured."""
         self.tasks = 0
         """How many tasks were ever measured."""
         self.changed_ms = -AGAIN_MS
-        """When this node last proposed another class because of this average (monotonic clock)."""
+        """When this node last proposed another class because of this average (monotonic clock); -AGAIN_MS:
+        never."""
 
     def add(self, count: int, total_us: int) -> None:
         self.tasks += count
@@ -69,7 +71,7 @@ class Average:
 
 
 class TaskTimes:
-    """How long the tasks of one handler run and compute on this node, and how much memory one needs at most."""
+    """How long the tasks of one handler run and compute, and how much memory one needs at most."""
 
     __slots__ = ("computed", "memory_bytes", "run")
 

@@ -3,8 +3,8 @@
 A queue or handler may have a *limit* of rate or concurrency. To *claim* a task is to ask the *ledger* (the
 cluster's replicated record of tasks) for the right to run it, and the ledger enforces the limits then
 (raft/ledger/limits.py). This node reads its own replica first, so that it rarely asks in vain. If nothing is free,
-it asks once for one task, in order to be refused: that gives it a *ticket*, a place in the ledger's *limit queue*
-of those who wait for the limit. Then it waits for its turn.
+it asks for one task, in order to be refused: that gives it a *ticket*, a place in the ledger's *limit queue* of
+those who wait for the limit. Then it waits for its turn, and renews the ticket in the same way before it ends.
 
 A *lane* is one of the node's pools of workers, and has a *slot* for each task that it can hold. Each lane asks for
 itself, so that none of them can starve another. A *look* is one round in which the node decides what to claim.
@@ -39,9 +39,9 @@ LOOK_MS_MIN = 20
 LOOK_MS_MAX = 500
 """With LOOK_MS_MIN: the bounds of the wait for the next look, after a limit has held tasks back."""
 ANSWER_TIME_FACTOR = 4
-"""Under a rate, a claimed task must start soon, or be given back. It gets this multiple of the ledger's answer time
-for that, because a machine that is slow to answer also starts tasks slowly. When a node lends ready tasks to
-another, both add the same time to their timeouts for the loan."""
+"""Under a rate, a claimed task must start soon, or be given back. The time for that (``start_within_ms``) is
+raised to this multiple of the ledger's answer time, because a machine that is slow to answer also starts tasks
+slowly. When a node lends ready tasks to another, each adds this multiple to its timeout for the loan."""
 FADING = 0.9
 """The remembered longest answer time shrinks by this factor with each new answer."""
 CLOCKS_DIFFER_MS = 1_000
@@ -96,8 +96,8 @@ class LimitGate:
         self._now_ms = 0
         """The time of that call (monotonic clock)."""
         self._revision = -1
-        """The ledger counts each change of its limits. This was the count when ``_weights`` and ``reserved`` were
-        read; -1: never."""
+        """The index of the ledger's last entry that had changed a limit when ``_weights`` and ``reserved`` were
+        read. 0: none had; -1: they were never read."""
         self.answer_ms = 0.0  # how long the ledger's slowest recent answers to claims took (see FADING)
         self._weights: dict[str, int] = {}
         """For each queue that has settings in the ledger: its weight, by which queues share the workers' time.
@@ -210,7 +210,7 @@ class LimitGate:
 
     def room(self, queue: str, handler: str, lane: int, sort_key: SortKey) -> int:
         """How many tasks of the handler and queue may be claimed now. ``lane``: the number of their lane.
-        ``sort_key``: that of the first task."""
+        ``sort_key``: that of the first task. The result may be 1 although nothing is free, to get a ticket."""
         return self._room(queue, handler, lane, sort_key, queues_up=True)
 
     def free(self, queue: str, handler: str, lane: int, sort_key: SortKey) -> int:

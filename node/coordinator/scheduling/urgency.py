@@ -40,7 +40,7 @@ PATIENCE_MS: Final = 10_000
 step of priority between the two, and once if the others only go ahead because they are due."""
 RANK_STEPS: Final = 10
 """If only the rank of the queues differs, the patience is that for so many steps of priority. One of Celery's
-priorities is as many steps."""
+priorities is usually as many steps."""
 PASSES: Final = 9
 """Once the patience is over, the urgent tasks get this many times as much slot time as the tasks that they pass."""
 
@@ -100,7 +100,8 @@ class Overtaking(msgspec.Struct):
 
     def passed(self, level: int, by: SortKey, slot_time: float, tasks: object) -> bool:
         """Returns whether the waiting task, which has ``level``, is owed a turn now. ``by``: the sort key of the
-        passing tasks. ``tasks``: any value that tells them from the next ones."""
+        passing tasks. ``slot_time``: the waiting task's share of their slot time. ``tasks``: any value that tells
+        them from the next ones."""
         is_new = tasks != self.last
         self.last = tasks
         if not is_new or ready_ms_of(by) - self.first_ms < _patience_ms(level, level_of(by)):
@@ -122,7 +123,8 @@ class QueueOrder:
         self.is_strict = False
         """Whether levels count between queues. Otherwise the queues share the workers by their weights."""
         self.ranks: Mapping[str, int] = {}
-        """The rank of each queue that a worker has named. Rank 0 goes first, and other queues have it, too."""
+        """The rank of each queue that a worker has named. Rank 0 goes first. A queue that none has named has
+        rank 0, too."""
 
     def follow(self, orders: Iterable[Sequence[str]]) -> None:
         """Follows the orders of all workers (``HandlerInfo.queue_orders``). A queue ranks after those that some

@@ -7,8 +7,9 @@ named by their *session*, their registration in the ledger. An offer's ``waited_
 its first task has waited, plus a large amount for a priority.
 
 A borrowed task is a *guest*. This node asks for its claim within LOAN_MS of its arrival, or forgets it, and then
-its owner takes it back by itself. This node runs a claimed guest, reports its result, and stores it if it becomes a
-dead letter. A retry or a doubt is left to the owner, which has read it from the log (node/coordinator/lender.py).
+its *owner*, the node that has read it from the log, takes it back by itself. This node runs a claimed guest,
+reports its result, and stores it if it becomes a dead letter. A retry is left to the owner, and so is a task of
+which nobody knows whether it took effect (node/coordinator/lender.py).
 
 A free slot goes to the node's own tasks, unless another node's are more urgent: by their priority, by their queue's
 turn, or because they have waited OLDER_MS longer. While a wish waits for its answer, the slots for it count as
@@ -168,7 +169,7 @@ class Borrower:
 
     def _least_ms(self, lane: Lane, offer: Offer, paused: frozenset[str], now_ms: int) -> int | None:
         """Returns the least ``waited_ms`` with which tasks like the offered ones go ahead of those that wait here;
-        None if no task here could be claimed."""
+        None if no task of the lane could be claimed, and _NEVER if it is another queue's turn."""
         sort_key = _sort_key_of(offer, now_ms)
         # A queue's *place* is (its level, if priorities decide between queues; its turn). The lowest is next.
         place = lane.waiting.place_of(offer.queue, sort_key)
@@ -202,8 +203,8 @@ class Borrower:
         self.heard.heard(wish.session, loan.left, session, now_ms)
         left = next((offer for offer in loan.left.offers if offer.kind == kind), None)
         if not loan.tasks and left and (wish.waited_ms is None or left.waited_ms >= wish.waited_ms):
-            # The owner still offers such tasks, but has lent none. So it has only tasks that it must not lend,
-            # such as those so old that the ledger may have forgotten their run.
+            # The owner still offers such tasks, but has lent none. So it probably has only tasks that it must not
+            # lend, such as those so old that the ledger may have forgotten their run.
             self.heard.forget(wish.session, kind)
         if session == asking.session and now_ms < asking.asked_ms + ASK_MS:
             self._guests += [(_guest(each, now_ms), now_ms + LOAN_MS) for each in loan.tasks]

@@ -28,7 +28,7 @@ class _Owner:
     """What is known of one other node that offers tasks."""
 
     number: int = 0
-    """The number of the newest ``Offers`` that it has sent. Older ones may arrive later, and are ignored."""
+    """The number of its newest ``Offers`` that this node has got. Older ones may arrive later, and are ignored."""
     offers: dict[Kind, tuple[Offer, int]] = field(default_factory=dict)
     """Its offers, each with the time from which this node may ask for it (see WAVE_MS)."""
     failures: int = 0
@@ -94,8 +94,8 @@ class HeardOffers:
     def by_kind(self, own_session: int, now_ms: int) -> dict[Kind, list[tuple[int, Offer]]]:
         """Returns the offers that may be asked for now, with their sessions, the most urgent first.
 
-        Among offers of about equal urgency (within OLDER_MS), each node begins with a different one, so that they
-        do not all ask the same node."""
+        Among offers of about equal urgency (within OLDER_MS), the order depends on this node's session, so that the
+        nodes do not all ask the same one."""
         self.look_ms = None
         found: dict[Kind, list[tuple[int, Offer]]] = {}
         for session, offer in self._open(own_session, now_ms):

@@ -5,7 +5,9 @@ them. Another node may then ask for a *loan* of some. A *lane* is one pool of th
 that wait for it, and the cluster has one *session* for each live node. Offers travel in the node's heartbeats. An
 offer that is new, or has become more urgent, causes a heartbeat at once. An offer that has ended waits for the next
 regular heartbeat, unless the node notices the end when it answers a request for a loan. So a cluster in which no
-task waits sends nothing more than its heartbeats, and neither does one in which all nodes have a backlog.
+task waits sends nothing more than its heartbeats, and neither does one in which all nodes have a steady backlog.
+
+A handler's tasks count as *short* or *long* by how long they run (node/coordinator/scheduling/learned_classes.py).
 """
 
 from __future__ import annotations
@@ -116,8 +118,8 @@ class Offering:
 def _patience_ms(lane: Lane, handler: str, count: int) -> int:
     """Returns for how long the node must have taken none of these ``count`` waiting tasks for its own workers
     before it offers them. It is 0 for long tasks. It is also 0 for a backlog that takes more than SHORT_WAIT_MS, if
-    its tasks were measured to run for at least LENT_US_MIN each. Otherwise it is LOOK_MS while the tasks are not
-    yet known to be short or long."""
+    its tasks were measured to run for at least LENT_US_MIN each. Otherwise it is at least SHORT_WAIT_MS for short
+    tasks, and LOOK_MS for those that are not yet known to be short or long."""
     length = lane.length(handler)
     flow = lane.handler(handler)
     work_ms = count * flow.run_us / 1000 / max(1, min(lane.slots, flow.outstanding))

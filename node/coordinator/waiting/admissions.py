@@ -6,9 +6,10 @@ for its value, and is *admitted* when it has one. The handler's *rule* says how 
 ``unique`` or ``debounce`` it *merges* tasks, so that one runs in place of several. The lines of a *group* take
 turns to ask. Their first tasks agree in partition, handler, queue, and whether they need a new permit (``adds``).
 
-A *settlement* tells the ledger how a task has ended, which may free its permit; a *closing* is one that waits to be
-proposed. The request for the next task's permit goes into the same proposal. If a worker is free, so does its
-*claim*, the request to run it (node/coordinator/claimer.py). So the next task of an account starts just one entry
+A *proposal* is the commands that the node sends to the ledger together. A *settlement* tells the ledger how a task
+has ended, which may free its permit; a *closing* is one that waits to be proposed. After a success, the request for
+the next task's permit can go into the same proposal. If a worker is free and the rule does not merge, so can its
+*claim*, the request to run it (node/coordinator/claimer.py). Then the next task of an account starts just one entry
 of the ledger after the task before it has ended.
 """
 
@@ -40,7 +41,7 @@ from oncekeeper.raft.ledger.commands import Admit, Result
 from oncekeeper.raft.ledger.value_table import PERMITS_MAX, SUBMITS_SINCE, VALUES_SINCE
 
 TASKS_MAX = 4_096  # in one proposal
-COMMANDS_MAX = 500  # Admit commands in one proposal
+COMMANDS_MAX = 500  # once a proposal has so many Admit commands, no further group adds any
 PAUSED_PERMITS_MAX = PERMITS_MAX // 2
 """While the ledger has so many permits, paused queues get no more. Each queue and handler has its own bound, so
 many paused ones could otherwise take all permits, and stop every handler with ``per``."""
@@ -58,14 +59,14 @@ class Admitting(msgspec.Struct):
     """The queue against whose bound on permits they count. With ``unique``: that of each line's first task."""
     named_queue: str
     """The queue that the command names. With ``unique="waiting"`` it is each task's own, because the ledger does
-    not merge a new task into one that waits in another queue, which is paused. With other rules it is ``queue``, or
-    "" if the ledger's version does not count permits by queue."""
+    not merge a task of a queue that is not paused into one that waits in a paused queue. With other rules it is
+    ``queue``, or "" if the ledger's version does not count permits by queue."""
     tasks: list[tuple[int, InLine]] = []
     """Each task's offset, and its entry in its line."""
     lines: dict[int, ValueLine] = {}
     """The line of each task, by its offset."""
     pieces: list[TaskSlice] = []
-    """The same tasks in groups of neighbours, in the order of the command's ids."""
+    """The same tasks as *pieces* (neighbouring tasks of one batch), in the order of the command's ids."""
     counted: int = 0
     """How many of them will probably get a permit of their own, and not be merged into another task. So many count
     in ``Admissions._asked`` until the ledger answers."""
@@ -251,7 +252,8 @@ class Admissions:
 
     def answered(self, admitting: Admitting, answer: object, now_ms: int) -> Sequence[Span]:
         """Lets the lines ask again, and returns the ledger's outcomes for the tasks. A task that got no permit
-        (LIMITED) keeps its place in its line. Returns nothing if this node has lost the partition meanwhile."""
+        (LIMITED) keeps its place in its line. If the whole command was refused, all are LIMITED. Returns nothing if
+        this node has lost the partition meanwhile."""
         self._asked -= Counter({(admitting.partition, admitting.handler, admitting.queue): admitting.counted})
         if not isinstance(answer, Answered):
             answer = Answered((Span(len(admitting.tasks), Outcome.LIMITED),))

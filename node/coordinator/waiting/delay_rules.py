@@ -4,10 +4,10 @@ The *store* is a table of waiting tasks beside the log, in which they have *rows
 wait there. Then its partition's *position*, the offset at which the next owner would begin to read, may pass it. A
 *piece* is a ``TaskSlice``: some tasks in memory that are in the same state.
 
-A person may *reschedule* a task. That changes its row, and not its message in the log. So a node that reads the
-message again must not run the task by the time in it, even if that has come. Therefore the message alone decides
-whether a task goes to the store (``always_goes_to_store``), and each node that reads such a message hands it on. If
-the store has a row for it already, that row stays as it is. There is one exception: a task with
+A person may *reschedule* a task. That writes or changes its row, and not its message in the log. So a node that
+reads the message again must not run the task by the time in it, even if that has come. Therefore the message, and
+not the clock, decides whether a task spends its delay in the store (``always_goes_to_store``), and each node that
+reads such a message hands it on. If the store has a row for it already, that row keeps its time. A task with
 ``when_due="enqueue"``, which is appended to its queue again when it is due, also goes there if its handler keeps an
 order that its message does not name (node/coordinator/intake.py).
 
@@ -39,10 +39,11 @@ clock may be set meanwhile. So is one for which the ledger wants a wait of more 
 reschedule may shorten that."""
 EARLY_LOOK_MS = 50
 """If the ledger says that it is too early for a task, such as a retry, the node's next look at it is rounded up to
-a multiple of this. So it handles many together.
+a multiple of this. So it handles many together. A task whose debounce is over also waits so long if newer tasks are
+about to replace it.
 
 The ledger decides by its own clock whether a retry is due, and that clock moves in steps of up to about a second.
-Without this rounding, a node would look at a retry again and again until the next step, even each millisecond."""
+Without the rounding, a node would look at a retry again and again until the next step, even each millisecond."""
 
 
 def always_goes_to_store(batch: TaskBatch) -> bool:
@@ -53,7 +54,7 @@ def always_goes_to_store(batch: TaskBatch) -> bool:
 
 
 def due_by_message(piece: TaskSlice) -> int:
-    """Returns the due time in the message, or 0 if the message does not decide when the piece may run.
+    """Returns the due time in the message (wall clock), or 0 if the message does not decide when the piece may run.
 
     For a piece from the store, only its row says when it is due. A task that was appended to its queue when
     it was due has waited already. The messages of both may still name a due time from before a reschedule.
@@ -62,7 +63,8 @@ def due_by_message(piece: TaskSlice) -> int:
 
 
 def expires_from_ms(piece: TaskSlice) -> int:
-    """Returns from when the handler's ``expires`` counts for these tasks; 0 if their message has no time."""
+    """Returns from when the handler's ``expires``, the longest wait before a task is cancelled, counts for these
+    tasks (wall clock); 0 if their message has no time."""
     since_ms = max(piece.batch.submitted_ms, piece.batch.due_ms)
     if piece.batch.due_ms and piece.row is not None and piece.row.reason is WaitsFor.TIME:
         return max(since_ms, piece.row.due_ms)  # they may have been rescheduled
