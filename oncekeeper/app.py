@@ -200,6 +200,7 @@ class SyncTask(Task[P, R]):
     def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Calls the function itself. Inside a workflow, runs the task as a step, and returns its result."""
         if inherited.workflow.get() is not None:
+            # This asks for the result even if the workflow discards it, so a lost one stops the run.
             return self.submit(*args, **kwargs).result()
         outer = inherited.in_plain_call.set(True)
         try:
@@ -342,7 +343,8 @@ class App:
         instead. ``schedule``: a cron line such as "0 9 * * mon-fri" in the time zone ``tz`` (UTC if none is named),
         or ``every("10s")``: the cluster calls the function without arguments, once for each of these times.
         ``catch_up``: which missed times still fire, for example after an outage: "none", the "latest", or
-        "all". ``overlap``: with "skip", a run is skipped while the previous one is unfinished.
+        "all". ``overlap``: with "skip", a run is skipped while the previous one is unfinished; the default is
+        "allow".
         ``priority``: tasks with a higher priority go first in their queue. If they leave no gap for long,
         the others get a share. ``concurrency``: how many tasks of this handler run at the same time, at most, in
         the whole cluster. ``rate``: how many of them start within a time, at most, such as "10/m".

@@ -229,7 +229,7 @@ class CalledHandler(Protocol):
 
 
 class TasksBefore(msgspec.Struct, frozen=True):
-    """The tasks that a task has waited for (``after``)."""
+    """The tasks that a task has waited for (``after``), without their children."""
 
     ids: Ids = Ids()
     failed: Ids = Ids()
@@ -247,7 +247,8 @@ class TasksBefore(msgspec.Struct, frozen=True):
     @overload
     def results(self, task: Callable[..., R], *, default: D) -> list[R | D]: ...
     def results(self, task: Callable[..., Any] | None = None, *, default: Any = NO_DEFAULT) -> list[Any]:
-        """Returns what the tasks before this one returned, in the order in which ``after`` named them.
+        """Returns what the tasks before this one returned, in the order in which ``after`` named them. If that
+        order needs more than 1,000 ranges of consecutive ids, they are sorted by id instead.
 
         ``task``: return only the results of this handler, which must have ``keep_result=True``.
         ``default``: stands in for each missing result. Without it, the method raises TaskFailed or TaskCancelled

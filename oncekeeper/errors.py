@@ -149,8 +149,8 @@ class TaskCancelled(TaskFailed):
 
 
 class StepFailed(TaskFailed):
-    """Raised in a workflow: a step is out of retries, and had no effect; or a child run has failed. ``step`` is its
-    name, ``error`` its last error as a line, and ``error_class`` the full path of that error's class."""
+    """Raised in a workflow: a step has failed for good, or a child run has failed. ``step`` is its name, ``error``
+    its last error as a line, and ``error_class`` the full path of that error's class."""
 
     def __init__(self, step: str, error: str, error_class: str = "") -> None:
         super().__init__(f"step {step} has failed: {error}")

@@ -57,7 +57,8 @@ class Handle(Generic[R_co]):
     ``was_new``: True if ``submit`` stored a new task, False if its key had been submitted before, or if this is
     the handle of an earlier ``unique`` task. None if that is not known: for tasks of ``submit_many``, for tasks
     that were submitted elsewhere, for keys on a Kafka log, and for a key that was stored again because the first
-    try got no answer.
+    try got no answer. It is also True for an old key whose first task has left the log; that task still does not
+    run again.
     """
 
     __slots__ = ("_client", "_signature", "task_id", "was_new")

@@ -178,7 +178,9 @@ class KeptResults:
             if asked is not None:
                 if task_id not in handlers:
                     handlers[task_id] = self.client.task(task_id)["handler"]
-                if handlers[task_id] not in (asked.name, None):  # None: nobody knows it any more
+                # After ``history_keep_ms`` nobody may know the handler (None). Such a task counts as one of those
+                # that were asked for, so its result is lost unless it was kept.
+                if handlers[task_id] not in (asked.name, None):
                     continue
             if (result := kept.get(task_id)) is not None:
                 results.append(_typed(result, asked or self.handlers.get(result.handler)))

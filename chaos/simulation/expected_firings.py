@@ -1,8 +1,8 @@
 """Computes when each schedule of a run must fire, and checks that exactly this happens.
 
-This module follows docs/reference/timing.md, and does not use the code that fires schedules. It reads the entries
-of the ledger's log in their order, and compares them with a calendar. A firing is a pair (schedule, time). These
-are the rules:
+This module follows docs/reference/timing.md and the docstring of ``every``, and does not use the code that fires
+schedules. It reads the entries of the ledger's log in their order, and compares them with a calendar. A firing is a
+pair (schedule, time). These are the rules:
 
 - A firing is decided only once. At that moment the schedule exists and is not paused, and the time is one of the
   schedule's present times.

@@ -70,8 +70,9 @@ class InMemoryCluster:
     have their own clients again.
 
     ``hooks``: call the functions of ``worker_start`` when an application is first used, and those of
-    ``worker_stop`` at the end. ``start``: the time at which the clock begins. ``schedules``: whether they fire.
-    ``deterministic``: raise NotDeterministic if a workflow asks the clock, or does not fit its history.
+    ``worker_stop`` at the end. ``start``: the time at which the clock begins. ``schedules``: whether they fire,
+    from an application's first ``use`` or ``submit`` on. ``deterministic``: raise NotDeterministic if a workflow
+    asks the clock, or does not fit its history.
     """
 
     def __init__(

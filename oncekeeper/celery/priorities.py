@@ -43,6 +43,7 @@ def priority_of(priority: int | None, options: Mapping[str, Any], most: int | No
         return max(-_OURS_MAX, -_STEP * steps[bisect(steps, number) - 1]) or None
     most = most or _OURS_MAX // _STEP
     number = max(-most, min(most, number))
+    # We have only 100 steps. So if ``most`` is higher, neighbouring numbers count as equal.
     return math.ceil(number * _OURS_MAX / max(most, _OURS_MAX // _STEP)) or None
 
 

@@ -7,7 +7,7 @@ task.
 An application may use an id again, so a revoke counts only for what was sent before it. But the cluster keeps only
 keys for long enough, and tells only whether it has one. So a revoke also stores *stamps*: a key for each of the
 nested spans of time in which it came, from hours down to a millisecond. Releases up to 0.3 store no stamps, and
-ignore them.
+ignore them. Stamps and messages get their times from two programs, so a wrong clock moves that boundary.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
 """The datagram that tells the nodes of this machine that the embedded log has new tasks.
 
 It names the partitions that grew, two bytes each, little endian; an empty one means all partitions. If a datagram
-is lost, the node finds the tasks within a second, because it also looks by itself.
+is lost, the node finds the tasks within a second, because it also looks by itself. Datagrams are not
+authenticated: they stay on loopback, and only make a node look.
 
 A datagram for a single partition goes only to its owner. An owner shows itself by a name in Linux's abstract
 namespace of sockets (unix(7)), which ends with its process. If no node has that name, all get the datagram.

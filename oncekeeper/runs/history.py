@@ -42,6 +42,7 @@ INBOX_BYTES_MAX: Final = 8 << 20
 VALUES_MAX: Final = 1_000
 _TAKEN_KEPT: Final = 100
 _ARGUMENTS_BYTES: Final = 1_000
+"""So much of a run's arguments is in its summary, and a search sees no more."""
 
 
 def summary_id(run: str) -> bytes:

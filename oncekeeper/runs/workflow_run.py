@@ -47,6 +47,7 @@ _UNREACHABLE_S = 10.0  # as for a task's result
 _PAUSE_S = 0.1
 _FOLLOW_MS = 1_000  # a coroutine that is cancelled leaves its thread behind for so long
 _FOLLOWERS_MAX = 256
+"""``stream_async`` follows so many streams of a process without delay, and polls for further ones."""
 _followers = OwnThreads("oncekeeper-streams", _FOLLOWERS_MAX)
 _free_followers = threading.Semaphore(_FOLLOWERS_MAX)
 _NO_RESULT: Any = object()

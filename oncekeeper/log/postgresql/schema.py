@@ -22,6 +22,7 @@ RUN_INDEX = (
     " WHERE id > decode('ff53', 'hex') AND id < decode('ff54', 'hex')"  # the ids of the summaries of runs
 )
 
+# Each table needs a primary key: a publication of all tables refuses updates and deletes of one without.
 _SCHEMA = """
 CREATE TABLE {schema}.meta (name text PRIMARY KEY, value text NOT NULL);
 CREATE TABLE {schema}.partitions (
