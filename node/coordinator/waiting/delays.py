@@ -13,12 +13,15 @@ their row to another ``due_ms``. row_look_ups.py asks whether a task from the lo
 the requests of those two along with its own.
 
 **``due_ms`` is often not a time.** Numbers from 2**47 on (WHEN_RESUMED_MS) name what else the tasks wait for: a
-paused queue, other tasks, or a permit for their *value*, which is what ``per`` names, such as one customer. Tasks
-that wait only for a limit or a worker may go to the store, too, if memory has no room for them or they have waited
-for a day. They are fetched when there is room (``until_needed``).
+paused queue, other tasks, or their turn (a *permit*) among the tasks of their *value*, which is what ``per`` names,
+such as one customer. Tasks that wait only for a limit or a worker may go to the store, too, if memory has no room
+for them or they have waited long, by default for a day. They are fetched when there is room (``until_needed``).
 
-A person may *reschedule* a task, which changes its row. So a piece that could not run yet is looked up or fetched
-again before it runs (``again``).
+A task of the store is *in hand* from when its row is due, or was fetched, until this node has finished with it. It
+need not be in memory: it may still wait to be fetched, or have been left in the store for lack of room.
+
+A person may *reschedule* a task, which changes its row. So a delayed piece that has waited in memory is looked up
+or fetched again before it runs (``again``).
 """
 
 from __future__ import annotations
@@ -67,7 +70,7 @@ class Delays:
     _partitions: Partitions
     """The partitions that this node owns."""
     _due_queue: DueQueue
-    """Keeps the loaded rows until they are due, and knows which of their tasks are then in memory (*in hand*)."""
+    """Keeps the loaded rows until they are due, and knows which tasks of the store are in hand."""
     _dependents: Dependents
     """Knows which rows wait for other tasks, and says when to look at them again."""
     _writer: StoreWriter
@@ -91,8 +94,8 @@ class Delays:
     _to_reload: list[int] = field(factory=list, init=False)
     """The partitions that this reload has not reached yet."""
     _is_open: bool = field(default=False, init=False)
-    """Whether the node could take tasks at the last ``poll``: it had a session and handlers, and was not
-    stopping."""
+    """Whether the node could take tasks at the last ``poll``: it had a session (its registration in the
+    cluster) and handlers, and was not stopping."""
 
     # --- partitions -------------------------------------------------------------------------------------------
 
@@ -175,7 +178,7 @@ class Delays:
 
     def poll(self, now_ms: int, wall_ms: int, is_open: bool, room: int) -> Iterator[m.Effect]:
         """Yields the writes to the store. If the node can take tasks (``is_open``), also yields the look-ups,
-        the loads, and fetches of about ``room`` due tasks at most."""
+        the loads, the appends of due rows with the way ENQUEUE, and a fetch of about ``room`` due tasks at most."""
         if self._writer.to_defer or self._writer.to_move:
             yield from self._writer.writes()
         self._is_open = is_open
@@ -233,16 +236,16 @@ class Delays:
         self._due_queue.hurry(row)
 
     def is_in_hand(self, partition: int, offset: int) -> bool:
-        """Whether this node has the task at this place in its memory, from the log or from the store."""
+        """Whether the task at this place is in hand, or was read from the log and is still in memory."""
         return self._partitions.is_in_hand(partition, offset) or self._due_queue.is_busy(partition, offset)
 
     def not_in_hand(self, rows: Iterable[WaitRow]) -> Iterator[WaitRow]:
-        """Yields the parts of these rows whose tasks this node has not taken from the store."""
+        """Yields the parts of these rows whose tasks are not in hand."""
         return (part for row in rows for part in self._due_queue.not_busy(row))
 
     def take_in_hand(self, row: WaitRow) -> list[WaitRow]:
         """Records that another part of the node has fetched this row. Returns the parts of it that were not in
-        memory already."""
+        hand already."""
         parts = self._due_queue.not_busy(row)
         for part in parts:
             self._due_queue.take(part)
@@ -309,12 +312,12 @@ class Delays:
         return [*self._writer.pieces(), *self._look_ups.pieces(), *self._writer.unconfirmed]
 
     def in_hand(self) -> dict[int, int]:
-        """Counts by partition the tasks that this node has taken from the store into memory, and whose rows are
-        still there."""
+        """Counts by partition the tasks in hand, and those that have ended and that ``drops`` has not returned
+        yet."""
         return self._due_queue.in_hand_by_partition()
 
     def in_hand_untimed(self) -> dict[int, int]:
-        """Like ``in_hand``, but only the tasks whose ``due_ms`` is no time."""
+        """Counts by partition the tasks in hand whose ``due_ms`` is no time."""
         return self._due_queue.untimed_by_partition()
 
 

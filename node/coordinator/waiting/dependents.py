@@ -1,19 +1,20 @@
 """Lets tasks wait until the tasks before them (``after`` in the message) were executed (pure: no I/O, no clock).
 
-    claimable --wait--> in memory ----------2 s--> the log's store of waiting tasks
-                           |                          |
-                           `-- the awaited task ended --> looked at again: it runs, or waits for the next
+    due --wait--> in memory ----------2 s--> the log's store of waiting tasks
+                     |                          |
+                     `-- the awaited task ended --> looked at again: it runs, or waits for the next
 
 Such a task is a *dependent*. It goes to the store at once if it came from there, or must keep an order (``per``).
 The *store* is a table beside the log, in which waiting tasks have *rows*. A *piece* is some neighbouring tasks of
 one batch. A partition's *position* is the offset at which its next owner would begin to read. A task's id is a
-number, or the hash of its idempotency key (*keyed*). A *proposal* is a batch of commands that the node sends to the
-ledger, which applies them in one step.
+number, or 16 bytes (*keyed*): the hash of its idempotency key, or random. A *proposal* is a batch of commands that
+the node sends to the ledger, which applies them in one step.
 
 Only the *ledger* (the cluster's replicated record of tasks) says what was executed, and "executed" is final. So a
 dependent never starts early, whatever was lost or forgotten here: the worst that can happen is that nobody looks at
-it again. The node may miss the end of a task. So it looks at its dependents again when it gets a partition, when a
-snapshot from the leader has replaced its replica of the ledger, and at intervals.
+it again. The node may miss the end of a task. So it looks at its dependents again when it gets a partition, and
+when a snapshot from the leader has replaced its replica of the ledger. It also checks at intervals the rows that it
+has not indexed by their awaited task (ROWS_MAX).
 
 The option ``if_fails`` says what a dependent does if one of those tasks is dead or cancelled: "wait" for a retry by
 a person (also ""), "cancel" or "run". A dependent waits for one task at a time, the *awaited* one: for a failed one
@@ -26,10 +27,10 @@ In the store the row of such a task has no due time, but a number made from the 
 oncekeeper/log/delay_port.py). The position of the partition passes it, so a dependent that waits for a person for a
 week holds up nothing.
 
-In a *chain*, each task waits for the one before it, and all are neighbours in one partition
-(oncekeeper/log/partitioning.py). Their node asks for the right to run a task (its *claim*) in the same proposal
-that reports the end of the task before (``take_next``). The ledger rejects that claim if it has not accepted the
-report.
+In a *chain*, each task waits for the one before it. If they are submitted together, they are usually neighbours in
+one partition (oncekeeper/log/partitioning.py). Their node may then ask for the right to run a task (its *claim*) in
+the same proposal that reports the end of the task before (``take_next``). The ledger rejects that claim if it has
+not accepted the report.
 
 A *flow* is a task with all that it submits, to any depth. A dependent of a whole flow waits in the same way, for an
 unfinished task that a *walk* (a search through the flow) has found (flows.py).
@@ -64,19 +65,20 @@ from oncekeeper.raft.ledger.commands import Result, Settle
 from oncekeeper.raft.ledger.events import Effects, MergeEnded, Resolved
 
 HERE_MS = 2_000
-"""How long a dependent waits in memory. Most chains are done by then, and the store would cost them two writes."""
+"""How long a dependent waits in memory before it goes to the store. Most chains are done by then, and the store
+would cost them two writes."""
 HERE_MAX = 20_000
 """More tasks than this do not wait in memory, because the positions of their partitions cannot pass them."""
 ROWS_MAX = 200_000
 """How many rows of the store this node indexes by their awaited task, so that they are fetched as soon as it ends.
 The other rows are found only by a periodic scan of the store (resumed.py). Tasks that run in order for each
 customer or the like (``per``) are indexed beyond this bound. Such a task does not hold up later ones while it waits
-for other tasks, and only the index can show that it still does (``is_waiting``)."""
+for other tasks, and only the index can show that it still waits (``is_waiting``)."""
 _STARTED = frozenset({"retry", "released", "testimony"})
 """The values of ``TaskState.why`` that prove that a node has claimed the task to run it, so that the tasks before
 it had ended: an attempt failed, the claim was given back, or the node reported on it after a crash. "ruled"
-(a check, a policy or a person has said "not executed") is no proof, because a recovery from a backup also asks that
-about dependents that never could start."""
+(it was in doubt whether the task had run, and that was decided as "not executed") is no proof, because a recovery
+from a backup also puts dependents in doubt that never could start."""
 _NOT_WALKED = Before(0, None)
 """Stands for the awaited task while a flow was not walked yet, or must be walked again. No task has this id."""
 
@@ -159,7 +161,7 @@ class _Awaited(NamedTuple):
 
     id: TaskId
     end: Outcome | None
-    """How that task had ended when the row was stored: executed, dead or cancelled. None: it had not ended. If
+    """How that task had ended when the row was indexed: executed, dead or cancelled. None: it had not ended. If
     the ledger says otherwise by now, the wait may be over (``is_waiting``)."""
     is_only: bool
     """Whether only the end of this task lets the row's tasks go on. Otherwise the failure of another task or a
@@ -197,15 +199,17 @@ class Dependents:
         queue. Each has its *epoch*, a number that changes whenever the node gets the partition anew. By it, the
         next ``assign`` sees which indexed rows are outdated."""
         self._chained = 0
-        """How many pieces of ``_here`` wait only for the tasks just before them in their partition. This node runs
-        those tasks itself. If all pieces are such, it need not hear quickly of what ends on other nodes."""
+        """How many pieces of ``_here`` wait only for the tasks just before them in their partition. This node will
+        probably run those, too. If all pieces are such, and ``_rows`` is empty, it need not hear quickly of what
+        ends on other nodes."""
         self.tasks = 0
         """How many tasks ``_here`` has. Those in ``flows`` and ``_cancels`` do not count."""
 
     # --- what waits -------------------------------------------------------------------------------------------
 
     def before(self, piece: TaskSlice) -> Before:
-        """Returns what this piece has to wait for. Asks the ledger each time."""
+        """Returns what this piece has to wait for, as of now. ``awaited`` is None if there is nothing, and 0 if the
+        piece's flow must be walked first."""
         if _could_start(piece):
             return Before(None, None)
         found = self._awaited_by(piece)
@@ -236,7 +240,7 @@ class Dependents:
         return all(self._ledger.describe(task_id).why in _STARTED for task_id in piece.ids)
 
     def wait(self, piece: TaskSlice, before: Before, now_ms: int) -> None:
-        """Keeps the piece in memory until the awaited task has ended."""
+        """Keeps the piece in memory until the awaited task has ended, or ``for_store`` takes it out."""
         piece.enter(SliceState.BLOCKED)
         if not self._partitions.is_ours(piece):
             return
@@ -289,8 +293,8 @@ class Dependents:
         return piece
 
     def stored(self, row: WaitRow, piece: TaskSlice) -> None:
-        """The store has written this row of a dependent. Indexes it by its awaited task. If that task has ended
-        during the write, the row is due at once."""
+        """The dependent waits in this row of the store now. Indexes the row by its awaited task, as far as ROWS_MAX
+        allows. If it no longer waits for that task, which may have ended meanwhile, the row is due at once."""
         before = self._awaited_by(piece)
         if not before.awaited or when_executed(before.key, row.may_have_run) != row.due_ms:
             self.due.append(row)

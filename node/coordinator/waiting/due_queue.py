@@ -10,19 +10,21 @@ An *epoch* is a number that changes whenever this node gets a partition anew. So
 room in memory, for other tasks, or for their turn among the tasks of one *value*: what a handler's option ``per``
 names, such as one customer. They have a very large number in place of a time, and are due when the caller says so.
 
-The *wheel* is a timer. It holds rows, not messages: those that are due within the horizon, and at most about
-twice ``rows_max`` for each partition. The rows of a partition are loaded in due order. The *cursor* is the place in
-that order up to which all are loaded. A row that is stored later and is due before the cursor goes directly into
-the wheel, because no later page will contain it.
+The *wheel* is a timer. It holds rows, not messages: those that are due within ``horizon_ms``, and at most about
+twice ``rows_max`` for each partition. The rows of a partition are loaded in due order, a *page* with each LoadDue.
+The *cursor* is the place in that order up to which all are loaded. A row that this node stores later, and that is
+due before the cursor, goes directly into the wheel, because no later page will contain it.
 
-A message is fetched when its row is due. The store returns it only if the row still has that due time. So other
-nodes need not tell this one when they delete a row, or *move* it to another time.
+A message is fetched when its row is due. The store returns it only if the row still has that due time. So if
+another node deletes a row, or *moves* it to another time, it does not run by its old time. A new time before the
+cursor is found only by ``reload``.
 
-A row waits in the wheel until it is due. From then on its tasks are *busy*, or *in hand*, until they are *settled*
-(have ended, or are on disk elsewhere), were moved, were *released* to wait in their row again, or were *enqueued*:
-appended to the log again, as the submitter may ask. If they are loaded again meanwhile, also as a part of their
-row, they are ignored, so that they do not run twice. After a crash, or on another node, the row is fetched again,
-and the *ledger* (the cluster's replicated record of tasks) says which of its tasks have run.
+A row waits in the wheel until it is due. From then on its tasks are *busy*, or *in hand*, whether they were fetched
+or not. That ends when they are *settled* (have ended, or are on disk elsewhere) and ``drops`` has returned them. It
+also ends when they were moved, were *released* to wait in their row again, or were *enqueued*: appended to the log
+again, as the submitter may ask. If they are loaded again meanwhile, also as a part of their row, they are ignored,
+so that they do not run twice. After a crash, or on another node, the row is fetched again, and the *ledger* (the
+cluster's replicated record of tasks) says which of its tasks have run.
 
 All times are wall-clock times, because users give due times by it. The clock may jump: see
 node/coordinator/waiting/timing_wheel.py.
@@ -168,7 +170,7 @@ class DueQueue:
         """The settled tasks. They stay busy until ``drops`` hands them to the store for deletion, so that a
         load meanwhile does not bring them back."""
         self._drops: list[LogPosition] = []
-        """The places whose rows the store may delete."""
+        """The places in the log from ``forget``, until ``drops`` returns them. They need not have rows."""
 
     # --- partitions -----------------------------------------------------------------------------------------
 
@@ -408,9 +410,9 @@ class DueQueue:
         }
 
     def in_hand_by_partition(self) -> dict[int, int]:
-        """Counts the tasks that are due but not settled, or settled but not deleted from the store yet.
+        """Counts the tasks in hand, and those from ``forget`` that ``drops`` has not returned yet.
 
-        The store still counts them as delayed.
+        The store still counts those that have rows as delayed.
         """
         tasks = {number: len(busy) for number, busy in self._busy.by_partition.items() if busy}
         for place in gathered(self._drops):

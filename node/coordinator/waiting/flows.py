@@ -5,7 +5,7 @@ until all of these have ended. A *walk* follows these links through the log, to 
 goes on in *rounds*, each as far as the tasks have ended by then. A task's state is in the *ledger* (the cluster's
 replicated record of tasks). A *piece* is some neighbouring dependents of one batch.
 
-    claimable --state unknown or out of date--> WalkFlows --> FlowsWalked --> checked again: it runs, or waits
+    due --state unknown or out of date--> WalkFlows --> FlowsWalked --> checked again: it runs, or waits
 
 Once the state is known, such a dependent waits for one task of the flow, as other dependents do (dependents.py).
 The walks need the log, so they run outside of the coordinator (``FlowWalks``, node/effects/flow_reader.py).
@@ -86,12 +86,12 @@ class Flows:
         return True
 
     def ask_for(self, flow: Flow) -> list[TaskSlice]:
-        """Asks for a walk of the flow. Returns the list of the pieces that wait for that walk, to which the caller
-        may add."""
+        """Asks for a walk of the flow, unless one is under way. Returns the list of the pieces that wait for that
+        walk, to which the caller may add."""
         return (self._walking if flow in self._walking else self._to_walk).setdefault(flow, [])
 
     def walks(self) -> list[WalkFlows]:
-        """Returns the effect that is needed now. Only one is under way at a time."""
+        """Returns the request for the next walk, if one is needed. Only one is under way at a time."""
         if self._walking or not self._to_walk:
             return []
         for flow in list(islice(self._to_walk, FLOWS_AT_ONCE)):
@@ -121,7 +121,7 @@ class _Kept(msgspec.Struct):
     """When its last full round began (monotonic clock). Only a full round looks at every task that has not
     ended."""
     used_ms: int
-    """When its last round began."""
+    """When its last round began (monotonic clock)."""
 
 
 class FlowWalks:

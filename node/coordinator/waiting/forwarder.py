@@ -1,12 +1,12 @@
 """Moves tasks of queues that this node does not serve to the nodes that serve them (pure).
 
 In most logs a partition has tasks of all queues, and only its owner reads it. So a node that serves only some
-queues also reads tasks of others. It appends each of them to a partition whose owner serves the queue, and only
+queues also reads tasks of others. It appends such a task to a partition whose owner serves the queue, and only
 then lets its own partition's *position* (the committed offset) pass the task. A crash in between leaves the task in
 the log twice, and the cluster lets only one of the two run. A *piece* is some neighbouring tasks of one batch.
 
-If no live node serves a queue, its tasks wait in the *store* (a table of waiting tasks beside the log), like those
-of a paused queue. In memory they would take the room of other tasks.
+If no owner of a partition serves a queue, its tasks wait in the *store* (a table of waiting tasks beside the log),
+like those of a paused queue. In memory they would take the room of other tasks.
 """
 
 from __future__ import annotations
@@ -20,8 +20,9 @@ from oncekeeper.node.coordinator.base import messages as m
 from oncekeeper.node.coordinator.base.slices import SliceState, TaskSlice
 
 LOOK_MS = 1_000
-"""How long tasks that no live node serves wait in memory. Then they go to the store. They wait so long again if
-their queue has partitions of its own, or if the cluster's version is too old to store tasks of paused queues."""
+"""How long a piece waits in memory if ``forward`` has found no node for it. Its queue counts as paused from then
+on, so the piece goes to the store next. It waits so long again instead if its queue has partitions of its own, or
+if the cluster's version is too old to store tasks of paused queues."""
 
 
 class Forwarder:
@@ -36,10 +37,12 @@ class Forwarder:
         self._rotation = itertools.count()
         """Spreads the pieces over the partitions that may take them."""
         self._owners: Mapping[int, frozenset[str]] = {}
-        """The queues that the owner of each partition serves; an empty set: all."""
+        """The queues that the owner of each partition serves; an empty set: all. It has no entries on Kafka, where
+        no task is forwarded."""
         self._choices: set[frozenset[str]] = set()
-        """The sets that ``_owners`` has ever had, without the empty one. None is forgotten: after a snapshot of the
-        ledger was loaded, each node seems to serve all queues until its next heartbeat."""
+        """The sets that ``_owners`` has ever had, without the empty one, for ``may_receive``. They are all kept:
+        after a snapshot of the cluster's state was loaded, each node seems to serve all queues until its next
+        heartbeat."""
         self._waiting: list[tuple[int, TaskSlice]] = []
         """The pieces for the next write, each with its new partition."""
         self._moving: dict[int, list[TaskSlice]] = {}
@@ -47,7 +50,8 @@ class Forwarder:
         self.tasks = 0
         """How many tasks are in ``_waiting`` and ``_moving``. They reduce the room for reading further tasks."""
         self.unserved: frozenset[str] = frozenset()
-        """The queues whose tasks this node has read, and that no live node serves. They count as paused."""
+        """The queues whose tasks this node has read, and that neither it nor any of ``_owners`` serves. On this
+        node they count as paused."""
 
     def serves(self, queue: str) -> bool:
         return not self._served or queue in self._served or self._has_remote(queue)
@@ -68,7 +72,7 @@ class Forwarder:
         )
 
     def forward(self, piece: TaskSlice) -> bool:
-        """Moves the piece to a node that serves its queue. Returns False if there is none."""
+        """Moves the piece to a node that serves its queue. Returns False if no owner of a partition does."""
         places = self._places(piece.batch.queue)
         if not places:
             self.unserved |= {piece.batch.queue}

@@ -33,11 +33,13 @@ class HashRange(msgspec.Struct):
     is_due: bool = False
     """Whether a sweep begins as soon as possible, because the store may have a line that could go on."""
     is_urgent: bool = False
-    """Whether a row could not be read because its encryption key is missing. Then the pause before the next sweep
-    is the shortest one, however many lines there are, so that the line goes on soon after the key has come."""
+    """Whether, since the last sweep began, a row could not be read because its encryption key is missing. Then the
+    pause before the next sweep is the shortest one, however many lines there are, so that the line goes on soon
+    after the key has come."""
     was_swept: bool = False
-    """Whether any sweep has begun since this object was made. If so, coming across stored lines of the range starts
-    no extra sweep. The node drops the object when a sweep finds no line."""
+    """Whether any sweep has begun since this object was made. If not, one begins when the node's periodic scan of
+    the store (resumed.py) meets a row of the range. The node drops the object when a sweep finds no line, unless
+    another one is due."""
     lines: int = 0
     """How many hashes the running or last sweep has found."""
     crowded: dict[tuple[str, str], bool] = {}
@@ -45,9 +47,9 @@ class HashRange(msgspec.Struct):
     step, and because their tasks' arguments are large. The sweep slows down while one of them has no room, because
     it would only load more of them."""
     long_hashes: dict[int, dict[bytes, None]] = {}
-    """The hashes that have more rows than a sweep reads. Each has an ordered set of its values (by their full keys)
-    whose lines have left the memory since the last sweep. The next sweep brings these lines back by key, because it
-    may not reach their rows."""
+    """The hashes that have more rows than a sweep reads. Each has an ordered set of its values whose lines have
+    left the memory since the last sweep, and may have tasks in the store. A value is named by its *key*, a longer
+    hash. The next sweep brings these lines back by key, because it may not reach their rows."""
 
     def wants_sweep(self, now_ms: int) -> bool:
         return self.cursor is not None or self.is_due or now_ms >= self.next_sweep_ms

@@ -1,16 +1,18 @@
 """Keeps a later submit of an id from running in place of the first (pure).
 
-A task's id is a *number*, or the hash of its idempotency *key*. Most logs refuse a second submit of a key, but some
-(Kafka) store each one. Until a task is first *claimed*, which is when a node asks to run it, the log tells which of
-its submits is the first (second_copies.py). From then on the *ledger* (the cluster's replicated record of tasks)
-does, because each claim names a *fingerprint*, a checksum of the submit (dedup/first_submits.py). A later submit
-that differs only in its options is skipped, as the other logs would leave it out. One with another handler or other
-arguments becomes a dead letter, where those logs would raise KeyConflict.
+A task's id is a *number*, or 16 bytes (``is_keyed``): the hash of its idempotency *key*, or random. Most logs
+refuse a second submit of a key, but some (Kafka) store each one. Until a task is first *claimed*, which is when a
+node asks to run it, the log tells which of its submits is the first (second_copies.py). From then on the *ledger*
+(the cluster's replicated record of tasks) does, because the claim names a *fingerprint*: a checksum of the submit's
+handler, arguments and some options (dedup/first_submits.py). A later submit that differs only in these options is
+skipped, as the other logs would leave it out. One with another handler or other arguments becomes a dead letter,
+where those logs would raise KeyConflict, unless its submitter accepts that conflict.
 
 In any log, a *foreign* producer (one that is not Oncekeeper's client) may have invented a task's number. Then two
 unrelated tasks have one id, and the one that comes second becomes a dead letter. Tasks that Oncekeeper has numbered
-itself get no fingerprint, so that a large batch costs nothing more. If another producer names such a number, the
-node searches the log for the first task, and compares the two. A *piece* is some neighbouring tasks of one batch.
+itself usually get no fingerprint, so that a large batch costs nothing more. If another producer names such a
+number, the node searches the log for the first task, and compares the two. A *piece* is some neighbouring tasks of
+one batch.
 """
 
 from __future__ import annotations
@@ -92,8 +94,8 @@ class LaterSubmits:
         return self.is_compared(piece) and self.needs_fingerprints(piece)
 
     def needs_fingerprints(self, piece: TaskSlice) -> bool:
-        """Whether a claim of the tasks must name their fingerprints: they have keys, foreign numbers, or ids for
-        which the ledger knows a fingerprint."""
+        """Whether a claim of the tasks must name their fingerprints, if ``is_compared`` holds: they have ids of 16
+        bytes, foreign numbers, or numbers for which the ledger has ever had a fingerprint."""
         if is_keyed(piece) or self._ledger.firsts.has_any(piece.ids):
             return True
         if isinstance(piece, JoinedSlice):

@@ -2,9 +2,9 @@
 
 The store is a table beside the log, sorted by due time. The rows of a paused queue have no real due time, but a
 very large number that stands for the queue (``when_resumed`` in oncekeeper/log/delay_port.py), so the rows of one
-queue lie beside each other. Tasks that wait only for room in memory have that number, too. A scan goes through all
-such rows of a partition, page by page, and leaves out the queues that are paused: their rows are not even read,
-however many there are.
+queue lie beside each other. Tasks that were stored only for lack of room in memory have that number, too. A scan
+goes through all such rows of a partition, page by page, and leaves out the queues that are paused: their rows are
+not even read, however many there are.
 
 A partition is scanned when this node gets it, when a queue was paused or resumed, and again at intervals,
 because a write of the partition's former owner may reach the store late. A scan also finds the tasks that wait for
@@ -30,7 +30,7 @@ from oncekeeper.log.delay_port import (
 from oncekeeper.node.coordinator.base.slices import Mailbox
 from oncekeeper.node.coordinator.base.store_requests import ALL, LoadDue, PageLoad
 
-PAGE_ROWS = 1_024
+PAGE_ROWS = 1_024  # the most rows in one page of a scan
 _END_MS = 2 * WHEN_RESUMED_MS  # above all numbers that stand in place of a due time
 
 
@@ -39,7 +39,7 @@ class _Scan:
     epoch: int
     """Changes whenever this node gets the partition anew. A page of another epoch is ignored."""
     after: WaitRow
-    """The scan goes on behind this row."""
+    """The scan goes on behind this row. It need not exist in the store (``_before``)."""
     page: PageLoad = PageLoad.NONE
     """Whether the next page is being loaded. OUTDATED: it is, but the scan has begun again since, so it will be
     ignored."""

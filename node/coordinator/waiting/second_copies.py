@@ -6,7 +6,7 @@ delay would start a task that is due tomorrow. So the owner of the partition loo
 that has a key or a due time:
 
 1. among the tasks that it has read, and that the partition's *position* (its committed offset) may not pass yet;
-2. then in the *store* of waiting tasks, beside the log. A task that the position has passed is there, or has ended;
+2. then in the *store* of waiting tasks, beside the log. A waiting task that the position has passed is there;
 3. if keys may stand in any partition, also in the others (node/effects/key_probes.py).
 
 A long backlog is *left* in the log, to be read again, and other *streams* (the tasks of one queue, handler and
@@ -59,14 +59,15 @@ class _Read:
     first_offsets: dict[TaskId, int] = field(factory=dict)
     """The offset of each task's first copy, until the position may pass it."""
     fingerprints: dict[TaskId, bytes] = field(factory=dict)
-    """A checksum of handler, arguments and options of each first copy, by which a later copy is found to be a
-    repeat or a conflict. There is none if the id is a number that Oncekeeper has given out."""
+    """The *fingerprint* of each first copy: a checksum of handler, arguments and some options, by which a later
+    copy is found to be a repeat or a conflict. There is none if the id is a number that Oncekeeper has given
+    out."""
     pieces: dict[StreamName, deque[tuple[int, Ids]]] = field(factory=dict)
     """For each stream: the offset and the ids of each noted piece, in the order of the log. By these, ids are
     forgotten again."""
     left: int = 0
-    """How many of the noted tasks were not looked up in the store yet. These are the ones that were left in the
-    log."""
+    """About how many of the noted tasks still need their look-up in the store. These are the ones that were left in
+    the log."""
 
     def forget(self, offset: int, ids: Ids) -> None:
         for at, task_id in enumerate(ids, offset):
@@ -136,7 +137,7 @@ class SecondCopies:
         return (piece for look in self._looks.values() for piece in look.pieces)
 
     def looked_up_of(self, stream: StreamName, partition: int) -> int:
-        """Returns how many tasks of a stream are being looked up."""
+        """Returns how many tasks of a stream in this partition are being looked up."""
         return self._looking.get((stream, partition), 0)
 
     def has_room(self, partition: int) -> bool:

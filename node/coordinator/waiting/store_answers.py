@@ -60,8 +60,9 @@ def answer_of_store(
 
 
 def fingerprints_in(store: WaitStore, ids: Collection[TaskId]) -> dict[TaskId, bytes | None]:
-    """Returns a checksum of the arguments and options of each task, from its row. It is None if the row cannot be
-    decoded. For more than FETCHED_BY_ID_MAX tasks all are None, and the caller asks for them in parts."""
+    """Returns a checksum of each task's handler, arguments and some options, from its row. It is None if the row is
+    gone or cannot be decoded. For more than FETCHED_BY_ID_MAX tasks all are None, and the node then asks for them
+    in parts."""
     found: dict[TaskId, bytes | None] = dict.fromkeys(ids)
     if not ids or len(ids) > FETCHED_BY_ID_MAX:
         return found
@@ -73,10 +74,10 @@ def fingerprints_in(store: WaitStore, ids: Collection[TaskId]) -> dict[TaskId, b
 
 
 def _standing(store: WaitStore, read: Fetched) -> Iterator[WaitRow]:
-    """Yields the rows that stand at the offsets of these tasks, and really have these tasks.
+    """Yields the rows at the offsets of these tasks that really have these tasks, or cannot be decoded.
 
-    Rows of other tasks may have the same offsets, if a topic was deleted and made anew:
-    it begins at offset 0 again.
+    Rows of other tasks may have the same offsets, if a Kafka topic was deleted and made anew: it begins at offset 0
+    again.
     """
     for row, item in store.fetch(store.standing(LogPosition(read.partition, read.base, len(read.batch)))):
         if (

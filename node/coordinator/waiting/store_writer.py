@@ -7,10 +7,10 @@ log. It has a *row* for some neighbouring tasks, with their ``due_ms``. To *hand
 ``then``) says what happens when it is due: RUN here, or ENQUEUE at the end of the tasks' queue.
 
 **``due_ms`` is often not a time.** Numbers from WHEN_RESUMED_MS on name what else the tasks wait for: a paused
-queue (``until_resumed``), other tasks (``until_executed``), or a permit for their *value*, which is what ``per``
-names, such as one customer (``until_admitted``). ``waits_for`` tells which. The permit comes from the *ledger* (the
-cluster's replicated record of tasks). In memory all these would take the room of other tasks, and hold up their
-partition's position.
+queue (``until_resumed``), other tasks (``until_executed``), or their turn (a *permit*) among the tasks of their
+*value*, which is what ``per`` names, such as one customer (``until_admitted``). ``waits_for`` tells which. The
+permit comes from the *ledger* (the cluster's replicated record of tasks). In memory all these would take the room
+of other tasks, and hold up their partition's position.
 
 Here a *ticket* is the number by which the store's answer names its request.
 """
@@ -44,7 +44,7 @@ from oncekeeper.raft.ledger.answers import Outcome
 
 DEFER_ROWS_MAX = 512
 """The most new rows in one write to the store. They are made on the event loop, where Raft waits meanwhile."""
-MOVE_STEP_MS = 100  # a row's new due time is rounded up to a multiple of this, so that many share one write
+MOVE_STEP_MS = 100  # a moved row's time is rounded up to a multiple of this, so that many share one write
 _LATEST_MS = WHEN_RESUMED_MS - MOVE_STEP_MS
 """A message from another producer may name any year, so its due time is cut to this. Even rounded up, it then stays
 below WHEN_RESUMED_MS, from which on a number means that a task waits for something else."""
@@ -59,7 +59,8 @@ class StoreWriter:
     _numbers: Iterator[int]
     """Gives out the tickets."""
     _due_queue: DueQueue
-    """Keeps rows in memory until they are due. It is told of each row that is written or may be deleted."""
+    """Keeps the rows in memory that are due soon. It is told which rows this class writes, and which may be
+    deleted."""
     _dependents: Dependents
     """Knows which rows wait for other tasks, and says when to look at them again."""
     _ledger: m.LedgerReads
@@ -133,7 +134,7 @@ class StoreWriter:
 
     def until_admitted(self, piece: TaskSlice, due_ms: int) -> bool:
         """Lets the piece wait in the store for a permit of its value of ``per``. ``due_ms`` is a hash of that
-        value. Returns whether that needs a write."""
+        value, plus 1 if the tasks may have run (see ``until_resumed``). Returns whether that needs a write."""
         self._without_time(piece, due_ms)
         return piece.row is None or piece.row.due_ms != due_ms
 

@@ -1,4 +1,4 @@
-"""Lists for each value the tasks that wait for a permit, in all partitions (strays.py; pure).
+"""Lists for each value the ordered tasks that wait for a permit, in all partitions (strays.py; pure).
 
 A *value* is what ``per`` names, such as one customer, and its *key* is a hash of it. A task needs a *permit* for
 its value from the *ledger* (the cluster's replicated record of tasks) to run; that is its *turn*. The value's
@@ -8,6 +8,9 @@ descendants, and a *walk* finds out whether it is over.
 An *order* is a rule under which a value's tasks start as they were submitted. The index is needed while there are
 *strays*: tasks of an order whose submitter did not know the rule, and so may have put them into any partition. A
 task that waits for a time or for other tasks is kept aside, and takes its place when that wait is over.
+
+Waiting tasks may have *rows* in the *store*, a table beside the log. A person may *reschedule* a delayed task,
+which *moves* its due time. Only its row then has the new time.
 """
 
 from __future__ import annotations
@@ -32,17 +35,18 @@ from oncekeeper.node.coordinator.waiting.dependents import look_before
 from oncekeeper.node.coordinator.waiting.flows import Flows, flow_of
 
 TIDY_KEPT_MAX = 8
-"""``tidy`` stops going through a list after so many values that still have tasks, plus ``_newly_added``. Otherwise
-it would go through a long backlog again and again, and leave the node little time to run it."""
+"""``tidy`` stops going through ``_strayed`` or ``_values`` after so many values that still have tasks, plus
+``_newly_added``. Otherwise it would go through a long backlog again and again, and leave the node little time to
+run it."""
 
 
 class _Neighbours(msgspec.Struct, frozen=True, gc=False):
-    """Tasks of one value and one submit."""
+    """Tasks of one value and one submit, at consecutive offsets."""
 
     partition: int
     offset: int
     """With ``partition``: where the first of them stands."""
-    submitted_ms: int
+    submitted_ms: int  # by the submitter's wall clock; if their message has none, when the log stored them
     ids: Ids
     strayed_from: str
     """If they are strays: the name of their order. Else ""."""
@@ -67,7 +71,7 @@ class _Neighbours(msgspec.Struct, frozen=True, gc=False):
 class FirstOfValue(NamedTuple):
     """The first task of a value in one partition. These sort by their submits."""
 
-    submitted_ms: int
+    submitted_ms: int  # as in ``_Neighbours``
     serial: int
     """From the task's id. It orders the tasks that one program has submitted in the same millisecond. For tasks
     with an idempotency key, that order is arbitrary."""
@@ -134,7 +138,7 @@ class StrayIndex:
         self._ledger = ledger
         self._flows = flows  # knows what the walks of flows have found
         self.strays = Counter[str]()
-        """For each order: how many of its ``_Neighbours`` are strays. While it has any, the index is kept."""
+        """For each order: how many of its ``_Neighbours`` are strays. While it has any, an index is needed."""
         self.tasks = 0  # how many it has, also those that have had their turn and are not forgotten yet
         self._newly_added = 0
         """Tasks that were added since the last ``tidy``. To keep up, the next one adds this to TIDY_KEPT_MAX."""
@@ -145,7 +149,7 @@ class StrayIndex:
         """The tasks of each value, by its key. ``tidy`` goes on with the first."""
         self._strayed: OrderedDict[bytes, None] = OrderedDict()
         """The keys of those values that have had a stray. ``tidy`` looks at them first, because the index
-        cannot be dropped until all strays are forgotten."""
+        is needed until all strays are forgotten."""
 
     def add(self, entry: Entry, keys: list[bytes], strayed_from: str, read_after: int) -> None:
         """Adds tasks that were read from any partition, or from the store. ``keys``: the key of each one's value.
@@ -178,7 +182,7 @@ class StrayIndex:
 
     def firsts(self, key: bytes, wall_ms: int) -> dict[int, FirstOfValue]:
         """Returns for each partition the value's first task that waits only for its turn. Forgets the tasks
-        that need no turn any more."""
+        before it that need no turn any more."""
         value = self._values.get(key)
         if value is None:
             return {}
@@ -243,7 +247,7 @@ class StrayIndex:
 
     def unsure_before(self, key: bytes, head: FirstOfValue, reschedules: int) -> list[LogPosition]:
         """Returns the places of the earlier tasks that ``head`` would overtake or wait for, and whose times one of
-        the first ``reschedules`` may have changed."""
+        the first ``reschedules`` may have changed. ``head``: the first task of a line."""
         if not reschedules or (value := self._values.get(key)) is None:
             return []
         firsts = [heap[0] for heap in value.ready.values() if heap]
@@ -295,8 +299,9 @@ class StrayIndex:
             value.confirmed[partition] = first
 
     def tidy(self, values_max: int, wall_ms: int) -> None:
-        """Forgets the tasks that need no turn any more, of the next ``values_max`` values, and of as many that have
-        had strays. ``firsts`` does that, too, but is not called for a value whose lines are all on other nodes."""
+        """Forgets the tasks that need no turn any more, of up to ``values_max`` values, and of as many that have
+        had strays. ``firsts`` does that, too, but no line calls it for a value whose lines are all on other
+        nodes."""
         for keys in self._strayed, self._values:
             kept = 0
             for key in [*islice(keys, values_max)]:
