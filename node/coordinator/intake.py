@@ -6,12 +6,14 @@ it: it has ended, it is in doubt, it waits for a time, or it is due. line_up.py 
 is sorted again. So are waiting pieces when handlers, workers or pauses change. A *guest* (a task that another node
 has lent) is forgotten instead, because its owner has it, too.
 
-A *piece* is some neighbouring tasks of one batch. The *store* is a table of waiting tasks beside the log;
-``piece.row`` is set for tasks that came from there. A partition's *position* is the offset at which its next owner
-would begin to read, so it passes only tasks that have ended, or are on disk elsewhere. A *lane* has the tasks that
-wait for one pool of workers. A *dependent* waits for other tasks (``after``). With ``per``, a task needs a *permit*
-for its *value*, such as one customer, and waits for it in the value's *line*. A *suspect* is a task in doubt: it
-may or may not have taken effect. A *Confirm* waits until our replica is up to date.
+A *piece* is some neighbouring tasks of one batch. The *store* is a table beside the log, in which waiting tasks
+have *rows*; ``piece.row`` is set for tasks that came from there. A partition's *position* is the offset at which
+its next owner would begin to read, so it passes only tasks that have ended, are skipped as repeated submits, or are
+on disk elsewhere. A *lane* has the tasks that wait for one pool of workers. A *dependent* waits for other tasks
+(``after``). With ``per``, a task needs a *permit* for its *value*, such as one customer, and waits for it in the
+value's *line*. A *suspect* is a task in doubt: it may or may not have taken effect. A *Confirm* waits until our
+replica is up to date; ``piece.is_sure`` is set after it. A *ticket* is the number by which an answer names its
+request.
 """
 
 from __future__ import annotations
@@ -75,7 +77,7 @@ class Intake:
         self._copies = state.copies
         """Finds second submits of a task that has not been claimed yet, in logs that store every submit."""
         self._later_submits = state.later_submits
-        """Once an id was claimed, compares each task that has it with the ledger's checksum of the first submit.
+        """Once an id was claimed, compares its later submits with the first, usually by a checksum in the ledger.
         An equal task goes on, and the ledger lets only one run. One with other options is skipped. One with other
         arguments becomes a dead letter, unless its submitter accepts such conflicts. This is needed in any log,
         because a producer other than Oncekeeper's client may have chosen an id that is taken."""
@@ -86,9 +88,9 @@ class Intake:
         """Queues the tasks that are due for a claim, or lets them wait for what else they need."""
 
     def poll(self) -> None:
-        """Sorts pieces again if their time has come, or if they were cancelled. Tasks in a lane go to the store
-        once they have been ready for a day (less if the ledger's retention is short), so that the position moves on
-        before the ledger forgets how later tasks have ended."""
+        """Sorts pieces again if their time has come, or if they were cancelled. Tasks from the log go from their
+        lane to the store once they have been ready for a day (less if the ledger's retention is short), so that the
+        position moves on before the ledger forgets how later tasks have ended."""
         now_ms = self._state.now_ms
         for piece in (*self._partitions.due(now_ms), *self._lanes.cancelled.take_due(now_ms)):
             self.back(piece)
@@ -108,7 +110,7 @@ class Intake:
                 self.back(piece)
 
     def know(self, event: m.HandlersKnown) -> None:
-        """The application's handlers or the sizes of the pools have changed. With other handlers, all tasks in the
+        """The application's handlers or the sizes of the pools have changed. With other handlers, the tasks in the
         lanes and lines are sorted again."""
         self._lanes.size(event.slots, event.without_spare)
         self._lanes.remote = event.remote
@@ -283,7 +285,7 @@ class Intake:
                 # report any more. So this node will ask it.
                 piece.enter(SliceState.HELD)
                 self._state.orphans.append(piece)
-            case _:  # claimed by a live session, or an outcome that may be different at the next look
+            case _:  # claimed by a node or an unreachable worker, or an outcome that may change soon
                 self.wait(piece, self._settings.held_look_ms, Outcome.HELD)
 
     def _next_look_ms(self, piece: TaskSlice, early_ms: int) -> int:
@@ -380,13 +382,14 @@ class Intake:
             self._delays.again(piece)
 
     def wait(self, piece: TaskSlice, wait_ms: int, why: Outcome) -> None:
-        """Lets the piece wait in memory. It comes ``back`` after ``wait_ms`` at the latest. ``why``: NEW for a
-        due time, EARLY for a retry's delay, HELD if a node or worker may have the claim, or ours was refused."""
+        """Lets the piece wait in memory. It comes ``back`` after ``wait_ms`` at the latest, if its partition is
+        still ours. ``why``: NEW for a due time, EARLY for a retry's delay, HELD if a node or worker may have the
+        claim, or ours was refused."""
         self._partitions.wait(piece, self._state.now_ms + wait_ms, why)
 
     def settled(self, piece: TaskSlice) -> None:
-        """Lets the position pass the piece, or has its rows deleted. Call it when the tasks have ended, or are on
-        disk elsewhere."""
+        """Lets the position pass the piece, or has its rows deleted. Call it when the tasks have ended, are
+        skipped as repeated submits, or are on disk elsewhere."""
         if piece.row is None:
             self._partitions.settled(piece)
         else:

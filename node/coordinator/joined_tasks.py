@@ -3,9 +3,9 @@
 A *slice* or *piece* is a group of tasks that the node handles as one. Each single submit is a row of the log, with
 its own options (its *header*). Rows of one read are joined if they differ only in id, idempotency key, arguments
 (*body*), trace (``traceparent``), and in when and by whom they were submitted. A task's id is a number, or the hash
-of its key. What the cluster records of a slice costs the more, the more ranges of consecutive numbers it has. Each
-program counts its numbers up, so a joined slice has its tasks in the order of their numbers. Tasks with keys stay
-in the order of the log.
+of its key. The *ledger* (the cluster's replicated record of tasks) needs more room for a slice that has more ranges
+of consecutive numbers. So a joined slice has its tasks in the order of their numbers, which each program counts up.
+Tasks with keys stay in the order of the log.
 
 The *store* is a table of waiting tasks beside the log. Rows of one fetch from there are joined in the
 same way, if they have only waited for a paused queue or for room in memory. ``join_admitted`` has rules of its own.
@@ -13,7 +13,7 @@ same way, if they have only waited for a paused queue or for room in memory. ``j
 Joining must not change what users see:
 
 - each task keeps its header, its offset and its row in the store (``JoinedSlice`` in base/slices.py);
-- only tasks that were stored at nearly the same time change places;
+- tasks change places only within a window of time, which is wider in an old backlog (WINDOW_MS, AGE_PART);
 - the second submit of a key is not joined, so it stays behind the first one;
 - tasks are not joined if their own times decide what happens to them: delayed ones, those of schedules,
   those that wait for other tasks, and those for which ``may_join`` says no.
@@ -44,7 +44,7 @@ TASK_BYTES_MAX = 8 << 10
 """Larger tasks are not joined, because a slice keeps all bodies in memory until its last task has ended."""
 HEAVY_BYTES_MAX = 1 << 20
 """The limit for the sum of a joined slice's bodies of over 1 KiB; JOINED_TASKS_MAX bounds smaller ones alike. It
-equals the limit of a row of the log, because one message to a worker may carry all bodies."""
+equals the limit of a log row with several tasks, because one message to a worker may carry all bodies."""
 
 _options_of = attrgetter("queue", "handler", "ttr_ms", "then", "attempt", "tracestate", "priority", "per")
 """The options that all tasks of a slice must have in common."""
@@ -69,7 +69,7 @@ def join(
     """Yields the pieces of one read or fetch, joined where possible. A slice stands where its first task stood.
 
     ``may_join`` says no if a task's own times or exact order matter, as with an expiry or a limit. It is asked only
-    about the first task of each slice, so its yes must hold for all later tasks with the same ``alike``.
+    about the first task of each slice, so its yes must hold for all later tasks that could join it.
     """
     if len(pieces) < 2:
         yield from pieces
@@ -131,8 +131,8 @@ def join_admitted(pieces: Sequence[TaskSlice], may_join: Callable[[TaskSlice], b
     A permit lets a task start under the order or limits of its customer or other value of ``per``. So their order
     does not matter here, and they may come from any batches.
 
-    All must have the same handler, and keys or none. The caller must leave out ``unique`` and ``debounce`` tasks,
-    and those so old that the ledger may have forgotten their run. ``may_join`` is asked only about the first
+    All must have the same handler, and the same kind of id. The caller must leave out ``unique`` and ``debounce``
+    tasks, and those so old that the ledger may have forgotten their run. ``may_join`` is asked only about the first
     piece."""
     if len(pieces) < 2 or not may_join(pieces[0]):
         return list(pieces)

@@ -1,9 +1,9 @@
 """Lends ready tasks to a node that wishes for them, and follows them until they are back (pure).
 
-A loan promises nothing: the task stays this node's, and its partition's committed offset cannot pass it yet. The
-node only leaves it alone for a moment, and then reads in the *ledger* (the cluster's replicated record of tasks)
-what has become of it. Nobody reports back. A task cannot run twice, because either node must first *claim* it in
-the ledger, which grants only one claim.
+A loan promises nothing: the task stays this node's, and stays in its memory. The node only leaves it alone for a
+moment, and then reads in the *ledger* (the cluster's replicated record of tasks) what has become of it. Nobody
+reports back. A loan cannot make a task run twice, because either node must first *claim* it in the ledger, which
+grants only one claim at a time.
 
 A *wish* asks for tasks of one queue and handler. A *piece* is some neighbouring tasks of one batch. The outcome
 HELD means that a node or remote worker has claimed them. NEW means that they may be claimed, for a first or a later
@@ -40,7 +40,7 @@ class Lender:
     def __init__(self, state: CoordinatorState, intake: Intake) -> None:
         self._state = state
         self._ledger = state.ledger  # this node's replica, which may lag
-        self._lanes = state.lanes  # the ready tasks, by pool of workers
+        self._lanes = state.lanes  # the ready tasks, in one *lane* for each pool of workers
         self._intake = intake
         """Gets the tasks that have come back or ended, and decides what happens to them next."""
         self._serials = itertools.count()
@@ -130,8 +130,8 @@ class Lender:
         state = self._state
         # The borrower has LOAN_MS to ask for the claim, and the ledger needs some time to answer.
         is_early = state.now_ms < lent_ms + LOAN_MS + ANSWER_TIME_FACTOR * state.gate.answer_ms
-        # If a remote worker has the claim, the task goes to the intake below, which has that worker asked for its
-        # report.
+        # If a remote worker that this node reaches has the claim, the task goes to the intake below, which has that
+        # worker asked for its report.
         if span.outcome is Outcome.HELD and span.detail not in state.fleet.workers:
             piece.enter(SliceState.HELD)
             self._follow(piece, lent_ms)
@@ -148,6 +148,6 @@ class Lender:
 
 
 def _fitting(piece: TaskSlice, count: int, room: int) -> int:
-    """Returns how many of the first ``count`` tasks it takes to fill ``room`` bytes."""
+    """Returns how many of the first ``count`` tasks it takes to fill ``room`` bytes; ``count`` if they do not."""
     sizes = itertools.accumulate(map(len, piece.batch.bodies[piece.at : piece.at + min(count, piece.count)]))
     return next((at for at, size in enumerate(sizes, 1) if size >= room), count)

@@ -12,7 +12,9 @@ batch) through these steps, and the piece waits at the first one that it cannot 
 Long waits are spent in the *store*, a table of waiting tasks beside the log; ``piece.row`` is set for tasks that
 came from there. A *Confirm* waits until our replica of the ledger is up to date; ``piece.is_sure`` is set after it.
 After a wait, intake.py usually looks at the piece anew; one that has just got its permit may go straight to step 3.
-``add`` drops a *guest* (a task that another node has lent), because its owner has it, too.
+``add`` drops a *guest* (a task that another node has lent), because its owner has it, too. A node that does not
+serve a task's queue *forwards* it: it appends a copy to a partition whose owner does. A *proposal* is the commands
+that a node sends to the ledger together.
 
 ``may_have_run`` says that tasks with an idempotency key are so old that the ledger may have forgotten their run.
 """
@@ -254,8 +256,8 @@ class LineUp:
             # it timed out.
             return False
         if piece.batch.traceparent and not info.takes:
-            # A worker that tells no parameter types (``takes``) is in another language. It takes only one trace for
-            # all tasks that it gets together.
+            # A worker that tells no parameter types (``takes``) may be in another language. Such a worker takes
+            # only one trace for all tasks that it gets together.
             return False
         return not (self._lanes.is_slow(handler) or self._gate.is_limited(queue, handler))
 
@@ -278,7 +280,7 @@ class LineUp:
         return self._lanes.takes_now([piece], self._gate, self._state.now_ms)
 
     def ready_as_next(self, piece: TaskSlice) -> None:
-        """Prepares a dependent for a claim in the proposal that settles the task before it."""
+        """Prepares a dependent for a claim in the proposal that reports the success of the task before it."""
         piece.ready_ms = self._state.wall_ms
         _make_ready(piece)
 

@@ -1,9 +1,9 @@
 """Whether another node has a handler that this node's application lacks, or has with other arguments (pure).
 
 In a rolling deploy some nodes run the new application already, and others still the old one. A task of a new
-handler waits on an old node until that node is restarted, or another one gets its partition. It also waits if code
-that is about to be deployed, or the next remote worker, may have the handler. All these count as "another node"
-here. Otherwise the task becomes a dead letter.
+handler waits on an old node until that node has the handler, or another one gets its partition. It also waits if
+code that is about to be deployed, or the next remote worker, may have the handler. All these count as "another
+node" here. If no other node has the handler, the task becomes a dead letter.
 
 The same holds for a task whose arguments a worker here has refused, as long as another node has the handler with
 other arguments. "Here" includes a remote worker that got the task from this node. Such a task has not started, so
@@ -18,13 +18,13 @@ from dataclasses import dataclass
 from oncekeeper.dedup.ids import Ids
 from oncekeeper.dedup.runmap import RunMap
 
-ASKING_LOOK_MS = 50  # how long a task waits while the other nodes are being asked
-KNOWN_LOOK_MS = 1_000  # how long it waits if another node has its handler, or may have
+ASKING_LOOK_MS = 50  # the least wait of a task while the other nodes are being asked
+KNOWN_LOOK_MS = 1_000  # the same if another node has its handler, or may have
 LOOK_US = 200
-"""The least time between two *looks*, each of which checks whether one waiting task of a handler (or several of one
-batch) may go on now. A look takes some 10 µs. After a rollback to older code, programs may submit tasks of a new
-handler for hours. Looking at 100,000 of them each second would take that whole second, and the node would miss its
-heartbeats."""
+"""The *looks* at the waiting tasks of one handler are planned at least this far apart. Each checks whether one task
+(or several of one batch) may go on now, and takes some 10 µs. After a rollback to older code, programs may submit
+tasks of a new handler for hours. Looking at 100,000 of them each second would take that whole second, and the node
+would miss its heartbeats."""
 TRUSTED_MS = 5_000
 """How long an answer holds: the other nodes may be restarted with another application, too."""
 UNSURE_MS_MAX = 60_000
@@ -51,12 +51,13 @@ class OtherApps:
         self._to_ask: set[str] = set()
         """The handlers for the next question."""
         self._asking: frozenset[str] = frozenset()
-        """The handlers of the question that is under way."""
+        """The handlers of the question that is under way. Empty: there is none."""
         self._last_look_us: dict[str, int] = {}
         """For each handler, the latest time for which a look at one of its tasks is planned."""
         self.unfit: RunMap[bool] = RunMap()
         """The tasks whose arguments a worker here has refused, perhaps because its code is older or newer. True:
-        they wait for a node with other code. False: there is none, so the next refusal makes them dead letters."""
+        they wait while another node may have other code. False: none has, so they are tried here again, and the
+        next refusal makes them dead letters."""
 
     def leaves(self, ids: Ids) -> bool:
         """Call it when a worker has refused the arguments of these tasks. Returns whether they are left to other

@@ -5,7 +5,8 @@ Tasks come from the *log*, to which they were submitted, and from the *store*, a
 tasks have *rows*. A *piece* is some neighbouring tasks of one batch. A *second read* gets back the tasks of one
 stream (queue, handler and priority) that were left in the log for lack of room. A *line* has the tasks of one value
 of ``per``, such as one customer, that wait for a *permit* to run from the *ledger* (the cluster's replicated record
-of tasks). A *Confirm* waits until this node's replica of the ledger is up to date."""
+of tasks). A *Confirm* waits until this node's replica of the ledger is up to date. A *ticket* is the number by
+which an answer names its request."""
 
 from __future__ import annotations
 
@@ -78,9 +79,9 @@ class Reading:
                 batch = batch_of(item)
                 stored_ms = 0
             piece = TaskSlice(event.partition, event.epoch, item.base, batch, 0, len(batch.bodies))
-            # A task's waiting time, by which it is queued, counts from when the log got it, or from its due time if
-            # that is later (wall clock). Not from its submit: if a person retries a dead task, it is appended anew
-            # with the old submit time.
+            # A task's waiting time, by which it is queued under a limit, counts from when the log got it, or from
+            # its due time if that is later (wall clock). Not from its submit: if a person retries a dead task, it
+            # is appended anew with the old submit time.
             piece.ready_ms = stored_ms if stored_ms > batch.due_ms else batch.due_ms
             piece.weight = weight_of(batch)
             if pieces and batch.after.is_same(pieces[-1].batch.ids):
@@ -187,7 +188,8 @@ class Reading:
         self._join_and_sort(pieces)
 
     def delays_changed(self, partitions: frozenset[int]) -> None:
-        """Delayed tasks of these partitions were rescheduled, so the due times in memory may be wrong."""
+        """Delayed tasks of these partitions were rescheduled, or another node has changed their rows. So the due
+        times in memory may be wrong."""
         for piece in self._lanes.take_out(lambda piece: piece.is_delayed and piece.partition in partitions):
             self._delays.again(piece)
         # While a reschedule works, the ledger refuses the tasks concerned, so these have been set to wait. It has
@@ -202,8 +204,8 @@ class Reading:
 
     def read_more(self, is_routine: bool) -> None:
         """Asks for the next reads of the log, and the next reads and writes of the store. ``is_routine``: only
-        events of steady work have come (submits, reads, the ledger's answers, workers' reports). Then an idle store
-        is not polled, so its periodic reload waits for a later call."""
+        events of steady work have come (submits, reads, the ledger's answers, workers' reports). Then, unless
+        ``per`` is in use, an idle store is not polled, so its periodic reload waits for a later call."""
         # ``has_met_rules``: this node has met a *rule* (a ``per`` option) in a task, the store or the ledger.
         skips_store = is_routine and not self._lines.has_met_rules and self._delays.is_idle
         if skips_store and self._partitions.are_read:

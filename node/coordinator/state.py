@@ -58,7 +58,7 @@ class TaskHolder(Protocol):
 
 class CoordinatorState:
     """The parts are never replaced. ``Coordinator`` sets the clocks, ``session``, ``leased_at`` and ``draining``,
-    and ``Intake`` sets ``paused``."""
+    and puts a new list into ``effects`` after an event. ``Intake`` sets ``paused``."""
 
     def __init__(self, ledger: LedgerReads, settings: CoordinatorSettings) -> None:
         self.ledger = ledger
@@ -73,7 +73,7 @@ class CoordinatorState:
         self.leased_at = 0
         """The index of the last entry that our replica had applied when the present lease began. The ledger may
         have put an earlier claim in doubt while the node had no lease, so the node starts no task under such a
-        claim."""
+        claim. 0 before the first lease."""
         self.draining = False
         """Whether the node is about to stop, and so claims nothing more."""
         self.paused: frozenset[str] = frozenset()
@@ -88,7 +88,7 @@ class CoordinatorState:
         """The partitions that this node owns, how far each is read, and from where its next owner would have to
         read."""
         self.fleet = Fleet(ledger, settings.node)
-        """The remote workers, and which of them has room."""
+        """The remote workers that this node reaches, and which of them has room."""
         self.lanes = Lanes(settings, self.fleet)
         """The pools of workers, each with the tasks that are ready for it."""
         self.gate = LimitGate(ledger)
@@ -147,25 +147,26 @@ class CoordinatorState:
         self.forwarding = Forwarder(settings.served, self.numbers, self.fleet.serves)
         """Moves the tasks of queues that this node does not serve to nodes that do."""
         self.offering = Offering(ledger, self.lanes)
-        """Offers other nodes the ready tasks that find no slot here."""
+        """Offers other nodes the ready tasks for which this node's workers have no room."""
         self.borrower = Borrower(ledger, self.lanes, self.gate, self.numbers, self.forwarding.serves)
         """Borrows the ready tasks of other nodes."""
         self.other_apps = OtherApps()
         """During a deploy, this node's code may lack a task's handler, or refuse its arguments. This finds out
         whether other code, such as another node's newer version, may be able to run it. If so, the task waits. If
-        not, it fails for good."""
+        not, it becomes a dead letter."""
         self.claimed_ids = ClaimedIds()
         """The ids that this node has claimed or is claiming."""
         self.working = Working(self.numbers)
-        """The tasks that workers have got, and not reported on yet."""
+        """The tasks that workers have got to run, and not reported on yet."""
         self.orphans: Mailbox[TaskSlice] = Mailbox()
         """Tasks of our partitions whose claim a remote worker holds. The node that made the claim may be gone, or
-        may have stopped waiting for the report. So this node asks the worker how they end."""
+        may have stopped waiting for the report. So this node asks the worker how they end. Once it has asked, they
+        are in ``working`` instead."""
         self.stops = Stops(ledger)
         """Claimed tasks that must not start any more, because somebody has cancelled them or their further
         attempts."""
         self.closings = Closings()
-        """The settlements for the next proposal."""
+        """The settlements that were not sent to the ledger yet."""
         self.suspects = Suspects(ledger, settings, self.numbers, self.other_apps)
         """The tasks *in doubt*, which may or may not have taken effect."""
         self.parking = Parking(self.numbers)

@@ -18,7 +18,7 @@ class Stops:
     def __init__(self, ledger: LedgerReads) -> None:
         self._ledger = ledger
         self._stopped: set[TaskId] = set()
-        """The cancelled tasks whose claim is still open."""
+        """The cancelled tasks whose claim ``poll`` has not seen to end."""
 
     def __bool__(self) -> bool:
         return bool(self._stopped)
@@ -27,6 +27,7 @@ class Stops:
         self._stopped.add(task_id)
 
     def holds(self, piece: TaskSlice) -> bool:
+        """Whether at least one of these tasks must not start."""
         return any(piece.holds(task_id) for task_id in self._stopped)
 
     def poll(self) -> None:

@@ -16,8 +16,8 @@ to read. Evidence is gathered in this order:
    a task waits until the program's time to run it is over.
 2. *The handler's policy*: ``rerun`` and ``skip`` rule at once; ``check`` runs the user's check in a worker.
    A task that somebody cancelled while it ran does not count as executed by ``skip``: it is cancelled.
-   If a workflow began before a restore from a backup, its further tasks are in doubt (``_has_restored_step``).
-   ``skip`` would leave out all of them, so a person decides.
+   If a workflow began before a restore from a backup, its further tasks may be in doubt
+   (``_has_restored_step``). ``skip`` would leave out all of them, so a person decides.
    A log entry that cannot be decoded has no handler and never ran, so it is ruled "not executed".
    A check that cannot tell is asked again, until the task has been in doubt for ``check_wait_ms``: the service
    that it asks may be down, or restarting.
@@ -81,7 +81,7 @@ class _Doubt:
     """When the doubt began, by the ledger's own clock, which outlasts a restart of this node. ``unsure_until_ms``
     is computed from it."""
     reason: str = ""
-    """Why a person must decide, once that is clear."""
+    """Why a person must decide. Empty until the tasks are to be parked."""
     past: Past = NO_PAST
     """What the ledger remembers of the tasks' earlier attempts."""
     is_stopped: bool = False  # whether somebody has cancelled the tasks while they ran
@@ -98,7 +98,7 @@ class _Doubt:
 
 @dataclass(slots=True)
 class _Ruling:
-    """A decision for the next proposal."""
+    """A decision for the next *proposal*, the commands that the node sends to the ledger together."""
 
     piece: TaskSlice
     fence: int  # the claim that was lost
@@ -323,8 +323,8 @@ class Suspects:
         delay_ms = 0
         if verdict is Verdict.NOT_EXECUTED and info is not None and (past.lost or past.runs_apart):
             # ``past.lost`` counts only the losses before this one.
-            # The delay has a random part. It is computed from the fence and not from the task, so that all tasks of
-            # one claim get the same delay, and share a command.
+            # The delay has a random part. It is computed from the fence and not from the task, so that tasks of
+            # one claim can get the same delay, and share a command.
             delay_ms = retry_delay_ms(Ids(((doubt.fence, 1),)), past.lost + 1, info)
         may_repeat = info is not None and (info.on_doubt == "rerun" or info.stops_repeats)
         self._rulings.append(_Ruling(doubt.piece, doubt.fence, verdict, by, reason, delay_ms, may_repeat))
@@ -407,7 +407,7 @@ class Suspects:
         return bool(self._rulings)
 
     def rulings(self) -> Iterator[tuple[Rule, list[TaskSlice]]]:
-        """Yields the rulings to propose, in one command for all that say the same."""
+        """Takes out up to RULINGS_MAX rulings to propose, and yields one command for all that say the same."""
         rulings = [self._rulings.popleft() for _ in range(min(RULINGS_MAX, len(self._rulings)))]
         groups: dict[tuple[int, Verdict, str, str, int, bool, bool], list[TaskSlice]] = {}
         for ruling in rulings:

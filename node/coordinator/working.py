@@ -1,9 +1,9 @@
-"""What was handed to workers and not reported on yet (pure).
+"""What was handed to workers to run, and not reported on yet (pure).
 
 A worker gets tasks in a message, a *Work*, and answers with one or more *reports*. A *piece* is some neighbouring
-tasks of one batch; its *seat* names the remote worker that gets them, if any. A *claim* is the ledger's grant to
-run them, and a *fence* is its number. To *follow* tasks is to wait for their report, in order to tell the ledger
-how they ended.
+tasks of one batch; its *seat* names the remote worker that gets them, if any. A *claim* is the grant of the
+*ledger* (the cluster's replicated record of tasks) to run them, and a *fence* is its number. To *follow* tasks is
+to wait for their report, in order to tell the ledger how they ended.
 
 The node claims short tasks ahead, so they queue at the workers. A handler is *stuck* if some of its tasks do not
 come back in time. The node then claims its tasks only for free workers, as it does for long tasks."""
@@ -35,7 +35,7 @@ class _Running(msgspec.Struct):
     """Who holds the tasks' claim: the ledger's number for this node (its *session*) or for a remote worker (its
     *lease*)."""
     claimed_ms: int
-    """When the tasks were handed over, by the wall clock."""
+    """When the tasks were handed over, or adopted (``Working.adopt``), by the wall clock."""
     handed_ms: int
     """The same by the monotonic clock."""
     remaining: int
@@ -85,8 +85,8 @@ class Working:
             yield m.Dispatch(work, m.Ready(part.batch.queue, part.ready_ms) if is_first else None, part.seat)
 
     def adopt(self, piece: TaskSlice, work: Work, lease: int, now_ms: int, wall_ms: int) -> m.Dispatch:
-        """Follows tasks of our partitions that a remote worker has got from another node, because that node may be
-        gone. The returned effect does not run them again. It only asks the worker what became of them."""
+        """Follows tasks of our partitions that a remote worker has got earlier, usually from another node, which
+        may be gone. The returned effect does not run them again. It only asks the worker what became of them."""
         piece.enter(SliceState.RUNNING)
         work = msgspec.structs.replace(work, number=next(self._numbers))
         self._running[work.number] = _Running(piece, work, lease, wall_ms, now_ms, piece.count)
@@ -104,11 +104,13 @@ class Working:
         """Returns the handlers with tasks that do not end. Call it every STUCK_MS.
 
         Workers begin the Works of a handler in the order in which they got them, and there may be more than they
-        can run in STUCK_MS. So a Work that is only queued is not stuck. It is stuck if the last call already found
-        that a later one had come back, or if nothing of its handler has come back for STUCK_MS.
+        can run in STUCK_MS. So its age alone does not make a Work stuck. One that has been out for STUCK_MS is
+        stuck if the last call already found that a later one had come back, or if nothing of its handler has come
+        back for STUCK_MS.
 
-        Only a Work of the same remote worker counts as a later one. Otherwise a single worker that is cut off would
-        make the handler stuck for all others, until its lease has lapsed.
+        Only a Work of the same remote worker counts as a later one; this node's own workers count as one worker.
+        Otherwise a single worker that is cut off would make the handler stuck for all others, until its lease has
+        lapsed.
         """
         oldest = next(iter(self._running), inf)
         self._fronts = {stream: number for stream, number in self._fronts.items() if number >= oldest}
@@ -128,7 +130,7 @@ class Working:
         return [running.piece for running in self._running.values()]
 
     def claimed_ms(self, task_id: TaskId) -> int:
-        """Returns when a task was handed over (wall clock); 0 if no worker has it."""
+        """Returns when a task was handed over or adopted (wall clock); 0 if it is in no Work that is out."""
         return next((each.claimed_ms for each in self._running.values() if each.piece.holds(task_id)), 0)
 
     def piece(self, report: Report) -> TaskSlice:
@@ -136,7 +138,7 @@ class Working:
         return self._running[report.number].piece
 
     def reported(self, report: Report, now_ms: int) -> list[tuple[Closing, Ended]]:
-        """Returns, for each part of the report, the claim that can be settled now, and how the part ended."""
+        """Returns, for each part of the report, its claim and results (``Closing``), and how it ended."""
         running = self._running[report.number]
         stream = running.stream
         self._fronts[stream] = max(self._fronts.get(stream, 0), report.number)

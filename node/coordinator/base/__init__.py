@@ -1,1 +1,1 @@
-"""The messages and data structures that all parts of the coordinator use."""
+"""The messages and data structures that the parts of the coordinator share."""

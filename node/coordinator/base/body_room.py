@@ -5,9 +5,10 @@ if its tasks have more than LIGHT_BYTES on average. The bytes of heavy batches a
 their tasks are: ready, running, waiting for a retry, or in doubt. A *piece* is some neighbouring tasks of one
 batch.
 
-As with the number of tasks (node/coordinator/backlog.py), a stream (the tasks of one queue, handler and priority)
-may take only as many bytes as are still unused. Its further tasks stay on disk, in the log or in its *store* of
-waiting tasks, and the node goes on to the tasks of other streams behind them.
+A *stream* is the tasks of one queue, handler and priority; delayed tasks form streams of their own. As with the
+number of tasks (node/coordinator/backlog.py), a stream has room while it has fewer bytes than are still unused. Its
+further tasks usually stay on disk, in the log or in the log's *store* of waiting tasks, and the node goes on to the
+tasks of other streams behind them.
 
 Tasks are added when they come, but not subtracted when they go: tasks leave in many ways, and if the code missed
 one, the sum would grow until the node stops for ever. Instead the node counts again what it has, when the sum is
@@ -43,11 +44,12 @@ class BodyRoom:
         self._streams: Counter[StreamName] = Counter()
         """The same for each stream."""
         self._places: set[tuple[StreamName, int]] = set()
-        """The pairs of stream and partition that have heavy tasks in memory."""
+        """The pairs of stream and partition that have heavy tasks in memory, or have had some since the last
+        count."""
         self._count_ms = 0
         """The batches are not counted again before this time (monotonic clock)."""
         self.look_ms: int | None = None
-        """When ``poll`` must be called, because it has put off a count. None: it has not."""
+        """When ``poll`` must be called (monotonic clock), because it has put off a count. None: it has not."""
 
     def add(self, piece: TaskSlice) -> None:
         """Adds the bytes of the piece's whole batch, because a piece keeps that batch in memory."""
@@ -75,6 +77,7 @@ class BodyRoom:
 
     @property
     def free(self) -> int:
+        """The unused bytes. It is negative if the heavy batches exceed their bound."""
         return self._bytes_max - self.total
 
     def takes(self, stream: StreamName, partition: int) -> bool:

@@ -1,10 +1,10 @@
 """The coordinator's messages about remote workers: which there are, and how the nodes share them (pure).
 
-A *remote worker* runs tasks for all nodes, and the *fleet* is all such workers. Each is registered in the *ledger*
-(the cluster's replicated record of tasks), and ``lease`` is the number of that registration. A *claim* is the
-ledger's permission to run a task; to *settle* it is to report how the attempt has ended. A *lane* is a pool of
-workers, such as "io" or "cpu", with a *slot* for each task that it can hold. A *Work* is some tasks that were
-handed to a worker together, and ``number`` names it.
+A *remote worker* runs tasks for the nodes that reach it, and the *fleet* is all such workers. Each is registered in
+the *ledger* (the cluster's replicated record of tasks), and ``lease`` is the number of that registration. A *claim*
+is the ledger's permission to run a task; to *settle* it is to report how the attempt has ended. A *lane* is one of
+a worker's pools, such as "io" or "cpu", with a *slot* for each task that it can run at once. A *Work* is some tasks
+that were handed to a worker together, and ``number`` names it.
 
 ``TellLoad`` is an effect, which the coordinator asks its caller to perform. ``WorkerReached``, ``OthersUse`` and
 ``Unfollowed`` are events, which the caller tells it (messages.py).
@@ -36,7 +36,7 @@ class RemoteWorker(msgspec.Struct, frozen=True):
 
 class WorkerReached(msgspec.Struct, frozen=True):
     """This node now reaches the remote worker with this lease, or that worker's ``rooms`` or ``is_near`` have
-    changed. None: this node no longer reaches it, although it may still be running."""
+    changed. If ``worker`` is None, this node no longer reaches it, although it may still be running."""
 
     lease: int
     worker: RemoteWorker | None
@@ -51,8 +51,8 @@ class NodeLoad(msgspec.Struct, frozen=True, array_like=True):
     """What one node uses and wants of the remote workers (node/coordinator/scheduling/fleet.py)."""
 
     parts: dict[LoadKey, int] = {}
-    """How much of each worker's slots the node's tasks take. The unit is a 40th of the room for one running task,
-    but the numbers are rounded to whole slots, so that they change less often."""
+    """How much of each worker's slots the node's tasks take. The unit is a 40th of a slot, but the numbers are
+    rounded to whole slots (multiples of 40), so that they change less often."""
     hungry: frozenset[tuple[str, str]] = frozenset()
     """The pairs of lane and queue for whose tasks the node finds no room. The other nodes then take only their
     share of the workers that serve these."""
@@ -63,7 +63,8 @@ class TellLoad(msgspec.Struct, frozen=True):
 
 
 class OthersUse(msgspec.Struct, frozen=True):
-    """Another node has told what it uses and wants of the remote workers."""
+    """Another node has told what it uses and wants of the remote workers. If its connection ends, the caller
+    reports in its place that it wants nothing, and later that it uses nothing."""
 
     node: str
     load: NodeLoad

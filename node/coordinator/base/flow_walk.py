@@ -24,8 +24,9 @@ for its success.
 A task in a flow may itself wait for that flow, as may the tasks after it. Such tasks are *inner* ones. They do not
 wait for each other, because none of them could ever start. Dependents outside of the flow do wait for them.
 
-A round stops early when it has found STEP_IDS tasks that have not ended. Only a *full* round looks at all of them,
-and so finds every failure. So the end of one task costs little, however large the flow is.
+A round stops early when it has found STEP_IDS tasks that have not ended, so a long backlog costs little. Only a
+*full* round is sure to look at all of them, and so to find every failure. Each round checks the known failed tasks
+and the unfinished inner ones again, however many they are.
 """
 
 from __future__ import annotations
@@ -42,7 +43,7 @@ from oncekeeper.raft.ledger.answers import Outcome
 from oncekeeper.raft.ledger.reads import LedgerReads
 
 STEP_IDS = 1_024
-"""How many tasks one step looks at. Between two steps the event loop does other work."""
+"""About how many tasks one step of a round looks at. Between two steps the event loop does other work."""
 FAILED = (Outcome.DEAD, Outcome.CANCELLED)
 
 
@@ -92,7 +93,7 @@ class FlowWalk:
         """``_parents``, and all tasks that were found from them so far. A task may submit the idempotency key of
         its own ancestor, which makes a cycle. So each task is added only once."""
         self._inner = _IdSet(NO_IDS)
-        """Those of them that wait for this flow themselves."""
+        """Those of them that wait for this flow themselves, or for a task that does."""
         self._open: list[Ids] = []
         """A stack of the tasks whose end was not seen yet, except inner ones."""
         self._inner_open: list[Ids] = []
@@ -208,7 +209,9 @@ class Before(NamedTuple):
     """What the ledger knows of the tasks that a dependent names in ``after``, or of their flows."""
 
     awaited: TaskId | None
-    """One of them for which the dependent must wait; None: the dependent may start, or is to be cancelled."""
+    """The task for which the dependent must wait: it has not ended, has failed and may be retried, or has unknown
+    children. 0, which is no task's id: the flow must be walked first. None: the dependent may start, or is to be
+    cancelled."""
     failed: TaskId | None
     """One of them that died or was cancelled; None: none is known. If ``awaited`` is None, such a failure cancels
     the dependent, unless it has ``if_fails="run"``."""

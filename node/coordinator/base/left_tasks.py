@@ -1,8 +1,8 @@
 """Where the tasks stand that this node has seen, but does not keep in memory (pure).
 
 Such tasks are *left*. They stay in the log (``LeftTasks``), or as *rows* in the store, a table of waiting tasks
-beside the log (``LeftRows``), until their stream (the tasks of one queue, handler and priority) has room for them.
-node/coordinator/backlog.py decides which tasks are left there.
+beside the log (``LeftRows``), until their stream has room for them. A *stream* is the tasks of one queue, handler
+and priority; delayed tasks form streams of their own. node/coordinator/backlog.py decides which tasks are left.
 """
 
 from __future__ import annotations
@@ -26,11 +26,13 @@ stay in memory or in the log."""
 @dataclass(slots=True)
 class LeftStream:
     """The tasks that one stream has left in one partition. From the offset ``first`` on, these are all of its tasks
-    that were read, except those whose message has the option ``per``, which are never left."""
+    that were read, except those whose message has the option ``per``, which are never left. If only the handler's
+    code has ``per``, its tasks from that offset on are left like the others."""
 
     since_ms: int
     """Since when the first of them could run (wall clock), or an earlier time; 0: unknown. After about a day they
-    are moved to the store, so that a next owner of the partition need not read from so far back."""
+    are moved to the store. Otherwise the partition's next owner could read later tasks again when the cluster has
+    forgotten that they have run."""
     tasks: int = 0
     """How many tasks were left."""
     ranges: deque[tuple[int, int]] = field(default_factory=deque)
@@ -84,16 +86,17 @@ class LeftTasks:
 
 
 class LeftRows:
-    """The due tasks that were left in the store: for each stream and partition, in the order of the store.
+    """The due tasks that were left in the store: a queue of rows for each stream and partition.
 
-    But a row that is left again after it was fetched comes after all rows that wait already. Otherwise the first
-    rows would be fetched again and again, if their tasks are retried.
+    Rows wait in the order in which they were left, so that retries cannot keep the others waiting for ever. Rows
+    that were left with none taken out in between sort by due time, then by offset. ``is_first`` puts a row in
+    front.
     """
 
     def __init__(self) -> None:
         self._rows: dict[tuple[StreamName, int], list[tuple[int, WaitRow]]] = {}
         """A heap for each stream and partition. Its entries are (the ``_round`` in which the row was left, the
-        row)."""
+        row). The round is 0 for a row that was put in front."""
         self._round = 1
         """Grows with each row that is taken out. So a row that is left later sorts behind those that have waited
         longer."""
@@ -121,8 +124,8 @@ class LeftRows:
         return (name, partition) in self._rows
 
     def leave(self, name: StreamName, row: WaitRow, is_first: bool = False) -> None:
-        """Notes a row that stays in the store. ``is_first``: the row was just fetched, but there was no room for
-        all of its tasks, so it stays at the front."""
+        """Notes a row that stays in the store. ``is_first``: ``take`` has just given the row out, but some or all
+        of its tasks found no room, so they keep their place at the front."""
         if row.partition in self._epochs:
             heapq.heappush(
                 self._rows.setdefault((name, row.partition), []), (0 if is_first else self._round, row)
