@@ -1,1 +1,5 @@
-"""The replicated state machine, which decides what node may run what task. Pure, total and deterministic."""
+"""The ledger: the replicated state machine that decides which node may run which task. ledger.py is its entry.
+
+It has no I/O, no clock and no randomness, so replicas that apply the same commands have the same state. A command
+that breaks a rule gets the answer ``Rejected``, and changes nothing.
+"""

@@ -7,9 +7,9 @@ A *holder* is the registration of a node (*session*) or of a remote worker (*lea
 record of tasks. It holds the *claims* to run tasks, and must be renewed before its ``expires_ms``, by the ledger's
 own clock. The leader usually finds a silent node earlier, and proposes ``Lapse``. An absent holder gets no claims
 and owns no partitions. But its tasks may still run, for a time that each claim carries: its *grace*, counted from
-``expires_ms``. After that time, or when the holder is closed, the claim becomes a *suspect*, a task in doubt. A
-silent holder that has no claim with grace left is closed at once, without being absent. Before version 7 no claim
-has a grace, so nobody is ever absent.
+``expires_ms``. After that time, or when the holder is closed, the claim becomes a *suspect*: its task is *in
+doubt*, because it may or may not have taken effect. A silent holder that has no claim with grace left is closed at
+once, without being absent. Before version 7 of the ledger's rules no claim has a grace, so nobody is ever absent.
 """
 
 from __future__ import annotations
@@ -30,6 +30,7 @@ DRIFT_PARTS = 50
 the grace, so that the holder has killed the task by then, unless its whole machine is frozen."""
 
 Holder = Session | WorkerLease
+"""In both, ``session`` is the holder's number, and ``node`` the name of the node or remote worker."""
 
 
 def deadline_ms(holder: Holder, claim: OpenClaim) -> int:

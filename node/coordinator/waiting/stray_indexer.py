@@ -5,9 +5,9 @@ An *order* is a rule under which the tasks of a *value*, such as one customer, s
 lists the waiting tasks of all partitions by value. It stays empty until a search meets a stray.
 
 A *search* (node/coordinator/base/stray_search.py) reads, in several *steps*, what the partitions have gained since
-the last one. Once for each index it may also read the *store*, a table of waiting tasks beside the log.
-A search *covers* the tasks that were in the log before it began: when it ends, the index has every stray that came
-before them.
+the last one. It may also read the *store*, a table of waiting tasks beside the log. The search that meets the first
+stray begins again, and reads the store, too. A search *covers* the tasks that were in the log before it began: when
+it ends, the index has the strays that came before them, but those in the store only if a search has read them.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from oncekeeper.node.coordinator.waiting.stray_index import StrayIndex
 
 @define(eq=False, slots=False)
 class StrayIndexer:
-    _ledger: LedgerReads  # tells the index which tasks still wait
+    _ledger: LedgerReads  # the cluster's record of tasks, which tells the index which ones still wait
     _partitions: Partitions  # the partitions that this node owns, and how far it has read each
     _flows: Flows  # tells the index whether a task has ended with all its descendants
 
@@ -38,13 +38,13 @@ class StrayIndexer:
     search, and after the index was dropped because it is outdated or no longer needed."""
     _ends: Mapping[int, int] = field(factory=dict, init=False)
     """For each partition of the log: the offset up to which searches have read it for this index. The next search
-    goes on there."""
+    goes on there, or begins at the committed offset if the partition has no entry."""
     _has_store = False  # whether a search for this index has also read the store
     _has_met_stray = False  # whether a search for this index has met a stray, so that searches fill it
     _covered: dict[int, int] = field(factory=dict, init=False)
     """For each partition of this node: the tasks below this offset were in the log before the last finished search
-    began. So the index has every stray that was submitted before them. Later tasks need another search, and so do
-    all tasks of a partition without an entry."""
+    began, so it has covered them. Later tasks need another search, and so do all tasks of a partition without an
+    entry."""
     _covering: dict[int, int] | None = None
     """What ``_covered`` becomes when the running search ends. None: no search is under way."""
     _look_ups: Mapping[LogPosition, bytes] = field(factory=dict, init=False)

@@ -32,13 +32,13 @@ class StrayNotes:
     _ledger: LedgerReads
 
     commands: Mailbox[NoteStrays] = field(factory=Mailbox, init=False)
-    """Commands for the next proposal, which tell the ledger until when an order may have strays. If they are lost,
-    they are made again."""
+    """Commands for the node's next message to the ledger. They say until when an order may have strays. If they are
+    lost, they are made again."""
     _met_ms: dict[str, int] = field(factory=dict, init=False)
     """For each order whose strays this node has met within half of NOTED_MS: when it met the last one (monotonic
     clock). The node keeps renewing the notes of these orders."""
     _note_ms = 0
-    """When ``commands`` are next made (monotonic clock)."""
+    """When ``commands`` are next made (monotonic clock); 0: at the next ``poll``."""
 
     def meet(self, order: str, now_ms: int) -> None:
         """This node has read a stray of the order in one of its own partitions."""
@@ -59,7 +59,8 @@ class StrayNotes:
         return self._ledger.values.strays_until_ms.get(order, 0) > self._ledger.now_ms
 
     def may_have_strays(self, order: str) -> bool:
-        """Also True if the ledger has no note of the order, because then no search has been reported yet."""
+        """Whether the order's note has not expired, or this node has lately met one of its strays. Also True if the
+        ledger has no note of the order, because then no search has been reported yet."""
         until_ms = self._ledger.values.strays_until_ms.get(order)
         return until_ms is None or until_ms > self._ledger.now_ms or order in self._met_ms
 

@@ -4,10 +4,11 @@ The tasks of a *value*, such as one customer, may have to start in order althoug
 Those of one partition are a *line*, and the first is its *head*. The *index* (stray_index.py) lists them all, with
 their due times. A head waits for an earlier task that is due, and passes one that is not.
 
-A node hears that tasks were rescheduled, but not which. All lines would wait while a new index is built. So a line
-gets a *check* instead: the next *searches* of the log look up the delayed tasks before its head, and correct the
-index. A check that has ended lets the head go on, even if another reschedule came meanwhile. A stream of
-reschedules would otherwise hold it back for ever.
+A node hears that tasks were rescheduled, but not which. Building a new index would hold up all lines that need it.
+So a line gets a *check* instead. The next *searches*, the reads that fill the index, look up the delayed tasks
+before its head in the table of waiting tasks, and correct the index. After a check has ended, the head may rely on
+these times, even if another reschedule came meanwhile. A stream of reschedules would otherwise hold it back for
+ever.
 """
 
 from __future__ import annotations
@@ -24,11 +25,11 @@ from oncekeeper.node.coordinator.base.messages import LedgerReads
 from oncekeeper.node.coordinator.waiting.stray_index import FirstOfValue, StrayIndex, needs_permit
 
 LOOK_UPS_MAX = 256
-"""One search serves at most so many checks, and looks up at most so many places. Each look-up is a query, and lines
-with new tasks wait for the search, too."""
+"""One search serves at most so many checks, and looks up at most so many *places* (ranges of offsets in the
+log). Each look-up is a query, and lines with new tasks wait for the search, too."""
 
 _Line = tuple[int, bytes]
-"""A line's partition, and the key of its value."""
+"""A line's partition, and the *key* (hash) of its value."""
 
 
 class _Check(NamedTuple):
@@ -42,13 +43,14 @@ class _Check(NamedTuple):
 class StrayTimes:
     """The checks for one index. Each call must be given that same ``index``."""
 
-    _ledger: LedgerReads  # tells whether a head still waits
+    _ledger: LedgerReads  # the cluster's record of tasks, which tells whether a head still waits
 
     _open: OrderedDict[_Line, _Check] = field(factory=OrderedDict, init=False)
     """The checks that have not ended. The next search serves the first ones."""
     _served: list[_Line] = field(factory=list, init=False)  # the lines that the running search serves
     _checked: OrderedDict[_Line, FirstOfValue] = field(factory=OrderedDict, init=False)
-    """The heads whose checks have ended since the last reschedule."""
+    """The heads whose checks have ended since the last reschedule. Those that no longer wait are removed a few at a
+    time."""
 
     @property
     def lines(self) -> Collection[_Line]:

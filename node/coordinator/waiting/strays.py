@@ -4,7 +4,7 @@ With ``per="customer"``, each customer is a *value*, named by a hash, its *key*.
 with ``ordered`` or ``debounce``, under which a value's tasks start as they were submitted; several handlers may
 share one. The waiting tasks of a value in one partition are its *line*, and the first asks the *ledger* (the
 cluster's replicated record of tasks) for a *permit* to run. Waiting tasks may also be in the *store*, a table
-beside the log.
+beside the log. A *piece* is some neighbouring tasks of one batch.
 
 A submitter chooses the partition by the handler's rule, so that a value has one line. Clients get the rules from
 the nodes. A *stray* is a task whose submitter lacked the present rule: another Kafka producer,
@@ -21,9 +21,9 @@ this wait is not over. If the task waits for other tasks, the node lets its repl
 (``Confirm``). If it waits for their descendants, too, the node looks these up. If it waits for a time, and somebody
 has rescheduled tasks, the node reads that time again (stray_times.py).
 
-This file decides which lines wait, and wakes them. stray_indexer.py runs the searches, and stray_notes.py knows
-which orders may have strays. A stray that no node has read yet is not noted there. So nodes also search once for a
-new order, and once for the tasks from before their own start.
+This file decides which lines wait, and wakes them. stray_indexer.py runs the searches. stray_notes.py keeps a
+*note* in the ledger for each order: until when it may have strays. A stray that no node has read yet is not noted.
+So nodes also search once for a new order, and once for the tasks from before their own start.
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ Otherwise the node might spend most of its time on new indexes."""
 SLOW_SEARCH_MS = 10_000
 """A search that has run so long may outlast the ledger's notes of strays, so the node renews them. Short searches
 must not do that: the notes cause them, so they would never stop."""
-LOOK_MS = 50  # how often the lines that wait for another partition are checked
+LOOK_MS = 50  # how often the lines that wait for an earlier task are checked
 LOOK_VALUES = 256  # lines or values in one such check, during which the event loop does nothing else
 
 # The bounds of ``Strays._renew_ms``. After such a wait the awaited task's entry in the index may be outdated, for
@@ -64,8 +64,9 @@ LOOK_VALUES = 256  # lines or values in one such check, during which the event l
 RENEW_MS_MIN = 10_000
 RENEW_MS_MAX = 600_000
 KEEP_MS_PER_TASK = 1
-"""All lines wait while an index is made anew. So a large one is kept longer: by this time for each task that it
-still has, which is a few times as long as it takes to list a task. The sum is at most RENEW_MS_MAX."""
+"""The lines that need the index wait while it is made anew. So a large one is kept longer than KEEP_INDEX_MS: by
+this time for each task that it still has, which is a few times as long as it takes to list a task. The sum is at
+most RENEW_MS_MAX."""
 
 _Wake = Callable[[int, bytes], None]
 """Is called with the partition and the value's key of a line that may go on now."""
@@ -86,7 +87,7 @@ class Strays:
     _numbers: Iterator[int]
     """Gives out the tickets, by which answers name their requests."""
     _flows: Flows
-    """Finds out whether a *flow*, a task with all its descendants, is over. Such a search is a *walk*."""
+    """Finds out whether a *flow*, a task with all its descendants, is over. Finding that out is a *walk*."""
 
     _noted: StrayNotes = field(init=False)  # knows which orders may have strays
     _indexer: StrayIndexer = field(
@@ -100,11 +101,12 @@ class Strays:
     _search_began_ms = 0
     """When the latest search began (monotonic clock)."""
     _awaiting_task: OrderedDict[tuple[int, bytes], _HeldLine] = field(factory=OrderedDict, init=False)
-    """The lines that wait for an earlier task of their value in another partition. Here and below, a line is named
-    by its partition and the key of its value."""
+    """The lines that wait for an earlier task of their value, usually in another partition. Here and below, a line
+    is named by its partition and the key of its value."""
     _awaiting_search: dict[int, dict[bytes, None]] = field(factory=dict, init=False)
-    """The lines whose first task no search has covered yet, or whose index is outdated, so that an earlier stray
-    may be unknown. For each partition, this is an ordered set of their keys."""
+    """The lines that wait for a search, because an earlier stray may be unknown. For example, no search that began
+    after their first task was read has ended yet, or the index is outdated. For each partition, this is an ordered
+    set of their keys."""
     _awaiting_walk: dict[tuple[int, bytes], None] = field(factory=dict, init=False)
     """The lines whose value has a task that waits for a flow. They wait until the node has found out whether that
     flow is over."""
@@ -118,12 +120,12 @@ class Strays:
     _now_ms = 0
     """The monotonic clock at the last ``poll``."""
     _look_ms = 0
-    """When ``_awaiting_task`` is next checked for lines that may go on."""
+    """When ``_awaiting_task`` is next checked for lines that may go on (monotonic clock)."""
     _wall_ms = 0
     """The wall clock at the last ``poll``."""
     _made_ms = 0
     """When a search last ended that had read the store, too, and so made the index *complete* (monotonic clock).
-    KEEP_INDEX_MS counts from then."""
+    KEEP_INDEX_MS counts from then. 0: none has yet."""
     _renew_ms = RENEW_MS_MIN
     """How long a line waits, from ``_HeldLine.since_ms``, before the index is made anew. It doubles with each such
     index, and is reset when no index is needed any more."""
@@ -201,8 +203,8 @@ class Strays:
     # --- lines ------------------------------------------------------------------------------------------------
 
     def hold_back(self, key: bytes, piece: TaskSlice, offset: int, wall_ms: int) -> bool:
-        """Whether the first task of a line, at ``offset`` of the piece, must not ask for its permit yet. If so, its
-        line is woken later."""
+        """Whether the first task of a line must not ask for its permit yet. If so, its line is woken later. The
+        task is in ``piece``, and ``offset`` is its offset in the partition."""
         order = self._orders.get(piece.batch.handler)
         if order is None or self._ledger.version < SUBMITS_SINCE:
             return False

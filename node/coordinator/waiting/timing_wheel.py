@@ -27,11 +27,12 @@ T = TypeVar("T", bound=Hashable)
 _BITS = 6
 _SLOTS = 1 << _BITS
 _LEVELS = 8
-DUE_MS_MAX = (1 << _BITS * _LEVELS) - 1
+DUE_MS_MAX = (1 << _BITS * _LEVELS) - 1  # the latest time that the levels span; a later one raises ValueError
 
 
 class TimingWheel(Generic[T]):
-    """Items by due time. An item is in the wheel once: inserting it again moves it."""
+    """Items (the timers) by due time. An item is in the wheel once: inserting it again moves it. All times are
+    milliseconds since the epoch (wall clock)."""
 
     __slots__ = ("_at", "_behind", "_due", "_occupied", "_serials", "_slots")
 

@@ -8,14 +8,15 @@ it.
 Every task is read, however many wait before it, so a flood of one value hides no other value. What does not fit
 into memory goes to the store: the later tasks of a long line, lines that are *blocked* (their value has no free
 permit, or has an earlier task in another partition) and have made no progress for ``idle_ms``, and further lines of
-a handler that has many already. None of this can change the order in which a value's tasks start. No line is cut or
-evicted until the ledger's version shows that all nodes can load lines from the store (``may_store``).
+a handler that has many already. None of this can change the order in which a value's tasks start. No line sends
+tasks to the store until the ledger's version shows that all nodes can load lines from there (``may_store``).
 
 A *sweep* finds the lines that are only in the store. It goes through the range of hashes under which one handler's
 lines are stored. A line's *overflow* has whole batches that hold only its value, and are not listed task by task
 yet. A task's *piece* is the part of its batch that has the task and its neighbours. Tasks with large arguments are
 *heavy*, and ``piece.weight`` is 0 for all others. A *group* is the lines that take turns to ask: (partition,
-handler, queue, whether their next task needs a permit of its own, and is not just merged into another).
+handler, queue, whether their next task needs a permit of its own). It needs none if it is *merged* with a task that
+has one: with ``unique`` or ``debounce``, one task runs in place of several.
 """
 
 from __future__ import annotations
@@ -58,6 +59,8 @@ LEAVING_MAX = 1_024  # the most idle lines that are evicted at once, without giv
 @define(eq=False, slots=False)
 class ValueCache:
     _settings: ValueSettings
+    """Has the bounds on what stays in memory: ``tasks_max`` for the tasks of all lines, ``line_tasks`` for those of
+    one line, ``ready_max`` for the lines of one group that wait to ask, and ``idle_ms``."""
     _ledger: LedgerReads
     _bodies: BodyRoom
     """Counts the bytes of the heavy tasks in memory."""

@@ -1,15 +1,16 @@
 """Goes through the permits of a node's partitions at intervals, and mends what would keep a value waiting (pure).
 
 With ``per``, a task may start only with a *permit* for its *value*, such as one customer. The *ledger* (the
-cluster's replicated record of tasks) has all permits. That task is the permit's *holder*. The permit carries the
+cluster's replicated record of tasks) has all permits. A task that has one is its *holder*. The permit carries the
 *rule* of ``per``, such as a limit or a debounce. If the handler's code has changed the rule's numbers or
-``if_dead`` (whether a dead task holds up its value), a permit whose task does not run gets the new rule.
+``if_dead`` (whether a task that has failed for good holds up its value), a permit whose task does not run gets the
+new rule.
 
-A holder is usually in the node's memory, about to run, or the first of its *line* (the waiting tasks of its value).
-In two cases it is not, and its value would wait for ever or too long. The partition's former owner may have asked
-for the permit, and an earlier task may have joined the line since. Or the holder's debounce is over, but its row in
-the *store* of waiting tasks has a later time, from an older rule or a wrong clock. So the node takes a holder out
-of its line, or looks for it by id in the store if it is not in memory.
+A holder that could start is usually on its way to a worker, or the first of its *line* (the waiting tasks of its
+value). But it can be stuck, and then its value would wait for ever or too long. The partition's former owner may
+have asked for the permit, and an earlier task may have joined the line since. Or the holder's debounce is over, but
+its row in the *store* of waiting tasks has a later time, from an older rule or a wrong clock. So the node takes a
+holder out of its line, or looks for it by id in the store if it is not in memory.
 
 A *round* goes through all permits once, in *steps*.
 """
@@ -40,6 +41,7 @@ STEP_MS = 10  # the pause between two steps of a round; between rounds it is at 
 @define(eq=False, slots=False)
 class ValueHolders:
     _settings: ValueSettings
+    """``idle_ms``: the pause between rounds, and how old a permit must be before the node looks for its holder."""
     _ledger: LedgerReads
     _lanes: Lanes  # knows the handlers, and so their present rules
     _lines: ValueLines  # the lines of this node's partitions
@@ -48,8 +50,8 @@ class ValueHolders:
     found: Mailbox[TaskSlice] = field(factory=Mailbox, init=False)
     """Holders that were taken out of their lines. The caller must decide anew where they wait."""
     changes: Mailbox[ChangeRule] = field(factory=Mailbox, init=False)
-    """Commands for the next proposal, which give permits their handler's new rule. If they are lost, the next round
-    makes them again."""
+    """Commands for the node's next message to the ledger, which give permits their handler's new rule. If they are
+    lost, the next round makes them again."""
     _look_ms = 0
     """When the next step is due (monotonic clock)."""
     _rest: list[Permit] = field(factory=list, init=False)
@@ -105,7 +107,8 @@ class ValueHolders:
 
     def _could_go_on(self, permit: Permit, wall_ms: int) -> bool:
         """Whether the holder has had its permit for ``idle_ms``, and waits neither for a debounce nor for a limit.
-        A task that was claimed before counts even if a limit holds it back. It may be running."""
+        A task that was *claimed* (granted to a node to run) under this permit counts even if a limit holds it back.
+        It may be running."""
         now_ms = self._ledger.now_ms
         if permit.since_ms >= now_ms - self._settings.idle_ms or permit.debounce_left_ms(wall_ms, now_ms):
             return False
@@ -135,10 +138,11 @@ class ValueHolders:
         elif owned.partition != permit.partition or not self._store.is_in_hand(
             permit.partition, permit.offset
         ):
-            # The holder's row may have a due time. If the node has set that time for a debounce, it may be wrong,
-            # so fetch the row whatever it says (ALL). But a person may have rescheduled a retry or an ordinary
-            # task. So such a row is fetched only if its time is not after the end of the permit's debounce
-            # (``permit.due_ms``). Without a debounce that is 0, and the row is left to wait.
+            # The holder's row may have a due time. With ``unique`` or ``debounce``, a node is taken to have set it.
+            # It may be wrong, so fetch the row whatever it says (ALL). But a person may have rescheduled a retry or
+            # an ordinary task. So such a row is fetched only if its time is not after the end of the permit's
+            # debounce (``permit.due_ms``), plus the step to which rows' times are rounded up. Without a debounce
+            # that end is 0, and the row is left to wait.
             is_our_time = permit.rule.merges and self._ledger.describe(permit.id).why != "retry"
             owned.missing_holders[permit.id] = ALL if is_our_time else permit.due_ms + MOVE_STEP_MS
             self._lines.has_met_rules = True

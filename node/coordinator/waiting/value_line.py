@@ -13,8 +13,8 @@ other part of the node delays, misplaces or loses a task, the later ones wait fo
 
 Only the front of a long line is in memory. The rest is in the *store*, a table of waiting tasks beside the log,
 from which the line *loads* it. An ordered task that waits in the store for a time or for other tasks has a
-*reservation* in its line. Later tasks may pass it only while it is known to be still waiting. After that it has its
-old place.
+*reservation* in its line, if its submitter knew that it is ordered. Later tasks may pass it only while it is known
+to be still waiting. After that it has its old place.
 
 If very many tasks of one value come, listing each would take too long. So batches from the log that have only this
 value are kept whole, as the line's *overflow*. Nothing behind the first offset of the overflow may ask.
@@ -37,7 +37,7 @@ from oncekeeper.node.coordinator.base.store_requests import ALL
 from oncekeeper.raft.ledger.value_table import Permit
 
 UNKNOWN: Final = -1
-"""An offset below all tasks. ALL is one above all tasks."""
+"""An offset below all tasks. Its counterpart, ALL, is an offset above all tasks."""
 
 
 class LineState(Enum):
@@ -110,7 +110,8 @@ class ValueLine(msgspec.Struct, eq=False, gc=False):
     below it may ask for a permit. UNKNOWN: the store was not asked yet. ALL: it has no further task at all."""
     cleared_to: int
     """How far the reservations are checked: each one below this offset is listed in ``tasks``, or was found to be
-    still waiting. A task must be below this, too, to ask for a permit."""
+    still waiting. A task must be below this, too, to ask for a permit. UNKNOWN or 0: none is checked. ALL: all
+    are."""
     active_ms: int
     """When the line was made, or a task of it last got a permit, or was told that it needs none (monotonic clock).
     After the setting ``idle_ms`` the line is *idle*, and may have to leave the memory. One that is queued to ask
@@ -118,11 +119,12 @@ class ValueLine(msgspec.Struct, eq=False, gc=False):
     tasks: dict[int, InLine | None] = {}
     """The listed tasks, by offset. None: the task is absent, for example on its way to the store."""
     overflow: list[InLine] = []
-    """Whole batches that have only this value, in order. Their offsets are listed when they leave the overflow."""
+    """Batches that have only this value, in order. The first may be the rest of one. Their offsets are listed when
+    they leave the overflow."""
     count: int = 0
     """How many tasks are present. The overflow does not count."""
     end: int = 0
-    """An offset above all that the line has had, also those of the overflow."""
+    """An offset above all that the line has had, also those of the overflow; 0: it has had no task."""
     is_sorted: bool = True
     """Whether ``tasks`` is in the order of the offsets. It is sorted only when that is needed."""
     passed: tuple[Reservation, ...] = ()

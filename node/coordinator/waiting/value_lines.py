@@ -12,7 +12,7 @@ permit yet are its *line* (value_line.py).
              the store of waiting tasks
 
 This node reads its own replica of the ledger first, so that it rarely asks in vain. A line whose value has no free
-permit costs nothing until the ledger says that one is free.
+permit does not ask, and is woken when the ledger says that one is free.
 
 A line lists its tasks by offset. A task is *present* if the line has its message, and *absent* if not: it is
 elsewhere in the node, for example on its way to the store, or not read yet. If one value floods the log, listing
@@ -104,8 +104,9 @@ class OwnedLines(msgspec.Struct, eq=False):
     writing: dict[TaskSlice, bytes] = {}
     """The pieces that are on their way to the store, each with the key of its value."""
     incomplete: dict[bytes, ValueLine] = {}
-    """The lines that have absent tasks, by key. The node checks at intervals whether it still has those tasks. If
-    not, they are in the store or have ended, and the line needs a load."""
+    """Lines that have absent tasks, by key. The node checks at intervals whether it still has those tasks. If not,
+    they are in the store or have ended, and the line needs a load. A line may be missing here while it asks for a
+    permit, or its tasks are written to the store."""
     found_ahead_to: int = 0
     """A former owner may have stored the later tasks of a line, while the first ones are only in the log. So a load
     may find tasks at offsets to which this node has not read yet. They wait until it has. This offset is above all
@@ -145,20 +146,22 @@ class ValueLines:
     """Holds a line back if an earlier task of its value stands in another partition."""
 
     has_met_rules = False
-    """Most applications have no handler with ``per``. So the coordinator skips all work on lines until this node
+    """Most applications have no handler with ``per``. So the coordinator skips most work on lines until this node
     has met a task with such a rule, or a sign of one in the store or the ledger. Once True, it stays so."""
     tasks = 0
     """How many tasks are present in all lines. Overflows do not count."""
     entered = 0
-    """How many tasks have ever been listed one by one when they came, and not kept as overflow. Listing takes time.
-    So if one read of the log raises this count by much, the node makes its next read smaller."""
+    """A running total of the tasks that ``enter`` and ``keep_places`` have gone through one by one. A task may
+    count several times, and one that joins an overflow does not count. That work takes time. So if one read of the
+    log raises this total by much, the node makes its next read smaller."""
     now_ms = 0
     """With ``wall_ms``: the monotonic clock and the wall clock at the present event."""
     wall_ms = 0
     owned: dict[int, OwnedLines] = field(factory=dict, init=False)
     """The lines of each partition that this node owns."""
     ready: dict[LineGroup, deque[ValueLine]] = field(factory=dict, init=False)
-    """The lines whose first task would get a permit, by group, in the order in which they will ask for it."""
+    """The lines that wait to ask for a permit, by group, in the order of their turns. Each could get one when it
+    was put here. That is checked again at its turn."""
     changed: dict[ValueLine, None] = field(factory=dict, init=False)
     """The lines to which something has happened, as an ordered set. ``ValueCache`` (value_cache.py) decides next
     whether each asks for a permit, needs a load, or leaves the memory."""
@@ -270,9 +273,9 @@ class ValueLines:
             self.open(self.owned[piece.partition], key).put(offset, None)
 
     def list_absent(self, pieces: Sequence[TaskSlice]) -> None:
-        """These tasks have just come from the log or the store. Some did not enter their lines, for example because
-        the node must first bring its replica of the ledger up to date. If such a task is ordered, its line lists it
-        as absent, so that no later one overtakes it."""
+        """These tasks have just come from the log, the store or ``take_all``. Some did not enter their lines, for
+        example because the node must first bring its replica of the ledger up to date. If such a task was submitted
+        as ordered or debounced, its line lists it as absent, so that no later one overtakes it."""
         self.strays.was_read(pieces)
         for piece in pieces:
             if not piece.batch.per or piece.state is SliceState.IN_LINE or not has_order(piece.batch):
@@ -449,8 +452,8 @@ class ValueLines:
         return free or head.piece.id_at(offset) in values.permits
 
     def may_replace(self, permit: Permit) -> bool:
-        """With ``debounce``, a newer task replaces the one that has the permit. Whether newer tasks wait in the
-        line to do so, and ``debounce_max`` is not over yet."""
+        """With ``debounce``, a newer task replaces the one that has the permit. Whether newer tasks may be
+        waiting in the line to do so, and ``debounce_max`` is not over yet."""
         left_ms = permit.first_ms + permit.rule.debounce_max_ms - self.wall_ms
         if not (permit.is_open and 0 < left_ms <= permit.rule.debounce_max_ms):
             return False

@@ -3,7 +3,7 @@
 With ``per="customer"``, a handler's limits or order hold for each customer, a *value*. A *line* lists the waiting
 tasks of one value by their offsets in the log. Each needs a *permit* to run, which the *ledger* (the cluster's
 replicated record of tasks) gives. A listed task is *absent* if the line lacks its message: it is elsewhere in the
-node, or not read yet. It holds back those behind it.
+node, or not read yet. It holds back those behind it. ALL is an offset above all tasks, and UNKNOWN one below all.
 
 The *store* is a table of waiting tasks beside the log. It finds a line's rows by a short hash of the value. The
 hashes of one handler, or of handlers that share an order, lie in one range. A *sweep* goes through such a range,
@@ -14,7 +14,7 @@ The partition's former owner may have stored the later tasks of a line, and lost
 those are only in the log. A row beyond the end of the log is the exception, because no read will reach it. Such
 rows are left when Kafka's topic is created again.
 
-A line also stops before a row whose encryption key is missing. That row holds back no other line.
+A line also stops before a row whose encryption key is missing. That row holds back no line with another hash.
 """
 
 from __future__ import annotations
@@ -52,8 +52,8 @@ HOLDERS_MAX = 16
 ABSENT_MS = 10  # how often lines are checked for absent tasks that have left the node
 ABSENT_LINES = 128  # how many lines of each partition one such check looks at
 CROWDED_SWEEP_MS = 1_000
-"""A sweep pauses while a handler of its range has no room for more lines in memory. It still makes one step in this
-time, because other handlers or queues may share the range."""
+"""A sweep pauses while a handler of its range has no room for more lines in memory. The node still makes one step
+in this time, for all such sweeps together, because other handlers or queues may share the range."""
 
 
 @define(eq=False, slots=False)
@@ -141,7 +141,7 @@ class ValueLoads:
 
     def found(self, partition: int, short_hash: int) -> None:
         """The store has lines in the range of this hash, perhaps written by a former owner. So the range must be
-        swept, unless this node has begun a sweep of it before.
+        swept, unless this node has begun a sweep of it before. The node forgets that when a sweep finds no line.
 
         The news comes from resumed.py, which scans the rows that wait for anything but a time: a paused queue, room
         in memory, other tasks or a permit. Only the last kind belongs to lines, and is reported here."""

@@ -20,16 +20,19 @@ from oncekeeper.node.coordinator.waiting.delays import DEFERRING_MAX, Delays
 from oncekeeper.node.coordinator.waiting.value_lines import ValueLines
 
 STEP_MS = 100
-"""The time between two writes, unless the overflows take too much memory. A write for each batch would keep the log
-so busy that the submits of all other values would have to wait."""
+"""The least time between two *steps*, each of which sends some tasks to the store. More are sent in between only if
+the overflows take too much memory. A write for each batch would keep the log so busy that the submits of all other
+values would have to wait."""
 WITHOUT_COPIES = 32
-"""Only Kafka's store copies each task. The others are quick, so overflows need less memory there:
+"""A store that needs no copy of each task, as in a database, is quick. So overflows need less memory there:
 ``overflows_bytes_max`` is divided by this."""
 
 
 @define(eq=False, slots=False)
 class ValueOverflows:
     _settings: ValueSettings
+    """``overflow_copies``: the most tasks of one step, if the store needs copies. ``overflows_bytes_max``: when all
+    overflows together take more memory than this, they go to the store as fast as it takes them."""
     _partitions: Partitions  # knows whether the log's store needs copies
     _lines: ValueLines
     """All lines in memory. Its ``overflows`` lists those that have an overflow, in the order of their turns."""
