@@ -171,8 +171,7 @@ class Suspects:
         piece.enter(SliceState.IN_DOUBT)
         if not (self._undecided or self._rulings):
             self._submitted_ms.clear()
-        if not piece.may_be_repeat:
-            submitted_ms = piece.batch.submitted_ms
+        if (submitted_ms := piece.first_submit_ms) is not None:
             self._submitted_ms[fence] = min(submitted_ms, self._submitted_ms.get(fence, submitted_ms))
         self._wait(_Doubt(piece, fence, 1, now_ms, now_ms), now_ms)
 

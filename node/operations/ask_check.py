@@ -74,7 +74,8 @@ async def _ask(node: NodeApi, task_id: TaskId, fence: int, batch: TaskBatch | No
         tracestate=batch.tracestate,
         due_ms=batch.due_ms,
         scheduled_ms=scheduled_ms(batch),
-        claimed_ms=batch.submitted_ms,
+        # The message of a task with a key may be a repeated submit, which came after the claim.
+        claimed_ms=0 if batch.ids.keys else batch.submitted_ms,
         queue=batch.queue,
         after=batch.after,
         key_places=key_places(batch.after),

@@ -265,6 +265,19 @@ async def test_a_check_that_could_not_tell_is_asked_again(
     assert ("when ana asked it again" in story) == (state != "suspect")
 
 
+async def test_a_check_that_is_asked_again_is_not_told_the_time_of_a_submit_that_may_be_a_repeat(
+    node: FakeNode, call: Caller
+) -> None:
+    """checks.sql would trust a table of marks that was emptied between the attempt and the repeat."""
+    await call.post("/v1/tasks", {"tasks": [TASK, {**TASK, "key": "a"}]})
+    session = node.join()
+    for task_id in (1, keyed_id("default", "a")):
+        fence = node.settle(session, ids_of([task_id]), Result.DOUBT)
+        node.apply(Rule(ids_of([task_id]), Verdict.HELD, "policy:hold", "the check could not tell", fence))
+        await call.post("/v1/suspects/check", {"ids": [id_text(task_id)], "fences": [fence]})
+    assert [work.claimed_ms > 0 for work in node.checked] == [True, False]
+
+
 async def test_a_person_cannot_make_a_check_say_no_too_early(node: FakeNode, call: Caller) -> None:
     node.handlers = {"shop.charge": handler("shop.charge", absent_ms=1_200_000)}
     await call.post("/v1/tasks", TASK)

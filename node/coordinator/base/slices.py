@@ -184,8 +184,7 @@ class TaskSlice(msgspec.Struct, eq=False):
     """A cache of ``fingerprints``."""
     may_be_repeat: bool = False
     """Whether the node has found an earlier submit of the same ids. That one may have been claimed before this one
-    was submitted. So if the tasks are in doubt, this submit time is not used to tell the handler's check how far
-    back it must look for the effect."""
+    was submitted, so ``first_submit_ms`` is unknown. In a JoinedSlice, each member has its own flag."""
 
     def enter(self, state: SliceState) -> None:
         if self.checks_moves and state not in MOVES[self.state]:
@@ -214,6 +213,12 @@ class TaskSlice(msgspec.Struct, eq=False):
     def end(self) -> int:
         """The highest offset plus one."""
         return self.offset + self.count
+
+    @property
+    def first_submit_ms(self) -> int | None:
+        """The earliest time at which one of these tasks was first submitted (wall clock), so a claim on all of them
+        came later. None: each of them may be a repeated submit."""
+        return None if self.may_be_repeat else self.batch.submitted_ms
 
     @property
     def traceparents(self) -> tuple[str, ...]:
@@ -319,6 +324,11 @@ class JoinedSlice(TaskSlice, kw_only=True):
     @property
     def end(self) -> int:
         return max(self.offsets) + 1
+
+    @property
+    def first_submit_ms(self) -> int | None:
+        # ``batch`` has the newest time of all that were joined, also of tasks that this part does not have.
+        return min((each.batch.submitted_ms for each in self.members if not each.may_be_repeat), default=None)
 
     @property
     def traceparents(self) -> tuple[str, ...]:

@@ -24,7 +24,7 @@ from oncekeeper.node.coordinator.dead_letters import KEY_TAKEN, notices, occasio
 from oncekeeper.node.coordinator.joined_tasks import TASK_BYTES_MAX, WINDOW_MS, join
 from oncekeeper.raft.ledger.commands import AllocateIds, Cancel, Claim, PutQueue, Result, Settle, Settlement
 from oncekeeper.raft.ledger.ledger import Ledger
-from oncekeeper.worker.messages import Ended, Part, Report, Work
+from oncekeeper.worker.messages import Ended, Mode, Part, Report, Work
 from tests.support.coordinated import PARTITIONS, FakeNode, World, handler, run_schedule, settle_all
 from tests.support.searches import tries
 
@@ -281,6 +281,30 @@ def test_suspects_are_parked_with_their_own_headers() -> None:
     for _ in range(50):
         world.work_for_a_moment()
     assert (parked(world, "suspect"), world.unsettled()) == (rows, 0)
+
+
+@pytest.mark.parametrize("tasks", [(1, 2, 3), ("a", "bb", "ccc")])
+def test_a_check_is_not_told_the_submit_time_of_a_task_that_joined_after_the_claim(tasks) -> None:
+    """checks.sql would trust a table of marks that was emptied between the attempt and that submit."""
+    *claimed_rows, later = map(single, tasks)
+    world = world_with(claimed_rows, handlers={"send": handler("send", "check")})
+    world.start("n1").answer_all()
+    world.nodes["n1"].kill()
+    world.log.append_to([(0, msgspec.structs.replace(later, submitted_ms=world.wall_ms + 1))])
+    node = world.start("n2")
+    for _ in range(20):
+        world.pass_time(1_000)
+        node.answer_all()
+    (check,) = (work for work, _ in node.works if work.mode is Mode.CHECK)
+    assert (len(check.ids), check.claimed_ms) == (2, claimed_rows[0].submitted_ms)
+
+
+def test_the_time_of_a_repeat_bounds_no_claim_after_a_join() -> None:
+    pieces = read([single(key) for key in ("a", "bb", "ccc")])
+    pieces[0].may_be_repeat = pieces[1].may_be_repeat = True
+    (piece,) = joined(pieces)
+    parts = (piece, piece.part(0, 2), piece.part(0, 1), piece.part(2, 1))
+    assert [part.first_submit_ms for part in parts] == [503, None, None, 503]
 
 
 def test_tasks_whose_ids_were_never_given_out_are_parked_with_their_own_headers() -> None:
