@@ -64,7 +64,7 @@ RanUntilOption = Annotated[
     Option(
         metavar="TIME",
         help="When the lost cluster ran last, such as 2027-01-31T09:00:00Z. Tasks that were submitted later are "
-        "not in doubt. A log in PostgreSQL knows it by itself.",
+        "not in doubt. A log in PostgreSQL knows it by itself, unless the server was restarted since.",
     ),
 ]
 ReadyOption = Annotated[float, Option(parser=seconds, help="How long a node may take to become ready.")]
