@@ -43,7 +43,6 @@ Rules that hold:
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Iterator
 from typing import assert_never
 
@@ -440,7 +439,7 @@ class Coordinator:
         ready += not_delayed
         kept = [piece for piece in self._state.delays.pieces() if piece not in not_delayed]
         in_hand = self._state.delays.in_hand()
-        further = in_lines + Counter(self._state.delays.left.tasks)
+        further = in_lines + self._state.delays.waiting_in_store()
         views = self._state.partitions.views(ready, kept, doubted, in_hand, further)
         untimed = self._state.delays.in_hand_untimed()
         return [

@@ -23,7 +23,7 @@ class PartitionView(msgspec.Struct, frozen=True):
     """With the next three: how many of the tasks that were read from the log, or are ``in_hand``, are in each
     state. ``waiting`` includes those that wait for other tasks or a permit, or stay on disk for lack of room.
     ``delayed``: they wait for a time, as before a retry. ``suspect``: in doubt. ``running``: all other unsettled
-    ones, also if they are being claimed or settled, run on another node, or wait to be fetched from the store."""
+    ones, also if they are being claimed or settled, run on another node, or are being fetched from the store."""
     delayed: int = 0
     running: int = 0
     suspect: int = 0

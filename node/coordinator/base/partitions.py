@@ -394,9 +394,8 @@ class Partitions:
         ``kept``: tasks that count as delayed, because they are being stored with a due time, looked up in the
         store, or checked after a write. ``in_hand``: by partition, how many tasks of the store are due and not yet
         deleted there, whether they are in memory or not. Their offsets do not count them, so they are added to the
-        unsettled ones. Those that wait to be fetched count as running. ``further_ready``: by partition, how many
-        tasks wait behind others of their value, or in the store for room in memory. The latter are a part of
-        ``in_hand``.
+        unsettled ones. ``further_ready``: by partition, how many tasks wait behind others of their value, or in the
+        store for a fetch or for room in memory. Those in the store are a part of ``in_hand``.
         """
         early = [piece for piece, why in self._waiting if why in (Outcome.EARLY, Outcome.NEW)]
         elsewhere = [piece for piece, _ in self._waiting if piece.state is SliceState.ELSEWHERE]

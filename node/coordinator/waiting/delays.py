@@ -26,6 +26,7 @@ or fetched again before it runs (``again``).
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 
@@ -315,6 +316,10 @@ class Delays:
         """Counts by partition the tasks in hand, and those that have ended and that ``drops`` has not returned
         yet."""
         return self._due_queue.in_hand_by_partition()
+
+    def waiting_in_store(self) -> Counter[int]:
+        """Counts by partition the tasks in hand that wait to be fetched, or were left there for lack of room."""
+        return self._due_queue.unfetched_by_partition() + Counter(self.left.tasks)
 
     def in_hand_untimed(self) -> dict[int, int]:
         """Counts by partition the tasks in hand whose ``due_ms`` is no time."""

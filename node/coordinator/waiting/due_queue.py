@@ -34,7 +34,7 @@ A row is deleted only after its tasks have ended, or are on disk elsewhere.
 
 from __future__ import annotations
 
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import TypeVar
 
@@ -398,6 +398,14 @@ class DueQueue:
         return drops
 
     # --- what people see ------------------------------------------------------------------------------------
+
+    def unfetched_by_partition(self) -> Counter[int]:
+        """Counts the tasks in hand that still wait for a FetchDue or EnqueueDue."""
+        tasks: Counter[int] = Counter()
+        for rows in self._due.values():
+            for row in rows:
+                tasks[row.partition] += row.count
+        return tasks
 
     def untimed_by_partition(self) -> dict[int, int]:
         """Counts the tasks in hand whose rows have no due time: they waited for a paused queue, for room in
