@@ -72,8 +72,8 @@ _REPORTS = {
 
 def claim(state: LedgerState, command: Claim) -> Answered:
     # With nodes without disks, the ledger's clock stands still while none of them reaches the database. Its next
-    # step adds the missed time, but only that since the last claim or settle. Otherwise the step would cut short a
-    # rate's window or a retry's delay that such a command has just begun.
+    # step adds the missed time, but only that since the last ``note_work``. Otherwise the step would cut short a
+    # rate's window or a retry's delay that a command has just begun.
     note_work(state)
     ids = command.ids
     total = state.check_ids("ids", ids)
@@ -273,6 +273,7 @@ def _claimable(state: LedgerState, command: Claim, value: TaskValue) -> tuple[Ou
 def extend(state: LedgerState, command: Extend) -> Answered:
     """A program outside of the cluster has fetched these claimed tasks from a node, and that node has given it more
     time. The ledger notes the time, because the program runs on if the node is lost."""
+    note_work(state)  # as in ``claim``
     state.check_ids("ids", command.ids)
     check_number("ms", command.ms, 1, state.settings.retry_delay_ms_max)
     spans: list[Span] = []

@@ -7,9 +7,10 @@ clock behind. Retries, rates, debounces and the memory of idempotency keys count
 *proposer* is its sender. Three rules guard against ending things early:
 
 - The time is measured by the database's clock and by the containers' wall clocks, and the shorter one counts.
-- It counts from the last *claim* (``Claim``, which asks to run tasks) or *settlement* (``Settle``, which reports
-  how attempts have ended), or from the previous ``Advance`` if that is later. After an outage these two commands
-  may come before the first ``Advance``, and the delays that they begin must not be cut short.
+- It counts from the last command that called ``note_work``, or from the previous ``Advance`` if that is later.
+  Those commands ask to run tasks (``Claim``), report how attempts have ended (``Settle``), give a running task more
+  time (``Extend``), or begin a search for ordered tasks (``NoteStrays``). After an outage they may come before the
+  first ``Advance``, and the times that they begin must not be cut short.
 - The deadlines of nodes and remote workers (*holders*) move with the clock, and so does the time until which the
   ledger recognises a repeated proposal (``state.tokens``). A holder may still be running, and only have lost the
   database. Its tasks must not be put in doubt, and a proposal that it sends again must not be applied twice.
@@ -44,8 +45,8 @@ for ended ones, and the leader must be able to renew their memory before it is f
 
 
 def note_work(state: LedgerState) -> None:
-    """Notes the proposer's wall clock as the time from which a standstill counts. Call it for each claim and
-    settlement."""
+    """Notes the proposer's wall clock as the time from which a standstill counts. A command calls it if it
+    begins a time that must not end early."""
     if state.database_ms:
         state.worked_ms = max(state.worked_ms, state.wall_ms)
 

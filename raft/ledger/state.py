@@ -160,10 +160,10 @@ class LedgerState:
         while no container runs or reaches the database. The next ``Advance`` sees from this how long that has
         lasted, and catches up (standstills.py). 0 before the first, and for nodes with disks."""
         self.worked_ms = 0
-        """The proposer's wall clock at that ``Advance``, or at a later ``Claim`` or ``Settle`` (which reports how
-        attempts have ended). The clock catches up by at most the shorter of two times: that since ``database_ms``,
-        and that since this, each by its own clock. So a delay which one of those two commands has just begun is not
-        cut short. 0 while ``database_ms`` is 0."""
+        """The proposer's wall clock at that ``Advance``, or at a later command that may begin a delay, such as a
+        ``Claim`` (standstills.py lists them). The clock catches up by at most the shorter of two times: that since
+        ``database_ms``, and that since this, each by its own clock. So a delay which such a command has just begun
+        is not cut short. 0 while ``database_ms`` is 0."""
         self.next_id = 1
         """The lowest range id that was not allocated yet."""
         self.last_session = 0

@@ -75,6 +75,7 @@ from oncekeeper.raft.ledger.events import Deleted, TasksMerged
 from oncekeeper.raft.ledger.fingerprints import bind, check_fingerprints
 from oncekeeper.raft.ledger.input_checks import check_name, check_number, check_text, reject
 from oncekeeper.raft.ledger.queues import cancel
+from oncekeeper.raft.ledger.standstills import note_work
 from oncekeeper.raft.ledger.state import LedgerState, put
 from oncekeeper.raft.ledger.suspects import standing
 from oncekeeper.raft.ledger.value_table import (
@@ -176,6 +177,7 @@ def note_lost_merges(state: LedgerState, command: NoteLostMerges) -> Done:
 def note_strays(state: LedgerState, command: NoteStrays) -> Done:
     """Notes until when nodes must search all partitions for *strays*: ordered or debounced tasks that may stand
     outside of their value's partition, because their submitter did not know the rule."""
+    note_work(state)  # so that this time is not cut short when the clock catches up after an outage
     check_text("order", command.order)
     check_number("ms", command.ms, 0, state.settings.retry_delay_ms_max)
     until_ms = state.values.strays_until_ms

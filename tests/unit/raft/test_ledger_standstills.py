@@ -110,6 +110,24 @@ def test_a_retry_that_is_settled_after_an_outage_is_not_cut_short():
     assert it.retry_in_ms() == 25_000
 
 
+def test_more_time_that_a_program_gets_after_an_outage_is_not_cut_short():
+    """Otherwise a check could be asked while the program still works on the task."""
+    it = Containers()
+    it.stand_still(HOUR_MS)
+    it.do(c.Extend(ids=TASK, fence=it.fence, ms=25_000))
+    it.advance("old")
+    ((_, past),) = it.ledger.pasts(TASK)
+    assert past.away_until_ms - it.ledger.now_ms == 25_000
+
+
+def test_nor_is_a_search_for_strays_that_begins_after_an_outage():
+    it = Containers()
+    it.stand_still(HOUR_MS)
+    it.do(c.NoteStrays("account", 25_000))
+    it.advance("old")
+    assert it.ledger.values.strays_until_ms["account"] - it.ledger.now_ms == 25_000
+
+
 def test_a_standstill_counts_once_also_if_a_command_comes_late():
     it = Containers()
     late = it.command("old")
