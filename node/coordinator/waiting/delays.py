@@ -20,8 +20,8 @@ for them or they have waited long, by default for a day. They are fetched when t
 A task of the store is *in hand* from when its row is due, or was fetched, until this node has finished with it. It
 need not be in memory: it may still wait to be fetched, or have been left in the store for lack of room.
 
-A person may *reschedule* a task, which changes its row. So a delayed piece that has waited in memory is looked up
-or fetched again before it runs (``again``).
+A person may *reschedule* a task, which changes its row. So a delayed piece in memory may have to be looked up or
+fetched again before it runs (``again``).
 """
 
 from __future__ import annotations

@@ -16,8 +16,8 @@ The *cursor* is the place in that order up to which all are loaded. A row that t
 due before the cursor, goes directly into the wheel, because no later page will contain it.
 
 A message is fetched when its row is due. The store returns it only if the row still has that due time. So if
-another node deletes a row, or *moves* it to another time, it does not run by its old time. A new time before the
-cursor is found only by ``reload``.
+another node deletes a row, or *moves* it to another time, its tasks do not run by the old time. If the new time is
+before the cursor, the wheel gets the row only after a ``reload``.
 
 A row waits in the wheel until it is due. From then on its tasks are *busy*, or *in hand*, whether they were fetched
 or not. That ends when they are *settled* (have ended, or are on disk elsewhere) and ``drops`` has returned them. It

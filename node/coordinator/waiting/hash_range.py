@@ -39,7 +39,7 @@ class HashRange(msgspec.Struct):
     was_swept: bool = False
     """Whether any sweep has begun since this object was made. If not, one begins when the node's periodic scan of
     the store (resumed.py) meets a row of the range. The node drops the object when a sweep finds no line, unless
-    another one is due."""
+    another sweep is due."""
     lines: int = 0
     """How many hashes the running or last sweep has found."""
     crowded: dict[tuple[str, str], bool] = {}

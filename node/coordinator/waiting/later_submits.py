@@ -84,8 +84,8 @@ class LaterSubmits:
 
     def is_compared(self, piece: TaskSlice) -> bool:
         """Whether the log may have other submits of these ids, and the ledger is new enough to compare them. A
-        piece without a handler stands for log entries that cannot be decoded. Each of these has an id of its own,
-        so it is not compared."""
+        piece without a handler stands for undecodable log entries, or for a refused submit. These get ids of their
+        own, so they are not compared."""
         may_differ = self.are_stored or not is_keyed(piece)
         return may_differ and self._ledger.version >= FIRSTS_SINCE and bool(piece.batch.handler)
 

@@ -10,7 +10,7 @@ An *order* is a rule under which a value's tasks start as they were submitted. T
 task that waits for a time or for other tasks is kept aside, and takes its place when that wait is over.
 
 Waiting tasks may have *rows* in the *store*, a table beside the log. A person may *reschedule* a delayed task,
-which *moves* its due time. Only its row then has the new time.
+which *moves* its due time. Its row then has the new time, but its message does not.
 """
 
 from __future__ import annotations
@@ -71,7 +71,7 @@ class _Neighbours(msgspec.Struct, frozen=True, gc=False):
 class FirstOfValue(NamedTuple):
     """The first task of a value in one partition. These sort by their submits."""
 
-    submitted_ms: int  # as in ``_Neighbours``
+    submitted_ms: int  # as in ``_Neighbours``, but 0 for the ``head`` of a line if its message has no time
     serial: int
     """From the task's id. It orders the tasks that one program has submitted in the same millisecond. For tasks
     with an idempotency key, that order is arbitrary."""

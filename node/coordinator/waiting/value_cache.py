@@ -8,8 +8,8 @@ it.
 Every task is read, however many wait before it, so a flood of one value hides no other value. What does not fit
 into memory goes to the store: the later tasks of a long line, lines that are *blocked* (their value has no free
 permit, or has an earlier task in another partition) and have made no progress for ``idle_ms``, and further lines of
-a handler that has many already. None of this can change the order in which a value's tasks start. No line sends
-tasks to the store until the ledger's version shows that all nodes can load lines from there (``may_store``).
+a handler that has many already. None of this can change the order in which a value's tasks start. Lines are
+shortened or evicted only if the ledger's version shows that all nodes can load them from the store (``may_store``).
 
 A *sweep* finds the lines that are only in the store. It goes through the range of hashes under which one handler's
 lines are stored. A line's *overflow* has whole batches that hold only its value, and are not listed task by task

@@ -45,7 +45,7 @@ class ValueHolders:
     _ledger: LedgerReads
     _lanes: Lanes  # knows the handlers, and so their present rules
     _lines: ValueLines  # the lines of this node's partitions
-    _store: Delays  # knows which tasks of the log and the store are in memory
+    _store: Delays  # knows which tasks are in memory, or are due in the store and will be fetched anyway
 
     found: Mailbox[TaskSlice] = field(factory=Mailbox, init=False)
     """Holders that were taken out of their lines. The caller must decide anew where they wait."""
