@@ -2,7 +2,7 @@
 
 The *store* is a table beside the log, in which tasks have *rows*. An *effect* is a request that the coordinator
 returns. The coordinator never calls these functions, because they wait for the store. Whoever drives it does. A
-node uses a thread, except that it reads a store on its own machine on its event loop. Tests call them directly.
+node uses a thread, but reads the embedded log and its index of Kafka on its event loop. Tests call them directly.
 """
 
 from __future__ import annotations
