@@ -4,8 +4,8 @@ A *lease* is a remote worker's registration in the *ledger* (the replicated reco
 node's. It holds *claims* (the right to run tasks) as a session does, but a worker proposes nothing itself: a node
 claims tasks for it, and any node renews it. So the claims of a worker outlive every node. A lease that is not
 renewed in time *lapses*. While some of its claims allow their tasks extra time to finish, it is only *absent*, and
-can become live again. Then it is closed (raft/ledger/absences.py). Leases are numbered above LEASES_FROM, so a
-holder's number tells whether it is a lease or a session.
+can become live again. When no such time is left, it is closed (raft/ledger/absences.py). Leases are numbered above
+LEASES_FROM, so a holder's number tells whether it is a lease or a session.
 
 A worker's *incarnation* grows with each lease that it loses. Its *code* is the list of handlers that it declares,
 known by a digest, and a newer code has a higher *rank*. The answer ``Gone`` tells a worker that the lease it asks

@@ -11,7 +11,7 @@ same answers; ``digest`` compares them. The ledger has no clock, no I/O and no r
 the command ``Advance``, and the fence of a claim is the index of its log entry, which only grows (Gray & Cheriton,
 Leases, SOSP 1989, for the sessions; Kleppmann, How to do distributed locking, 2016, for why a lease needs a fence).
 
-What can go wrong: Bytes or commands that break a rule are answered ``Rejected`` and change nothing. An id that a
+What can go wrong: Bytes or commands that break a rule are answered ``Rejected`` and not carried out. An id that a
 command cannot act on gets an outcome that names the id's state. A broken invariant raises ``LedgerCorrupt``, and
 the node must stop. A node whose program is too old for this ledger must stop too (``NewerLedger``). ``apply``
 raises nothing else.
@@ -87,7 +87,7 @@ CONTAINER_ITEMS = 32
 """Executed ids that are numbers are stored in blocks of 65,536. One block counts as this many items, because its
 digest may take as long as theirs."""
 
-# Each function checks its whole command before it changes anything.
+# Each function checks its whole command before it carries out any part of it.
 _RULES: Final[Mapping[type, Callable[[LedgerState, Any], Answer]]] = {
     c.Claim: ledger_claims.claim,
     c.Admit: admit,

@@ -8,10 +8,12 @@ A limit belongs to a *scope*, ``queue:NAME`` or ``handler:NAME``. The ledger doe
 of an id, so a claim names the scopes whose limits hold for its ids. It also names the last change of the limits
 that its node knew (``revision``). A claim that was made under older limits is answered LIMITED as a whole.
 
-**Never more than N run.** The ledger counts the open claims of a scope. A claim closes when its attempt has ended,
-when its session is closed, or some time (its *grace*) after its node has gone silent. A node that cannot reach the
-ledger kills the task before then. So a running task is counted, unless it was claimed before its scope had a limit,
-or runs on without its claim: on a machine that was frozen, or in an outside program whose node was lost.
+**Never more than N run.** The ledger counts the open claims of a scope. A claim closes when the ledger records the
+end of its attempt, when its session is closed, or some time (its *grace*) after its node has gone silent. A node
+that cannot reach the ledger kills the task before then. So a running task is counted, unless it was claimed before
+its scope had a limit, or runs on without its claim: on a machine that was frozen, or in an outside program whose
+node was lost. A concurrency limit of 1 is slow, because each task waits until the end of the one before is
+recorded.
 
 **Never more than N start in any window of W.** The ledger keeps the grants of the last W, and grants no more than N
 in that time (a sliding window log). Two things could make the tasks start closer together than their grants:
@@ -27,7 +29,7 @@ in that time (a sliding window log). Two things could make the tasks start close
 So the ledger remembers each grant for W + ``start_within_ms`` after the second step. The price is that a queue that
 always has work starts slightly fewer than N tasks in a window.
 
-**The oldest task is next.** A session that is refused gets a *ticket*: a place in the *limit queue*, which holds
+**Refused sessions queue up.** Such a session gets a *ticket*: a place in the *limit queue*, which holds
 sessions, not tasks (raft/ledger/limit_queue.py). A ``Waiter`` names the session, its pool of workers and the
 scopes, and its *sort key* says how urgent and how old its first task is. Before version 6 of the ledger's rules,
 under which old entries are still replayed, the refused sessions take turns in each scope (``Usage.waiting``).

@@ -33,9 +33,9 @@ def overlap_of(state: LedgerState, name: str) -> Overlap:
     schedule = state.schedules.get(name)
     if schedule is None or not schedule.fired_ms:
         return Overlap()
-    # The schedule last fired before version 6 of the ledger, which began to note last tasks. So compute that task's
-    # id. If the ledger does not know the task, and it is not on its way to the task log (``firings``), it counts as
-    # ended: it may be forgotten, or it never existed, because the option ``catch_up`` left its time out.
+    # No task is noted, but one may have been fired before OVERLAPS_SINCE. So compute its id. If the ledger does not
+    # know the task, and it is not on its way to the task log (``firings``), it counts as ended: it may be
+    # forgotten, or it never existed, because the option ``catch_up`` left its time out.
     has_ended = (name, schedule.fired_ms) not in state.firings
     return Overlap(task=firing_id(name, schedule.fired_ms), task_ms=schedule.fired_ms, has_ended=has_ended)
 

@@ -1,6 +1,6 @@
 """Commands for id ranges, queues, limits and handler classes, and to cancel, close, revive and hold tasks.
 
-The *ledger* is the replicated record of tasks. To *revive* is a person's retry of a dead or cancelled task. To
+The *ledger* is the replicated record of tasks. To *revive* is to let a dead or cancelled task run again. To
 *close* a dead letter is to give it up for good. To *hold* a task is to delay its start while it is rescheduled. An
 *id range* is consecutive numbers that a client reserves for its tasks. A *fence* is the index of the Raft entry
 that last let a task run. A handler's *class* says whether its tasks are short or long, and whether they compute.
@@ -129,7 +129,7 @@ def cancel(state: LedgerState, command: Cancel) -> Answered:
 def revive(state: LedgerState, command: Revive) -> Answered:
     """Allows the dead and cancelled tasks among ``ids`` to run again, from attempt 1.
 
-    The proposer has first stored (*parked*) the tasks' messages, which a node appends to the task log again.
+    A person's retry has first stored (*parked*) the tasks' messages, which a node appends to the task log again.
     To bound its memory, the ledger forgets dead tasks after ``closed_retention_ms``. ``command.forgotten`` revives
     such tasks, too: the proposer has found their failure in the task log, or in a workflow's history."""
     parked = parked_submits(state, command, state.check_ids("ids", command.ids))

@@ -59,7 +59,7 @@ KEY_MEMORY_BYTES = 21
 
 
 class TaskState(msgspec.Struct, frozen=True):
-    """All that the ledger knows of one id.
+    """The state of one id in the ledger.
 
     Times are ledger time. Fields that do not apply to the state are empty."""
 
@@ -249,7 +249,7 @@ class LedgerReads:
         return tuple(spans)
 
     def describe(self, task_id: TaskId) -> TaskState:
-        """Returns all that the ledger knows of one id."""
+        """Returns the state of one id."""
         value = self._state.states.get(task_id)
         if value is None:
             ids = Ids((), (task_id,)) if isinstance(task_id, bytes) else Ids(((task_id, 1),))
@@ -446,7 +446,7 @@ class LedgerReads:
 
     @property
     def access(self) -> Mapping[str, Access]:
-        """The people and programs that may use the cluster, by name."""
+        """The people and programs that have an access key of their own, by name. It may have expired."""
         return MappingProxyType(self._state.access)
 
     def paused(self, queue: str) -> bool:
