@@ -241,8 +241,8 @@ class Claimer:
             self._next_claim_ms = self._state.now_ms + self._settings.next_claim_ms
         # Each proposal costs all nodes a write to the disk. So settlements alone wait until the proposal before
         # them is answered, as in Nagle's algorithm (RFC 896), or for the next claim (``_awaits_claim``). They do
-        # not wait while any open claim in the cluster counts against a limit (``charged``), because other tasks may
-        # be waiting for that room.
+        # not wait while any open claim in the cluster counts against a scope's limit (``charged``), because other
+        # tasks may be waiting for that room.
         if commands or not (self.tickets or self._awaits_claim) or self._ledger.limits.charged:
             settles: list[Command] = []
             for session, settlements, closings in self._closings.gather():
@@ -320,9 +320,9 @@ class Claimer:
         return list(claims.values())
 
     def _claims_of_next(self) -> list[Claiming]:
-        """Claims a task that waits for others (``after``) in the proposal that settles those, if it waits for
-        nothing else, not even for one of this node's own workers. Then a step of a chain needs only one entry of
-        the ledger."""
+        """Claims a task that waits for others (``after``) in the proposal that settles those, so that a step of a
+        chain needs only one entry of the ledger. It must be the only piece that waits for them, and must wait for
+        nothing else, not even for one of this node's own workers."""
         if not self._dependents.tasks or self._ledger.version < AFTER_SINCE:
             return []
         claims: _Claims = {}

@@ -390,7 +390,8 @@ class Coordinator:
         return found.state.value if found is not None else ""
 
     def claimed_ms(self, task_id: TaskId) -> int:
-        """Returns when this node handed the task to a worker (wall clock); 0 if it awaits no report on it."""
+        """Returns when this node handed the task to a worker, or took over the wait for its result (wall clock).
+        0: it did neither, or has stopped waiting for all tasks of that message to the worker."""
         return self._state.working.claimed_ms(task_id)
 
     def in_hand(self) -> Iterator[TaskSlice]:
@@ -399,7 +400,7 @@ class Coordinator:
         yield from self.outside_of_lines()
 
     def by_queue(self) -> dict[str, tuple[int, int]]:
-        """Returns for each queue at least how many of its tasks wait here, and how many are being claimed or are
+        """Returns for each queue at least how many of its tasks wait here, and about how many are being claimed or
         at the workers. Of the waiting ones, it counts only those that are ready for a worker, or in an *overflow*:
         the batches that are kept whole when one value of ``per`` has very many tasks (waiting/value_line.py)."""
         found = self.lanes.by_queue()

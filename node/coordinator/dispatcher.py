@@ -2,10 +2,10 @@
 decides how each claim is settled (pure).
 
 A *claim* is the ledger's grant to run a task, and its *fence* is the claim's number. To *settle* it is to tell the
-ledger how the attempt has ended; RELEASED means that it never started. A ``Closing`` is a granted claim with
-its tasks, from before their start until it is settled. Settlements wait for the next *proposal*, the commands that
-go to the ledger together (claimer.py). A task that has failed for good (a *dead letter*) is *parked* before that:
-its message is stored for a person.
+ledger how the attempt has ended; RELEASED means that it never started. A ``Closing`` is a granted claim that is
+about to go to a worker, or is being settled. Settlements wait for the next *proposal*, the commands that go to the
+ledger together (claimer.py). A task that has failed for good (a *dead letter*) is *parked* before that: its message
+is stored for a person.
 
 A *piece* is some neighbouring tasks of one batch, and a *Work* the tasks that a worker gets in one message.
 ``piece.seat`` names the remote worker that gets them; it is None for this node's own workers. A *suspect* is a task

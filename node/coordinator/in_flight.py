@@ -64,7 +64,7 @@ class ClaimedIds:
 
 
 class Claiming(msgspec.Struct):
-    """The tasks of one Claim command. The same limits hold for all of them."""
+    """The tasks of one Claim command. They all have the same ``scopes``."""
 
     scopes: Scopes
     """The queue and the handler, as far as they have a limit of rate or concurrency, such as "queue:mail". Empty:

@@ -2,10 +2,10 @@
 
 A *slice* or *piece* is a group of tasks that the node handles as one. Each single submit is a row of the log, with
 its own options (its *header*). Rows of one read are joined if they differ only in id, idempotency key, arguments
-(*body*), trace (``traceparent``), and in when and by whom they were submitted. A task's id is a number, or the hash
-of its key. The *ledger* (the cluster's replicated record of tasks) needs more room for a slice that has more ranges
-of consecutive numbers. So a joined slice has its tasks in the order of their numbers, which each program counts up.
-Tasks with keys stay in the order of the log.
+(*body*), trace (``traceparent``), and in when and by whom they were submitted. A task's id is a number, or 16
+bytes: the hash of its key, or random. The *ledger* (the cluster's replicated record of tasks) needs more room for a
+slice that has more ranges of consecutive numbers. So a joined slice has its tasks in the order of their numbers,
+which each program counts up. Tasks with other ids stay in the order of the log.
 
 The *store* is a table of waiting tasks beside the log. Rows of one fetch from there are joined in the
 same way, if they have only waited for a paused queue or for room in memory. ``join_admitted`` has rules of its own.

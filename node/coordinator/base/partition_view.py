@@ -15,8 +15,8 @@ class PartitionView(msgspec.Struct, frozen=True):
 
     partition: int
     position: int
-    """All tasks below this offset have ended, or are on disk elsewhere: in the store, parked for a person, or moved
-    to another partition."""
+    """All tasks below this offset have ended, were skipped as repeated submits, or are on disk elsewhere: in the
+    store, parked for a person, or moved to another partition."""
     frontier: int
     """The next offset to be read."""
     waiting: int = 0

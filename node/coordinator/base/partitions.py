@@ -1,11 +1,11 @@
 """The partitions that a node owns: what was read of each, what waits, and how far each is settled (pure).
 
-A task is *settled* here when nobody need read it from the log again: it has ended, or is on disk elsewhere. Tasks
-settle out of order, but a log keeps only one *position* for each partition, the offset at which its next owner
-begins to read. A position moves over a task only after ``settled`` was called for that task: committing a position
-above an unsettled task would lose the task in a crash. Nor does it move over a task that was *left* in the log,
-because the node had no room for it (left_tasks.py). A *second read* gets such tasks back, for one stream (queue,
-handler and priority) at a time.
+A task is *settled* here when nobody need read it from the log again: it has ended, was skipped as a repeated
+submit, or is on disk elsewhere. Tasks settle out of order, but a log keeps only one *position* for each partition,
+the offset at which its next owner begins to read. A position moves over a task only after ``settled`` was called
+for that task: committing a position above an unsettled task would lose the task in a crash. Nor does it move over a
+task that was *left* in the log, because the node had no room for it (left_tasks.py). A *second read* gets such
+tasks back, for one stream (queue, handler and priority) at a time.
 
 Each ownership of a partition is an *epoch*. Tasks that were read under an earlier epoch may still run to their end,
 but they neither wait here nor move the position, because the partition's next owner reads them again.
@@ -202,7 +202,7 @@ class Partitions:
 
     def may_have_run(self, piece: TaskSlice) -> bool:
         """Whether a task that the ledger calls new may have run so long ago that the ledger has forgotten it. It
-        forgets a run only if the task has an idempotency key.
+        never forgets a run if the task's id is a number, only if it is the hash of an idempotency key, or random.
 
         For a task from the store, its age does not count. Its row says whether that was possible when the row was
         written, and a run since then would have deleted the row.
@@ -392,8 +392,8 @@ class Partitions:
         running.
 
         ``kept``: tasks that count as delayed, because they are being stored with a due time, looked up in the
-        store, or checked after a write. ``in_hand``: by partition, how many tasks of the store are due and not yet
-        deleted there, whether they are in memory or not. Their offsets do not count them, so they are added to the
+        store, or checked after a write. ``in_hand``: by partition, how many tasks of the store this node has taken
+        up and not finished with, in memory or not. Their offsets do not count them, so they are added to the
         unsettled ones. ``further_ready``: by partition, how many tasks wait behind others of their value, or in the
         store for a fetch or for room in memory. Those in the store are a part of ``in_hand``.
         """

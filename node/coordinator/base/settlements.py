@@ -248,8 +248,8 @@ def end_before_start(attempt: int, past: Past, info: HandlerInfo, lost_attempts_
 def retry_delay_ms(ids: Ids, attempt: int, info: HandlerInfo) -> int:
     """Returns an exponentially growing delay, of which the upper half is random (jitter).
 
-    ``attempt``: how often the task has failed. The random part is computed from that and the id, so that a
-    simulation can be repeated exactly.
+    ``attempt``: 1 for the first delay; each further one doubles it, up to the handler's maximum. The random part is
+    computed from that and ``ids``, so that a simulation can be repeated exactly.
 
     Source: Brooker, "Exponential Backoff And Jitter", AWS Architecture Blog, 2015.
     """

@@ -11,9 +11,9 @@ because ``slice`` is a built-in of Python.
 The *log* has the submitted tasks in partitions, and a task's *body* is its arguments. The *store* is a table of
 waiting tasks beside the log. A partition's *position* is the offset at which its next owner would begin to read.
 The *ledger* (the cluster's replicated record of tasks) grants the *claim* to run a task, and to *settle* is to tell
-it how the attempt has ended. A task's id is a number (a *range id*), or the hash of its idempotency key (a *keyed
-id*). A *value* is what a handler's option ``per`` names, such as one customer. Before its claim, such a task needs
-a *permit*: the ledger's permission to run under the order or limits of its value.
+it how the attempt has ended. A task's id is a number (a *range id*), or 16 bytes (a *keyed id*): the hash of its
+idempotency key, or random. A *value* is what a handler's option ``per`` names, such as one customer. Before its
+claim, such a task needs a *permit*: the ledger's permission to run under the order or limits of its value.
 """
 
 from __future__ import annotations
@@ -216,8 +216,8 @@ class TaskSlice(msgspec.Struct, eq=False):
 
     @property
     def first_submit_ms(self) -> int | None:
-        """The earliest time at which one of these tasks was first submitted (wall clock), so a claim on all of them
-        came later. None: each of them may be a repeated submit."""
+        """The earliest submit time (wall clock) of the tasks without ``may_be_repeat``, so a claim on all of these
+        came later. None: there is no such task."""
         return None if self.may_be_repeat else self.batch.submitted_ms
 
     @property
