@@ -54,8 +54,8 @@ class RunDoubt(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Session(msgspec.Struct, frozen=True, array_like=True):
-    """A node's session. Without heartbeats it lapses: when the leader finds the node silent for ``timeout_ms``, or
-    at the latest when ledger time reaches ``expires_ms`` (raft/ledger/sessions.py)."""
+    """A node's session. Without heartbeats it lapses when ledger time reaches ``expires_ms``, or earlier if the
+    leader finds the node silent (raft/ledger/sessions.py)."""
 
     session: int
     """Its number, usually the index of the entry that has opened it."""
@@ -150,8 +150,8 @@ class HandlerClass(msgspec.Struct, frozen=True, array_like=True):
     """What the nodes have learned about the tasks of a handler."""
 
     kind: str
-    """"cpu" if each task needs more processor time than a threshold, however long it also waits; else "io". On
-    threads, the two kinds run in different processes."""
+    """"cpu" or "io". A handler on threads becomes "cpu" if its tasks need much processor time on average, however
+    long they also wait. If the node has processes for such handlers, its tasks then run there."""
     length: str
     """Whether they run for a "short" or a "long" time. Long tasks are claimed only for free workers. The thresholds
     are in node/coordinator/scheduling/learned_classes.py."""
@@ -191,7 +191,8 @@ class Schedule(msgspec.Struct, frozen=True, array_like=True):
 class SetAside(msgspec.Struct, frozen=True, array_like=True):
     """A schedule as it was before it was deleted or got other times, because the code that declares it stopped
     running. It is kept if that code may just be restarting: it is the application's newest version, or may
-    be a remote worker's. If it comes back within a day, the schedule goes on from here. Version 8."""
+    be a remote worker's. If it comes back within a day, the schedule goes on from here, or from a later firing.
+    Version 8."""
 
     schedule: Schedule
     at_ms: int  # when it was set aside (ledger time)
@@ -206,7 +207,7 @@ class Leap(msgspec.Struct, frozen=True, array_like=True):
     at_ms: int
     """When the jump happened (ledger time)."""
     missed_until_ms: int = 0
-    """If the schedule has only missed its times: the first due time after the gap (wall clock). 0 if the jump is
+    """If the schedule has only missed its times: the due time at which the gap ends (wall clock). 0 if the jump is
     one that the leader has ordered, to follow a clock that was changed."""
     was_ahead: bool = False
     """Whether this jump has moved the schedule back into the times that the previous jump had missed. That shows

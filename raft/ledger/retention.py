@@ -52,8 +52,8 @@ def retire(state: LedgerState, before_ms: int) -> None:
 def _retire_lost_leads(state: LedgerState) -> None:
     """With ``unique`` or ``debounce``, one task (the *lead*) runs in place of others. A recovery from a backup may
     not know which one did. Then a task that waits for a replaced one also waits for each possible lead. This
-    forgets those links before the ledger could forget that the leads have ended. Otherwise the wait would never
-    end."""
+    forgets all those links when the newest is as old as the shorter retention. Otherwise a task could wait for ever
+    for a lead whose end the ledger has forgotten."""
     kept_ms = min(state.settings.keyed_retention_ms, state.settings.closed_retention_ms)
     if state.values.lost_leads and state.values.lost_leads.noted_ms + kept_ms <= state.now_ms:
         state.values.lost_leads = LostLeads(LostLeadsRow())

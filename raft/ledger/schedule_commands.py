@@ -22,10 +22,10 @@ class Timetable(msgspec.Struct, frozen=True, array_like=True):
     The ledger only checks the sizes and names, and does not interpret the rest."""
 
     when: str  # a cron line, or "every 10s" (oncekeeper/schedules.py)
-    zone: str  # the IANA name of the time zone; "" for an interval, which needs none
+    zone: str  # the IANA name of the time zone; "": UTC, or an interval, which needs none
     handler: str
     queue: str
-    body: bytes  # the task's arguments, as JSON
+    body: bytes  # the task's arguments, as JSON, which may be encrypted
     ttr_ms: int = 0  # the task's time limit; 0: the handler's own
     catch_up: str = "latest"  # which missed firings happen later: "none", "latest", "all"
 
@@ -49,13 +49,13 @@ class PutSchedule(msgspec.Struct, frozen=True, array_like=True, tag="P"):
     changed after it; 0: no such condition. Version 8."""
     sets_aside: bool = False
     """Whether the ledger keeps the former schedule for a day if it gets other times or is deleted, because the code
-    that declared it may come back, as in a rollback. The schedule then goes on where it was. Version 8."""
+    that declared it may come back, as in a rollback. It can then catch up on its times. Version 8."""
 
 
 class DeleteSchedule(msgspec.Struct, frozen=True, array_like=True, tag="D"):
     """Deletes a schedule. Rejected if it has another ``owner``; Done if there is no such schedule.
 
-    Tasks of firings that are in the task log already still run."""
+    Tasks that are in the task log already still run. Other firings are dropped, unless it ``sets_aside``."""
 
     name: str
     owner: str
@@ -70,7 +70,7 @@ class MoveSchedule(msgspec.Struct, frozen=True, array_like=True, tag="MS"):
 
     name: str
     revision: int  # as in Fire
-    from_ms: int  # Stale unless the schedule has fired or left out its times exactly up to here
+    from_ms: int  # up to where the schedule had come (see ``Fire.after_ms``); Stale if that has changed
     to_ms: int  # wall clock; may be before ``from_ms``
 
 
@@ -89,8 +89,8 @@ class Fire(msgspec.Struct, frozen=True, array_like=True, tag="F"):
     """Decides that a schedule fires for the time ``at_ms`` (wall clock). Done the first time, Stale if it is
     repeated, or if the schedule is paused or deleted.
 
-    The ledger keeps the firing with its task until ``Launched`` reports that the task is in the task log. So if the
-    leader dies in between, the next leader appends the task as it was decided, even if the schedule has changed.
+    The ledger keeps the firing with its task until ``Launched``, or until it forgets the deleted schedule. So if
+    the leader dies, the next leader appends the task as it was decided, even if the schedule has changed.
     The answer is also Done if the ledger leaves the firing out because of ``overlap``.
     """
 

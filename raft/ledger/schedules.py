@@ -106,7 +106,7 @@ def _has_times_of(schedule: Schedule, timetable: Timetable) -> bool:
 
 
 def _begin_change(state: LedgerState, command: PutSchedule | DeleteSchedule) -> bool:
-    """Returns False if the command comes from a leader that has not seen another leader's last change of the
+    """Returns False if the command comes from a leader that has not seen an earlier entry's change of the
     application's schedules. Otherwise notes this entry as the last change, and drops what was set aside too long
     ago.
 

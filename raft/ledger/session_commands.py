@@ -23,7 +23,7 @@ class Join(msgspec.Struct, frozen=True, array_like=True, tag="J"):
 
     node: str
     incarnation: int  # grows with each start of the node, and when it joins anew after losing its session
-    timeout_ms: int  # the session lapses after so long without a heartbeat, by ``Lapse`` or by ledger time
+    timeout_ms: int  # the session lapses after so much ledger time without a heartbeat, or by ``Lapse``
     consumes: bool = True  # whether the node takes part in the ownership of partitions
     http: str = ""  # the address of its HTTP API, for the other nodes
     speaks: int = 1
@@ -84,7 +84,7 @@ class Keep(msgspec.Struct, frozen=True, array_like=True, tag="KP"):
 
 
 class Lapse(msgspec.Struct, frozen=True, array_like=True, tag="Z"):
-    """The leader has found a node silent for its timeout. Its session becomes absent, or closes if none of its
+    """The leader has found a node silent for too long. Its session becomes absent, or closes if none of its
     tasks may still run. Version 5.
 
     ``expires_ms`` is the session's expiry (ledger time), as far as the proposer knows. Each renewal changes it. So

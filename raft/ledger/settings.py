@@ -1,8 +1,8 @@
 """The limits and durations of the *ledger*, the cluster's replicated record of tasks.
 
-A *proposal* is a batch of commands, and one Raft entry. A *claim* is the right to run a task, held by the *session*
-of a node or the *lease* of a remote worker. A task's id is a number (a *range id*), or the hash of an idempotency
-key (a *keyed id*). Durations are by the ledger's own clock."""
+A *proposal* is a batch of commands, and one Raft entry. Its sender is its *proposer*. A *claim* is the right to run
+a task, held by the *session* of a node or the *lease* of a remote worker. A task's id is a number (a *range id*),
+or the hash of an idempotency key (a *keyed id*). Durations are by the ledger's own clock."""
 
 from __future__ import annotations
 
@@ -15,9 +15,8 @@ class LedgerSettings(msgspec.Struct, frozen=True, array_like=True):
     The defaults are those of ledger version 1 and never change, because old journals are replayed under them.
     A new value, or a new field (at the end), comes with a new version: see raft/ledger/versions.py.
 
-    When a limit is reached, commands that could add more are answered ``Rejected``, with the setting's name. That
-    includes a cancel, but not the closing of a claim. Of nodes, proposers and remembered answers, the oldest are
-    forgotten instead.
+    When a limit is reached, commands that could add more are answered ``Rejected``. That includes a cancel, but not
+    the closing of a claim. Of nodes, proposers and remembered answers, the oldest are forgotten instead.
     """
 
     command_ids_max: int = 1_048_576
@@ -56,7 +55,7 @@ class LedgerSettings(msgspec.Struct, frozen=True, array_like=True):
     """How long executed keyed ids are remembered. The nodes can change it (raft/ledger/key_keeping.py)."""
     closed_retention_ms: int = 35 * 86_400_000
     """How long dead and cancelled ids are remembered after their end; then they count as new. The time begins anew
-    while another task waits for them (``after``), or if a dead one still has its turn under ``per``."""
+    while another task waits for them (``after``), or if a dead one holds back later ones (``ordered``)."""
     tokens_per_proposer: int = 256
     """A node that gets no answer sends its proposal again, and must then get the first answer. The ledger remembers
     the answers to so many of each proposer's last proposals."""
@@ -66,6 +65,6 @@ class LedgerSettings(msgspec.Struct, frozen=True, array_like=True):
     proposers_max: int = 4096
     """For how many proposers these answers are remembered."""
     proposer_idle_ms: int = 3_600_000
-    """A proposer is forgotten after so long without a proposal. If it then repeats one, that is applied again."""
+    """A proposer is forgotten after so long without a new proposal. A repeated one is then applied again."""
     firings_max: int = 4096
     """How many tasks of schedules may be decided, and not yet known to be in the task log."""
