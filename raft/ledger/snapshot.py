@@ -173,9 +173,9 @@ class _Body(msgspec.Struct, frozen=True, array_like=True):
     the first, 0. ``now_ms`` stands still while no node reaches the database. The next report sees the gap by this
     time, and adds it, within the bounds of standstills.py."""
     worked_ms: int = 0
-    """The sender's wall clock at that report, or at a later command that may begin a delay, such as a request
-    to run tasks (standstills.py lists them); 0 while ``database_ms`` is 0. No more than the time since then is
-    added, so a delay that such a command has just begun is not cut short."""
+    """The sender's wall clock at that report, or at a later one of the commands that standstills.py lists, such as
+    a request to run tasks; 0 while ``database_ms`` is 0. No more than the time since then is added, so a
+    delay that such a command has just begun is not cut short."""
     firsts: FirstSubmitsRow = FirstSubmitsRow()
     """For ids that may have several submits: a checksum of the first."""
     lost_fences: tuple[tuple[Ids, int], ...] = ()

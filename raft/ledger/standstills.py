@@ -2,9 +2,9 @@
 
 A *container* is a node without a disk, whose *ledger* (the replicated record of tasks) is in the database. *Ledger
 time* moves only by the command ``Advance``. The leader sends it, and so does a starting container that finds the
-clock behind. Retries, rates, debounces and the memory of idempotency keys count in ledger time. So the first
-``Advance`` after a standstill adds the time that has passed. A *proposal* is a batch of commands, and its
-*proposer* is its sender. Three rules guard against ending things early:
+clock behind. Retries, rates and the memory of idempotency keys count in ledger time. So the first ``Advance`` after
+a standstill adds the time that has passed. A *proposal* is a batch of commands, and its *proposer* is its sender.
+Three rules guard against ending things early:
 
 - The time is measured by the database's clock and by the containers' wall clocks, and the shorter one counts.
 - It counts from the last command that called ``note_work``, or from the previous ``Advance`` if that is later.
@@ -45,8 +45,8 @@ for ended ones, and the leader must be able to renew their memory before it is f
 
 
 def note_work(state: LedgerState) -> None:
-    """Notes the proposer's wall clock as the time from which a standstill counts. A command calls it if it
-    begins a time that must not end early."""
+    """Notes the proposer's wall clock as the time from which a standstill counts. So a time that the calling
+    command begins is not cut short."""
     if state.database_ms:
         state.worked_ms = max(state.worked_ms, state.wall_ms)
 

@@ -160,8 +160,8 @@ class LedgerState:
         while no container runs or reaches the database. The next ``Advance`` sees from this how long that has
         lasted, and catches up (standstills.py). 0 before the first, and for nodes with disks."""
         self.worked_ms = 0
-        """The proposer's wall clock at that ``Advance``, or at a later command that may begin a delay, such as a
-        ``Claim`` (standstills.py lists them). The clock catches up by at most the shorter of two times: that since
+        """The proposer's wall clock at that ``Advance``, or at a later one of the commands that standstills.py
+        lists, such as ``Claim``. The clock catches up by at most the shorter of two times: that since
         ``database_ms``, and that since this, each by its own clock. So a delay which such a command has just begun
         is not cut short. 0 while ``database_ms`` is 0."""
         self.next_id = 1
@@ -263,8 +263,8 @@ class LedgerState:
         schedule's name and the due time (wall clock)."""
         self.overlaps: dict[str, Overlap] = {}
         """For each schedule, by its name: its last task, and its choice for a due time at which that task has not
-        ended: to submit the next one anyway (the default), or to skip that time. No entry stands for the default,
-        with no task noted yet."""
+        ended: to submit the next one anyway (the default), or to skip that time. A schedule without an entry has
+        the default."""
         self.schedule_clocks: dict[str, ScheduleClock] = {}
         """If a wall clock was far ahead and is set right, the leader moves a schedule back, and times that came too
         early get a task again. By the schedule's name, this has how often that happened, so that these tasks get

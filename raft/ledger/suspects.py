@@ -2,10 +2,10 @@
 
 The *ledger* is the replicated record of tasks. A claim is the right to run a task, and its *fence* is a number that
 tells it from the task's other claims. Its *holder* is a node or a remote worker. A node's registration in the
-ledger is a *session*, and a worker's is a *lease*; here "session" means either. A holder's *incarnation* grows with
-each start, and each time that it has lost its session. If the holder or its worker process is lost, the task may or
-may not have taken effect. A holder that has only gone silent first gets a *grace*, a time in which its tasks may
-still finish. Two things end the doubt:
+ledger is a *session*, and a worker's is a *lease*; here "session" means either. A holder's *incarnation* grows each
+time that it has lost its session, and a node's also with each start. If the holder or its worker process is lost,
+the task may or may not have taken effect. A holder that has only gone silent first gets a *grace*, a time in which
+its tasks may still finish. Two things end the doubt:
 
 - *testimony* (the command ``Testify``): the holder reports what its own records say of the attempt;
 - a *resolution* (the command ``Rule``): the handler's check (a function that looks for the effect) or its policy

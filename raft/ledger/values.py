@@ -26,9 +26,10 @@ backup, suspects and dead letters may lack their permits. Nodes ask for these, t
 again.
 
 **No submit is swallowed.** A new task is merged only into the *open* task of its value, the one that still takes
-such tasks. A task stops being open with its first claim, so its run begins after all submits that it stands for.
-``unique="unfinished"`` is the exception that a user asks for: such a task is open until it has ended, is cancelled
-while it runs, or cannot stand for the next task, as when its own handler submits that (``_must_run_itself``).
+such tasks (for a late debounced task, see below). A task stops being open with its first claim, so its run begins
+after all submits that it stands for. ``unique="unfinished"`` is the exception that a user asks for: such a task is
+open until it has ended, is cancelled while it runs, or cannot stand for the next task, as when its own handler
+submits that (``_must_run_itself``).
 
 **No submit expires early.** A task *expires*, and is cancelled, if it has not started within its handler's
 ``expires``. A task that stands for others expires only when the last of them would. With ``unique``, an open task
