@@ -12,15 +12,14 @@ from oncekeeper.dedup.ids import TaskId
 
 
 class SubmitTimes(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The times are by the wall clock."""
+    """The times are by the wall clock. One that the task's message lacks, or that lies in the future, is replaced
+    by the time at which its node asked the ledger to let it run."""
 
     at_ms: int
-    """When the task was submitted. If its message has no time, or one in the future, this is when its node asked
-    the ledger to let it run."""
+    """When the task was submitted."""
     expires_from_ms: int
-    """A task is dropped if it has not started within the handler's ``expires``, counted from this time: its submit,
-    or its due time if that is later. If the task stands for others, this is the latest time of them all.
-    0: unknown."""
+    """A task is cancelled if it has not started within the handler's ``expires``, counted from this time: its
+    submit, or its due time if that is later. If the task stands for others, this is the latest time of them all."""
     has_waited: bool = False
     """Whether the task had a delay or waited for other tasks (``after``), so that later submits may have overtaken
     it. With ``debounce`` the ledger then looks for a newer task that can stand for it, as it does with

@@ -1,6 +1,6 @@
 """The state of each task that is neither new nor executed (dedup/claims.py has the states).
 
-A task is *new* if nothing is recorded of it, as is usual while it waits for its first attempt.
+A task that waits for its first attempt is usually *new*.
 
 The kind of its state decides which of two maps has an id. The states of tasks that have not ended are usually few,
 and change often: ``unended`` keeps them as objects. A task in whose place another one runs (with ``unique`` or

@@ -25,8 +25,8 @@ room for its oldest tasks.
     if it came from the store           in the store   by another fetch
     if it has been in memory            in the store   by a fetch, once the node has written it there
 
-The last case is for slow streams; the others keep such a task even beyond their share. And some tasks are not left
-in the log, however little room there is (``_may_be_left``).
+The last two cases are mostly for slow streams; the others may keep such a task even beyond their share. And some
+tasks are not left in the log, however little room there is (``_may_be_left``).
 
 A retry queues up behind the tasks that wait already, like a new task. So it waits in the store while other tasks of
 its stream and partition wait on disk for room. Otherwise tasks that are tried again and again would keep their room
@@ -277,7 +277,7 @@ class Backlog:
         """Whether this retry or delayed piece must wait in the store, because other tasks of its stream and
         partition wait on disk for room.
 
-        That does not apply if the piece was just fetched because it is the oldest. Nor if it has waited for other
+        That does not apply if the piece was just fetched because its turn has come. Nor if it has waited for other
         tasks (``after``), or under a rule of ``per``: such tasks have queued once already."""
         if self.store is None or not self._may_store or self.store.was_wanted(piece):
             return False

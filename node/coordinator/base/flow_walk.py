@@ -209,12 +209,12 @@ class Before(NamedTuple):
     """What the ledger knows of the tasks that a dependent names in ``after``, or of their flows."""
 
     awaited: TaskId | None
-    """The task for which the dependent must wait: it has not ended, has failed and may be retried, or has unknown
-    children. 0, which is no task's id: the flow must be walked first. None: the dependent may start, or is to be
-    cancelled."""
+    """The task for which the dependent must wait: it has not ended, has failed (with ``if_fails="wait"``), or has
+    unknown children. 0, which is no task's id: the flow must be walked first. None: the dependent may start, or is
+    to be cancelled."""
     failed: TaskId | None
-    """One of them that died or was cancelled; None: none is known. If ``awaited`` is None, such a failure cancels
-    the dependent, unless it has ``if_fails="run"``."""
+    """One of the tasks that died or was cancelled; None: none is known. If ``awaited`` is None, such a failure
+    cancels the dependent, unless it has ``if_fails="run"``."""
 
     @property
     def key(self) -> int:
@@ -319,8 +319,7 @@ def _union(parts: Iterable[Ids]) -> Ids:
 
 
 class _IdSet:
-    """A set of task ids. An id is a number or the hash of an idempotency key, and a range of numbers takes one
-    entry."""
+    """A set of task ids. An id is a number or 16 bytes (a *key*), and a range of numbers takes one entry."""
 
     def __init__(self, ids: Ids) -> None:
         self._runs: RunMap[bool] = RunMap()

@@ -52,8 +52,8 @@ class Offer(msgspec.Struct, frozen=True, array_like=True):
     """How many such tasks wait."""
     waited_ms: int
     """How urgent the first of them is; higher is more urgent. For an ordinary task that is how long it has waited.
-    A higher priority, or a delay that has ended, adds far more than any wait, and a lower priority subtracts far
-    more (node/coordinator/scheduling/urgency.py). It is a duration, so the nodes' clocks need not agree."""
+    Priority, for example, adds or subtracts far more than any wait (node/coordinator/scheduling/urgency.py). It is
+    a duration, so the nodes' clocks need not agree."""
 
     @property
     def kind(self) -> Kind:

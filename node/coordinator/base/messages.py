@@ -383,8 +383,8 @@ class Remember(msgspec.Struct, frozen=True):
 
 class CheckUnsure(msgspec.Struct, frozen=True):
     """Tell people that the handler's check could not find out whether these tasks in doubt took effect, and why.
-    It is sent only for the first such answer. The check is asked again until ``check_wait_ms`` (settings.py) is
-    over."""
+    The check is asked again until ``check_wait_ms`` (settings.py) is over, and a node reports only the first such
+    answer that it gets."""
 
     ids: Ids
     handler: str
