@@ -11,7 +11,7 @@ gone silent is *absent* while its tasks may still run. A *suspect* is a task in 
 holder's report on it. A task's *value* is the arguments that its handler's option ``per`` names, and it needs a
 *permit* under that value's limits. Of *merged* tasks one runs, and *stands for* the others.
 
-A *range id* is a number; other ids are hashes of idempotency keys. ``now_ms`` is the ledger's time, which only
+A *range id* is a task's id that is a number; the others are 16 bytes. ``now_ms`` is the ledger's time, which only
 ``Advance`` moves. "Version N" says from which version of the ledger's rules on an outcome occurs.
 
 A ``Hold`` keeps a task from starting while a person reschedules it. Only one reschedule at a time has the task's
@@ -38,7 +38,7 @@ class Outcome(IntEnum):
     CANCELLED = 5  # also a dead letter that was closed
     DEAD = 6  # it is a dead letter
     STALE = 7
-    """The claim names an attempt other than the next; detail = the next attempt. Or the id belongs to another
+    """The task is at another attempt than the claim names; detail = the right one. Or the id belongs to another
     submit (``Claim.fingerprints``); detail = 0. To a ``Hold``: this reschedule has lost its turn."""
     EARLY = 8
     """The task is not due, or this same entry has granted and freed it, so that a second claim would get the same
@@ -54,8 +54,8 @@ class Outcome(IntEnum):
     change."""
     BUSY = 14  # a Cancel, Revive, Close or Hold came while the task is claimed or is a suspect
     LIMITED = 15
-    """A limit allows no more now, the task lacks a permit, or ``Claim.revision`` is outdated. detail = ms of ledger
-    time to wait; 0: until other tasks have made room."""
+    """A limit or the rule of ``per`` allows no more now, the task lacks a permit, or ``Claim.revision`` is
+    outdated. detail = ms of ledger time to wait; 0: the ledger names no time."""
     MERGED = 16  # it never runs, and ends with the task that stands for it. Version 6
 
 
@@ -117,7 +117,8 @@ class Stale(msgspec.Struct, frozen=True, array_like=True, tag="f"):
 
 
 class Rejected(msgspec.Struct, frozen=True, array_like=True, tag="r"):
-    """The command breaks a rule, and changed nothing. ``reason`` names the field and the rule."""
+    """The command breaks a rule, and changed nothing. ``reason`` names the field and the rule. A repeated proposal
+    whose first answers are forgotten gets this too, although it may have been applied."""
 
     reason: str
 

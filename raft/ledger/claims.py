@@ -107,7 +107,7 @@ def claim(state: LedgerState, command: Claim) -> Answered:
             return Answered(tuple(spans))
         check_number("start_within_ms", command.start_within_ms, 0, START_WITHIN_MS_MAX)
     if command.revision == ANY_REVISION and state.version >= FIRSTS_SINCE:
-        # Only a recovery from a backup names ANY_REVISION. Its claims have no fingerprints (see ``_claim_parts``).
+        # Only the recovery of a lost ledger names ANY_REVISION. Its claims have no fingerprints (``_claim_parts``).
         # ``firsts`` keeps the fingerprints, and notes that a task claimed until now may have run without one.
         # Otherwise a node that reads such a task again could take it for a later submit of a used id.
         state.firsts.note_unknown(state.index, state.wall_ms)
@@ -119,9 +119,9 @@ def claim(state: LedgerState, command: Claim) -> Answered:
 
 
 def _claim_limited(state: LedgerState, command: Claim, spans: list[Span]) -> None:
-    """Claims under limits. Sessions that were refused wait in one queue, the oldest task first. A ``Waiter`` is one
-    pool of workers (``lane``) of a session, and its ``LimitTicket`` is its place. The ticket expires unless the
-    session claims again in time."""
+    """Claims under limits. Sessions that were refused wait in one queue, by their tasks' priority and age. A
+    ``Waiter`` is one pool of workers (``lane``) of a session, and its ``LimitTicket`` is its place. The ticket
+    expires unless the session claims again in time."""
     limits = state.limits
     if any(scope not in limits.by_scope for scope in command.scopes):
         reject("scopes must have a limit each")
@@ -147,13 +147,12 @@ class _Budget:
     left: int
     """How many more ids the limits allow."""
     wait_ms: int
-    """If they allow none: how long until their rates allow a start. 0: running tasks, or sessions that have waited
-    longer, are in the way."""
+    """How long until their rates allow a start. 0: no rate was used up before this claim."""
     granted: int = 0
     """How many ids were granted under limits; 0 for a claim without scopes. A session that got some has had its
     turn, and queues anew for the rest."""
     refused: int = 0
-    """How many ids the limits have refused. Those that lack a permit do not count."""
+    """How many ids the limits have refused. Those that ``per`` holds back do not count."""
 
 
 def _grant(

@@ -3,7 +3,7 @@
 The *ledger* is the cluster's replicated state machine, and a *proposal* is a batch of commands for it: one Raft
 entry. A proposal is one version byte and then MessagePack, which is decoded straight into the types of
 raft/ledger/commands.py. Bytes that are no well-typed ``Proposal`` raise ``CodecError``, which says why. Nothing is
-unpickled, the bytes contain no class names, and lengths are checked against a limit before they are used.
+unpickled, the bytes contain no class names, and their size is checked against a limit before they are decoded.
 
 A snapshot is ``magic, version, length, CRC32C, body``. The version is that of the ledger in it
 (raft/ledger/versions.py), so that an older program refuses the whole snapshot instead of misreading a part of it.
@@ -39,7 +39,7 @@ class CodecError(ValueError):
 def encode_proposal(proposal: Proposal) -> bytes:
     """Returns the bytes of ``proposal``.
 
-    Raises CodecError if a number does not fit 64 bits, or if it is too large."""
+    Raises CodecError if it is too large, or has what cannot be encoded, such as a number beyond 64 bits."""
     try:
         data = _VERSION_BYTE + _encoder.encode(proposal)
     except (OverflowError, UnicodeEncodeError, TypeError) as error:

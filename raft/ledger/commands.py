@@ -22,8 +22,8 @@ a claim with a result. A *suspect* is a task in doubt, because its holder was lo
 A holder *lapses* if it goes silent. While its tasks may still run it is only *absent*, and can come back. A
 handler's option ``per`` names some arguments, a task's *value*, such as one customer. Such a task needs a *permit*
 under the value's limits or order. With ``unique`` or ``debounce``, tasks of a value are *merged*: one runs, and
-*stands for* the others. A *parked* message is stored apart, for a person's retry. A *range id* is a number; other
-ids are hashes of idempotency keys. A *recovery* rebuilds the ledger after its last changes were lost.
+*stands for* the others. A *parked* message is stored apart, for a person's retry. A *range id* is a task's id that
+is a number; the others are 16 bytes. A *recovery* rebuilds the ledger after its last changes were lost.
 
 *Ledger time* is the ledger's own clock (``Advance``). A *dead letter* is a task that has failed for good.
 "Version N" says from which version of the ledger's rules on a command or field counts.
@@ -111,7 +111,7 @@ class Advance(msgspec.Struct, frozen=True, array_like=True, tag="A"):
     """
 
     timekeeper: str
-    """The node that has measured the time, which is the leader."""
+    """The node that sends this: the leader, or a starting node without a disk that lets the clock catch up."""
     elapsed_ms: int
     """How much time has passed since its last Advance."""
     database_ms: int = 0
@@ -165,7 +165,7 @@ class Claim(msgspec.Struct, frozen=True, array_like=True, tag="C"):
     since_ms: int = 0
     """Since when the first task could run (wall clock), less 2**44 for each level of urgency, so that priority
     outweighs age (node/coordinator/scheduling/urgency.py). Of the pools that wait for a limit, the one with the
-    lowest number here is served first. Version 6."""
+    lowest number here is first in line. Version 6."""
     rank: int = 0
     """Orders claims with the same ``since_ms``, the lowest first. Version 6."""
     lease: int = 0  # the remote worker that shall hold the claim; 0: the session holds it. Version 6
@@ -179,14 +179,14 @@ class Claim(msgspec.Struct, frozen=True, array_like=True, tag="C"):
     """The task log may have several submits of one id, with different arguments, and only the first may run. So the
     claim has a checksum of each task (dedup/first_submits.py), and gets STALE for an id for which the ledger knows
     another. Empty: the node has computed none, and gets STALE for each id for which the ledger knows one. None:
-    the task log has only one submit of each of these ids, so nothing is compared. Version 8."""
+    nothing is compared, as when the task log has only one submit of each of these ids. Version 8."""
 
 
 class Expire(msgspec.Struct, frozen=True, array_like=True, tag="EX"):
-    """Cancels tasks that have expired, except those that stand for a task which has not. Version 8."""
+    """Cancels tasks that the proposer has found expired, unless they stand for one that is not. Version 8."""
 
     ids: Ids
-    before_ms: int  # a task has expired if its ``expires`` counts from before this time (wall clock)
+    before_ms: int  # a task has expired if its handler's ``expires`` counts from before this (wall clock)
 
 
 class DoubtRuns(msgspec.Struct, frozen=True, array_like=True, tag="DR"):
@@ -294,8 +294,8 @@ class Cancel(msgspec.Struct, frozen=True, array_like=True, tag="X"):
     by: str = ""
     running: bool = False
     after_attempt: bool = False
-    """Whether to cancel only the further attempts of tasks that run or are in doubt. These are answered BUSY, and
-    nobody interrupts them. Their holder gives back those that it has not started. Version 8."""
+    """Whether tasks that run or are in doubt get no further attempt. They are answered BUSY, and this does not
+    interrupt them. Their holder gives back those that it has not started. Version 8."""
 
 
 class Revive(msgspec.Struct, frozen=True, array_like=True, tag="V"):
@@ -315,7 +315,7 @@ class Revive(msgspec.Struct, frozen=True, array_like=True, tag="V"):
     retry began. A task that has ended later stays as it is, so the command can be repeated. Version 8."""
     fingerprints: tuple[bytes, ...] = ()
     """The checksums of the parked messages, one for each id (see ``Claim``). From now on, only a message with that
-    checksum can run under the id. Version 8."""
+    checksum can run under the id. Empty: the ledger keeps the checksums that it has. Version 8."""
     due_times_ms: tuple[int, ...] = ()
     """With ``fingerprints``: for each task, the time before which no copy of it in the task log may start (wall
     clock); 0: at once. Version 8."""
@@ -356,7 +356,7 @@ class Hold(msgspec.Struct, frozen=True, array_like=True, tag="O"):
 
 class Renew(msgspec.Struct, frozen=True, array_like=True, tag="RN"):
     """The ledger forgets after a time how a task has ended. This restarts that time, if it is half over, for tasks
-    for which others wait (raft/ledger/renewal.py). Version 6."""
+    whose end must stay known, as when others wait for them (raft/ledger/renewal.py). Version 6."""
 
     ids: Ids
 
@@ -432,7 +432,8 @@ Command = (
 class Proposal(msgspec.Struct, frozen=True, array_like=True):
     """The content of one entry of the ledger's replicated log.
 
-    (proposer, sequence) is its token. If the same token is proposed again, the ledger returns the first answers."""
+    (proposer, sequence) is its token. If the same token is proposed again, the ledger returns the first answers,
+    as long as it remembers them (raft/ledger/tokens.py)."""
 
     proposer: int  # unsigned 64 bits, drawn at random at each start of a proposer
     sequence: int  # from 1, without gaps

@@ -2,7 +2,7 @@
 
 The *ledger* is the replicated record of who may run which task, and how tasks have ended. An *entry* of the Raft
 log holds a batch of commands (raft/ledger/commands.py). Applying it returns ``Effects``: answers for the node that
-proposed it, and events for all nodes.
+proposed it, and events for all nodes. Many changes have no event, such as the grant of a claim.
 
 A *claim* is the right to run a task, and its *fence* is the index of the entry that granted it. Its *holder* is a
 node's *session* or a remote worker's *lease*; the field ``session`` has the number of either. A holder that has
@@ -81,7 +81,8 @@ class Testified(msgspec.Struct, frozen=True, array_like=True, tag="te"):
 
 
 class Resolved(msgspec.Struct, frozen=True, array_like=True, tag="re"):
-    """A suspect was closed, or is held until a person decides."""
+    """A suspect was closed, or is held until a person decides. Or late testimony shows that a task was executed,
+    although it was resolved as "not executed" before."""
 
     ids: Ids
     fence: int
@@ -180,7 +181,7 @@ class Effects(msgspec.Struct, frozen=True):
     """The index of the entry."""
     proposal: Proposal
     answers: tuple[Answer, ...]
-    """One for each command of ``proposal``, in their order."""
+    """One for each command of ``proposal``, in their order. An unreadable entry has no commands, and one answer."""
     events: tuple[Event, ...]
     """What the commands have changed. Only the proposer waits for the answers, but all nodes act on these."""
     repeated: bool = False

@@ -33,7 +33,7 @@ def bind(
     """Binds the unbound ids that are new or waiting. Returns all in parts: (ids, count, whether they may go on).
 
     ``fingerprints``: one for each id. Empty: the node has computed none, so only ids that are not bound may go on.
-    None: the task log has only one submit of each of these ids, so all may."""
+    None: nothing is compared, and all may."""
     firsts = state.firsts
     count = len(ids)
     if fingerprints is None or state.version < FIRSTS_SINCE:
@@ -52,8 +52,8 @@ def bind(
 
 
 def bind_all_new(state: LedgerState, ids: Ids, fingerprints: tuple[bytes, ...] | None) -> bool:
-    """Does ``bind`` for the usual claim: its ids are hashes of idempotency keys, are all new, and differ. Returns
-    True then, and the caller need not look them up again. Returns False for any other ids, and changes nothing."""
+    """Does ``bind`` for the usual claim: it has fingerprints, and its ids differ, are no numbers, and are all new
+    and unbound. Returns True then, and the caller need not look them up again. Otherwise it changes nothing."""
     if not fingerprints or state.version < FIRSTS_SINCE or ids.runs or state.firsts.has_any(ids):
         return False
     count = len(ids)

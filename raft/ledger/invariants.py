@@ -1,4 +1,4 @@
-"""Checks everything that must be true of a ledger's state. It is slow, and made for tests and simulation.
+"""Checks that the parts of a ledger's state agree. It is slow, and made for tests and simulation.
 
 In production, the functions in raft/ledger/state.py check only the ids that they change.
 

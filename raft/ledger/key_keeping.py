@@ -23,7 +23,7 @@ from oncekeeper.raft.ledger.versions import NEW_COMMANDS
 
 DAY_MS = 86_400_000
 KEEP_MS_MIN = 7 * DAY_MS
-"""A waiting task may keep its partition's committed offset back for a day. The executed tasks behind it may then be
+"""A waiting task may hold back the task log's committed position for a day. The executed tasks behind it may be
 read again, and their keys must still be known. And the leader may need a day to go through the waiting tasks, and
 renew the keys that they wait for. Both must end well before the ledger forgets."""
 KEEP_MS_MAX = 3650 * DAY_MS
