@@ -70,7 +70,7 @@ class OtherApps:
 
     def unfit_wait_ms(self, handler: str, ids: Ids, now_ms: int) -> int:
         """As ``wait_ms``, for tasks of a handler that this node has. Returns 0 unless they are unfit and another
-        node has other code. All ``ids`` must have the same value in ``unfit``."""
+        node may have other code. All ``ids`` must have the same value in ``unfit``."""
         if not self.unfit or not self.unfit.spans(ids)[0][1]:
             return 0
         wait_ms = self.wait_ms(handler, now_ms)

@@ -157,7 +157,7 @@ class CoordinatorState:
         self.claimed_ids = ClaimedIds()
         """The ids that this node has claimed or is claiming."""
         self.working = Working(self.numbers)
-        """The tasks that workers have got to run, and not reported on yet."""
+        """The tasks that were handed to workers to run, and not reported on yet."""
         self.orphans: Mailbox[TaskSlice] = Mailbox()
         """Tasks of our partitions whose claim a remote worker holds. The node that made the claim may be gone, or
         may have stopped waiting for the report. So this node asks the worker how they end. Once it has asked, they

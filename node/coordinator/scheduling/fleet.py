@@ -145,7 +145,7 @@ class Fleet:
 
     def is_at_work(self, queue: str, handler: str) -> bool:
         """Whether a worker that takes this queue and handler has tasks now, from any node. Other nodes tell only
-        whole slots (``load``), so a few short tasks of theirs do not show."""
+        whole slots (``load``), so a few short tasks of theirs may not show."""
         workers = (self.workers.get(lease) for lease, _, _ in self._used)
         return any(
             each is not None and handler in each.takes and (not each.queues or queue in each.queues)

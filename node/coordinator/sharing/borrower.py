@@ -169,7 +169,7 @@ class Borrower:
 
     def _least_ms(self, lane: Lane, offer: Offer, paused: frozenset[str], now_ms: int) -> int | None:
         """Returns the least ``waited_ms`` with which tasks like the offered ones go ahead of those that wait here;
-        None if no task of the lane could be claimed, and _NEVER if it is another queue's turn."""
+        None if none waits, or pauses and limits hold back all that do; _NEVER if it is another queue's turn."""
         sort_key = _sort_key_of(offer, now_ms)
         # A queue's *place* is (its level, if priorities decide between queues; its turn). The lowest is next.
         place = lane.waiting.place_of(offer.queue, sort_key)
@@ -210,8 +210,8 @@ class Borrower:
             self._guests += [(_guest(each, now_ms), now_ms + LOAN_MS) for each in loan.tasks]
 
     def guests(self, paused: frozenset[str], now_ms: int) -> Iterator[TaskSlice]:
-        """Yields the guests that may be claimed now. As in ``Lanes.claims``, the caller must count each as claimed
-        at once."""
+        """Yields the guests that may be claimed now. If the caller claims one, it must call ``Lanes.claimed``
+        before it takes the next."""
         guests = self._guests
         self._guests = []
         for rest, until_ms in guests:

@@ -116,7 +116,7 @@ class Offering:
 
 
 def _patience_ms(lane: Lane, handler: str, count: int) -> int:
-    """Returns for how long the node must have taken none of these ``count`` waiting tasks for its own workers
+    """Returns for how long the node must have taken none of these ``count`` waiting tasks for any worker
     before it offers them. It is 0 for long tasks. It is also 0 for a backlog that takes more than SHORT_WAIT_MS, if
     its tasks were measured to run for at least LENT_US_MIN each. Otherwise it is at least SHORT_WAIT_MS for short
     tasks, and LOOK_MS for those that are not yet known to be short or long."""
