@@ -9,15 +9,16 @@ Every node claims tasks for every worker that it reaches, so the nodes share eac
 other how many slots they use, and for which queues they find no room: for those they are *hungry*.
 
 - A node takes any slot that it knows to be free. Two nodes may take the same one, because their news is a moment
-  old. Then the worker refuses the second task, and that node leaves the worker alone for REST_MS.
+  old. The worker queues the extra tasks, unless long ones fill all its slots. Then it refuses them, and their node
+  leaves it alone for REST_MS.
 - While several nodes are hungry, each takes only its share of a worker's slots. Otherwise the node whose task has
   just ended would always be first, and the tasks of the other partitions would wait. The shares rotate with the
   ledger's clock, so that a worker with one slot serves all nodes, too.
 
-The caller classes tasks as *short* or *long*. Usually they are short if their handler is known to average under 50
-to 100 ms (learned_classes.py). A long task takes a whole slot. A short one takes a part, so that the worker has the
-next ones at hand while this node claims more. A wrong guess about room only costs time, because the ledger decides
-whether a task may run.
+A handler's tasks become *short* below an average of 50 ms, and *long* above 100 ms; in between they stay what they
+were (learned_classes.py). They also count as long if they are declared so, not measured yet, or stuck, or must run
+alone after a crash. A long task takes a whole slot. A short one takes a part, so that the worker has the next ones
+at hand. A wrong guess about room only costs time, because the ledger decides whether a task may run.
 """
 
 from __future__ import annotations
@@ -61,8 +62,7 @@ class _Group(msgspec.Struct, eq=False):
     size: int = 0
     """How many workers there are."""
     open: dict[str, OrderedDict[int, RemoteWorker]] = {}
-    """For each lane (a pool, such as "io"): the workers whose slots are not all taken by long tasks, by lease. The
-    first one is next."""
+    """For each lane: the workers whose slots are not all taken by long tasks, by lease. The first one is next."""
     near: OrderedDict[int, None] = msgspec.field(default_factory=OrderedDict)
     """An ordered set of the leases of the workers that are connected to this node. The others are reached through
     another node."""

@@ -119,8 +119,8 @@ class Borrower:
         self, session: int, paused: frozenset[str], now_ms: int, only_urgent: bool
     ) -> Iterator[m.Borrow]:
         """Yields a wish for each offer for which there is a slot. If this node's own tasks wait, the caller first
-        asks with ``only_urgent``, for the offers that go ahead of them. It then claims its own tasks. Unless it has
-        stopped early with these, it asks for the slots that are left."""
+        asks with ``only_urgent``, for the offers that go ahead of them. It then claims its own tasks, and asks for
+        the slots that are left, unless it has reached its bound on claims or expired tasks for one round."""
         if now_ms < self._looked_ms + TINY_LOOK_MS and self._lanes.wait_only_below(TINY_US):
             self.heard.look_ms = self._looked_ms + TINY_LOOK_MS
             return
@@ -171,7 +171,9 @@ class Borrower:
         """Returns the least ``waited_ms`` with which tasks like the offered ones go ahead of those that wait here;
         None if none waits, or pauses and limits hold back all that do; _NEVER if it is another queue's turn."""
         sort_key = _sort_key_of(offer, now_ms)
-        # A queue's *place* is (its level, if priorities decide between queues; its turn). The lowest is next.
+        # A queue's *place* is a pair, and the lowest is next. The first part is 0, unless Celery's workers want
+        # priorities to decide between queues: then it is lower for a more urgent first task. The second, its
+        # *turn*, grows by the time that its tasks take, divided by its weight.
         place = lane.waiting.place_of(offer.queue, sort_key)
         # What ``waited_ms`` would be for a task of the offered priority that has only just become ready.
         just_ready_ms = offer.waited_ms - (now_ms - ready_ms_of(sort_key))

@@ -4,14 +4,15 @@
                      |                          |
                      `-- the awaited task ended --> looked at again: it runs, or waits for the next
 
-Such a task is a *dependent*. It goes to the store at once if it came from there, or must keep an order (``per``).
-The *store* is a table beside the log, in which waiting tasks have *rows*. A *piece* is some neighbouring tasks of
-one batch. A partition's *position* is the offset at which its next owner would begin to read. A task's id is a
-number, or 16 bytes (*keyed*): the hash of its idempotency key, or random. A *proposal* is a batch of commands that
-the node sends to the ledger, which applies them in one step.
+Such a task is a *dependent*. It goes to the store at once if it came from there, or must keep an order (``per``,
+as among one customer's tasks), because later tasks can overtake it only there. The *store* is a table beside
+the log, in which waiting tasks have *rows*. A *piece* is some neighbouring tasks of one batch. A partition's
+*position* is the offset at which its next owner would begin to read. A task's id is a number, or 16 bytes
+(*keyed*): the hash of its idempotency key, or random. A *proposal* is a batch of commands that the ledger applies
+in one step.
 
-Only the *ledger* (the cluster's replicated record of tasks) says what was executed, and "executed" is final. So a
-dependent never starts early, whatever was lost or forgotten here: the worst that can happen is that nobody looks at
+Only the *ledger* (the cluster's replicated record of tasks) says whether a task has ended: executed, which is
+final, or failed. So a dependent never starts early, whatever was lost or forgotten here: at worst nobody looks at
 it again. The node may miss the end of a task. So it looks at its dependents again when it gets a partition, and
 when a snapshot from the leader has replaced its replica of the ledger. It also checks at intervals the rows that it
 has not indexed by their awaited task (ROWS_MAX).
@@ -71,9 +72,8 @@ HERE_MAX = 20_000
 """More tasks than this do not wait in memory, because the positions of their partitions cannot pass them."""
 ROWS_MAX = 200_000
 """How many rows of the store this node indexes by their awaited task, so that they are fetched as soon as it ends.
-The other rows are found only by a periodic scan of the store (resumed.py). Tasks that run in order for each
-customer or the like (``per``) are indexed beyond this bound. Such a task does not hold up later ones while it waits
-for other tasks, and only the index can show that it still waits (``is_waiting``)."""
+The other rows are found only by a periodic scan of the store (resumed.py). Tasks that must keep an order are
+indexed beyond this bound, because later ones may overtake them only if the index shows that they still wait."""
 _STARTED = frozenset({"retry", "released", "testimony"})
 """The values of ``TaskState.why`` that prove that a node has claimed the task to run it, so that the tasks before
 it had ended: an attempt failed, the claim was given back, or the node reported on it after a crash. "ruled"
@@ -89,8 +89,9 @@ def look_before(ledger: LedgerReads, batch: TaskBatch) -> Before:
     after = batch.after
     # A recovery from a backup may have lost the record that a task in ``after`` was merged into another one, which
     # runs in its place. So each such possible *lead* is awaited, too. Not if all these dependents were claimed
-    # before (they have a ``fence``). Either a node has found them free to start, or the recovery has claimed them,
-    # so that a person may decide whether they start.
+    # before (``fence``: the number of the last claim). Then a node has found them free to start, or the recovery
+    # has put them in doubt. It leaves them to a person if a lead has not ended, because that lead may be waiting
+    # for them (node/recovery/lost_merges.py).
     if ledger.values.lost_leads and not all(ledger.describe(each).fence for each in batch.ids):
         after = with_lost_leads(ledger, after)
     still = failed = -1
@@ -125,9 +126,9 @@ def failed_before(ledger: LedgerReads, batch: TaskBatch) -> Ids:
 
 
 def _could_start(piece: TaskSlice) -> bool:
-    """Whether the piece's wait for other tasks was already found over. The node checks ``after`` first. Only then
-    may it store the piece to wait for a limit of ``per`` (VALUE), or for a paused queue or room in memory (both
-    QUEUE). So such a row proves it."""
+    """Whether the piece's wait for other tasks was already found over. The node checks the due time, then
+    ``after``. Only then may it store the piece to wait for a limit of ``per`` (VALUE), or for a paused queue or
+    room in memory (both QUEUE). So such a row proves it."""
     return piece.row is not None and piece.row.reason in (WaitsFor.QUEUE, WaitsFor.VALUE)
 
 
@@ -161,8 +162,8 @@ class _Awaited(NamedTuple):
 
     id: TaskId
     end: Outcome | None
-    """How that task had ended when the row was indexed: executed, dead or cancelled. None: it had not ended. If
-    the ledger says otherwise by now, the wait may be over (``is_waiting``)."""
+    """How that task had ended when the row was indexed: dead, cancelled, or executed (only a task of a flow whose
+    children are unknown). None: it had not ended. If the ledger says otherwise by now, the wait may be over."""
     is_only: bool
     """Whether only the end of this task lets the row's tasks go on. Otherwise the failure of another task or a
     change in their flow may do so, too, and the row is checked at intervals."""
@@ -176,8 +177,7 @@ class Dependents:
         """The pieces that wait in memory, by a serial number, the oldest first. Each entry has the time at which it
         goes to the store (monotonic clock), the *key* of the awaited task (40 bits of its id), and the piece."""
         self.flows = Flows(ledger)
-        """A dependent may wait for a *flow*: a task with all that it submits, to any depth. This keeps such
-        dependents while the node searches the flow for a task that has not ended."""
+        """Keeps the dependents of a flow while it is walked."""
         self._number = 0
         """The number of the newest entry of ``_here``."""
         self._by_key: dict[int, set[int]] = {}
@@ -195,9 +195,8 @@ class Dependents:
         """The dependents that the next proposal cancels, because a task before them has failed. By (reason, whether
         their ids are keyed), because each such group is one command."""
         self._epochs: dict[int, int] = {}
-        """The partitions that this node owned at the last ``assign``, without those that belong to one paused
-        queue. Each has its *epoch*, a number that changes whenever the node gets the partition anew. By it, the
-        next ``assign`` sees which indexed rows are outdated."""
+        """The partitions that the last ``assign`` was given. Each has its *epoch*, a number that changes whenever
+        the node gets the partition anew. By it, the next ``assign`` sees which indexed rows are outdated."""
         self._chained = 0
         """How many pieces of ``_here`` wait only for the tasks just before them in their partition. This node will
         probably run those, too. If all pieces are such, and ``_rows`` is empty, it need not hear quickly of what
@@ -351,7 +350,7 @@ class Dependents:
             last = ids.keys[-1] if ids.keys else sum(ids.runs[-1]) - 1
             numbers = self._by_key.get(key_of(last), ())
             if len(numbers) != 1:
-                # Several dependents wait for these tasks. They must queue for a worker, so that priorities decide.
+                # If several dependents wait for these tasks, they must queue, so that priorities decide.
                 continue
             (number,) = numbers
             piece = self._here[number][2]
@@ -368,7 +367,9 @@ class Dependents:
     # --- what the store has -------------------------------------------------------------------------------------
 
     def assign(self, epochs: Mapping[int, int]) -> None:
-        """Forgets what belongs to partitions that are not ours any more, or that this node has got anew."""
+        """Forgets what belongs to partitions that are not ours any more, or that this node has got anew.
+        ``epochs``: ours, except the paused ones. On Kafka a partition has one queue, and is not read while that is
+        paused."""
         pieces = self._here.items()
         for number in [number for number, (_, _, piece) in pieces if not self._partitions.is_ours(piece)]:
             self._take(number)
