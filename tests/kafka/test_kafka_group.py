@@ -16,6 +16,7 @@ from oncekeeper.log.kafka import buffers as kafka_buffers
 from oncekeeper.log.kafka import group as kafka_group
 from oncekeeper.log.kafka.assigned_partitions import AssignedPartitions
 from oncekeeper.log.kafka.consumer import CLASSIC, NEW, member_settings
+from oncekeeper.log.kafka.marks import QueueMarks
 from oncekeeper.log.kafka.names import Names
 from oncekeeper.log.kafka.plugin import PLUGIN
 from oncekeeper.log.plugins import LogAddress
@@ -141,6 +142,35 @@ async def test_who_leaves_is_succeeded_from_the_committed_positions(kafka: Kafka
             assert sorted(task_id for _, _, task_id in other.seen) == list(range(21, 51))
             # What is no longer its own, it cannot commit: the successor's word counts.
             one.group.commit({0: 0, 1: 0})
+
+
+@pytest.mark.parametrize("refused", [{0}, {0, 1}])
+async def test_a_commit_that_the_broker_refuses_is_sent_again_though_no_further_task_comes(
+    kafka: Kafka, prefix: str, monkeypatch: pytest.MonkeyPatch, refused: set[int]
+) -> None:
+    """A broker refuses commits while it starts. Here it refuses them because their metadata is too long."""
+    topic = f"{prefix}.q.default"
+    create_topic(kafka.bootstrap(), topic, 2)
+    produce(kafka.bootstrap(), topic, task_values(range(1, 11)), 0)
+    produce(kafka.bootstrap(), topic, task_values(range(11, 22)), 1)
+    ends = {0: 10, 1: 11}
+    too_long = {ends[number]: ["x" * 5_000] * 2 for number in refused}
+    metadata = QueueMarks.metadata
+    monkeypatch.setattr(
+        QueueMarks,
+        "metadata",
+        lambda marks, at: too_long[at].pop() if too_long.get(at) else metadata(marks, at),
+    )
+    places = [TopicPartition(topic, number) for number in ends]
+    async with member(kafka.bootstrap(), prefix) as one:
+        await one.until(lambda: len(one.seen) == 21, "all is read")
+        one.group.commit(ends)
+        with Consumer({"bootstrap.servers": kafka.bootstrap(), "group.id": prefix}) as client:
+            await one.until(
+                lambda: {each.partition: each.offset for each in client.committed(places, ANSWER_S)} == ends,
+                "the broker has the positions",
+            )
+    assert not any(too_long.values())
 
 
 async def test_markers_of_transactions_are_gaps_and_a_partition_that_ends_with_one_is_read_to_its_end(

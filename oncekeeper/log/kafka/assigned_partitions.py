@@ -10,14 +10,15 @@ a record become a Gap. If Kafka has deleted tasks that were not committed, the p
 it is read until a person accepts the loss (``Group.skip``). The same holds if Kafka has lost its newest records
 (marks.py).
 
-Nodes do not wait for the answer to a commit. If it fails, some tasks are read again, and the ledger knows that they
-were executed.
+Nodes do not wait for the answer to a commit. One that fails is sent again. If the partition moves before that, some
+tasks are read again, and the ledger knows that they were executed.
 """
 
 from __future__ import annotations
 
 import contextlib
 import logging
+import math
 import time
 from collections.abc import Callable
 
@@ -38,6 +39,7 @@ _log = logging.getLogger("oncekeeper.kafka")
 
 ASK_S = 5.0  # the longest wait for a broker's answer about offsets
 LAST_COMMIT_S = 2.0  # the longest wait for the answers to commits, when the node leaves the group
+COMMIT_AGAIN_S = 1.0  # how soon a commit that has failed is sent again
 
 
 @define(eq=False, slots=False, repr=False)
@@ -61,6 +63,11 @@ class AssignedPartitions:
         """For each partition, checksums of records that were read. If one of these records is gone or different,
         Kafka has lost tasks."""
         self._uncommitted = 0  # how many commits have no answer yet
+        self._sent: dict[int, int] = {}
+        """For each partition, the position of its last commit, whatever the answer was."""
+        self._again_at = math.inf
+        """When these are sent again because a commit has failed (monotonic clock); infinite if none has."""
+        self._refusal = ""  # why the last commit has failed; empty if it has not
 
     # --- getting and losing partitions ------------------------------------------------------------------------
 
@@ -116,6 +123,7 @@ class AssignedPartitions:
         for number in numbers:
             self.positions.pop(number, None)
             self._marks.pop(number, None)
+            self._sent.pop(number, None)
         self._on_change()
 
     def _place(self, partition: int) -> TopicPartition:
@@ -191,8 +199,13 @@ class AssignedPartitions:
 
     def commit(self, consumer: Consumer) -> None:
         """Sends the positions that the node has asked to commit, and does not wait."""
+        positions = self._buffers.take_commits()
+        self._sent |= positions
+        if time.monotonic() >= self._again_at:
+            self._again_at = math.inf
+            positions = self._sent  # the client leaves out those that the broker has confirmed
         stored = False
-        for number, position in self._buffers.take_commits().items():
+        for number, position in positions.items():
             topic, partition = self._names.place(number)
             marks = self._marks[number]
             place = TopicPartition(topic, partition, position, marks.metadata(position), marks.epoch)
@@ -213,10 +226,15 @@ class AssignedPartitions:
     def on_commit(self, error: KafkaError | None, places: list[TopicPartition]) -> None:
         """The client calls this with the answer to each commit."""
         self._uncommitted -= 1
-        if error is not None and error.code() != KafkaError._NO_OFFSET:
-            # Nothing is lost: the new owner reads these tasks again, and the ledger says which of them were
-            # executed.
-            _log.info("a commit was refused: %s", error.str())
+        errors = filter(None, (error, *(place.error for place in places)))
+        refusal = next((each.str() for each in errors if each.code() != KafkaError._NO_OFFSET), "")
+        if refusal:
+            # A partition without new tasks gets no further commit. Its old position would stay until retention has
+            # deleted those records, and its next owner would take them for lost.
+            self._again_at = min(self._again_at, time.monotonic() + COMMIT_AGAIN_S)
+            if refusal != self._refusal:
+                _log.info("a commit was refused: %s", refusal)
+        self._refusal = refusal
 
     # --- tasks that Kafka has deleted or lost -----------------------------------------------------------------
 
@@ -284,6 +302,7 @@ class AssignedPartitions:
             self._client().store_offsets(offsets=[place])
             self._client().commit(asynchronous=True)
             self._uncommitted += 1
+            self._sent[number] = low
             self._buffers.reopen(number, low)
             self._marks[number] = QueueMarks(low, low)  # An accepted loss must not stop the partition again.
             self.positions[number] = low
