@@ -11,6 +11,7 @@ A renewal never changes the state of an id. An id that the ledger does not know 
 from __future__ import annotations
 
 from collections.abc import Iterator
+from typing import Final
 
 import msgspec
 
@@ -20,10 +21,14 @@ from oncekeeper.raft.ledger.answers import Done
 from oncekeeper.raft.ledger.commands import Renew
 from oncekeeper.raft.ledger.state import LedgerState
 
+RENEWS_WHEN_FULL_SINCE: Final = 8
+"""Earlier versions of the ledger's rules refuse a renewal near ``entries_max``, the bound on its unended tasks."""
+
 
 def renew(state: LedgerState, command: Renew) -> Done:
     state.check_ids("ids", command.ids)
-    state.check_room("ids", command.ids)
+    if state.version < RENEWS_WHEN_FULL_SINCE:
+        state.check_room("ids", command.ids)
     for part, count, value in _closed_long_ago(state, command.ids):
         state.move(part, count, value, msgspec.structs.replace(value, at_ms=state.now_ms))
     state.executed.renew(command.ids.keys, state.now_ms)

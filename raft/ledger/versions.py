@@ -119,6 +119,7 @@ programs that know only version 2 would count other majorities (raft/messages.py
    A remote worker may name more queues (``MANY_QUEUES_SINCE``).
    Under a limit of starts per period (a *rate*), a task counts for longer the later it may start. All that one
    entry of Raft's log has granted count as long as the one that may start last (``LONGEST_START_SINCE``).
+   A ledger that is full still renews its memory of tasks that others wait for (raft/ledger/renewal.py).
    A cancel can let the present attempt end.
    A workflow closes the dead letter of a failed *step* (one of its tasks), and its retry can reopen that letter."""
 

@@ -14,7 +14,7 @@ from oncekeeper.dedup import byte_reader
 from oncekeeper.dedup.ids import ids_of, keyed_id
 from oncekeeper.raft.ledger import retention
 from oncekeeper.raft.ledger.answers import Rejected
-from oncekeeper.raft.ledger.commands import Advance, Cancel, Claim, RaiseVersion, Result
+from oncekeeper.raft.ledger.commands import Advance, Cancel, Claim, RaiseVersion, Renew, Result
 from oncekeeper.raft.ledger.ledger import Ledger, LedgerSettings
 from oncekeeper.raft.ledger.snapshot import FrozenState
 from oncekeeper.raft.ledger.versions import NEWEST
@@ -121,6 +121,17 @@ def test_failed_tasks_take_the_room_of_claims_only_by_the_old_rules(version: int
     driver.raise_version(version)
     driver.do(Cancel(KEYS.part(0, 10)))
     assert isinstance(driver.do(Claim(driver.join(), KEYS.part(10, 1))), Rejected) is is_rejected
+
+
+@pytest.mark.parametrize(("version", "is_rejected"), [(7, True), (8, False)])
+def test_a_ledger_that_is_full_still_renews_what_other_tasks_wait_for(
+    version: int, is_rejected: bool
+) -> None:
+    driver = Driver(LedgerSettings(entries_max=10))
+    driver.raise_version(version)
+    driver.do(Cancel(KEYS.part(0, 5)))
+    driver.claim(driver.join(), KEYS.part(5, 10))
+    assert isinstance(driver.do(Renew(KEYS.part(0, 5))), Rejected) is is_rejected
 
 
 @pytest.mark.parametrize(("version", "left"), [(6, [600, 0, 0, 0]), (7, [600, 344, 88, 0])])
