@@ -52,16 +52,12 @@ class Together:
 
     def __init__(self, client: Storing, once: bool = False, submit_now: bool = False) -> None:
         self.client = client
-        once = as_flag("once", once)
+        self._once = once = as_flag("once", once)
         self.submit_now = as_flag("submit_now", submit_now)
-        self.route = SubmitRoute() if submit_now else route_here(client)
-        if once:
-            if (task := running_task()) is None:
-                raise InvalidTask(
-                    "once", "is for handlers: the tasks belong to the one that runs, and none does"
-                )
-            if not self.route.is_held:
-                self.route = self.route._replace(owned=owned_by(task), needs_keys=True)
+        if once and running_task() is None:
+            raise InvalidTask("once", "is for handlers: the tasks belong to the one that runs, and none does")
+        self.route = SubmitRoute()
+        """What happens with the tasks. It is found when the block begins."""
         self.keys_max = TOGETHER_MAX if once else AFTER_MAX
         """A submit of more tasks gets no automatic keys. The usual limit is what ``after`` can name."""
         self.is_open = self.has_raised = False
@@ -113,10 +109,21 @@ class Together:
         if submits and not (self._outer is not None and self._outer.add(submits)):
             self.client.put_submits(submits, route_outside(self.client, self.submit_now), together)
 
+    def _find_route(self) -> None:
+        """In a handler this may open the task log, and wait until that can be reached."""
+        self.route = SubmitRoute() if self.submit_now else route_here(self.client)
+        if self._once and not self.route.is_held and (task := running_task()) is not None:
+            self.route = self.route._replace(owned=owned_by(task), needs_keys=True)
+
     def __enter__(self) -> Together:
+        return self._open(has_route=False)
+
+    def _open(self, has_route: bool) -> Together:
         outer = _current()
         if outer is not None and outer._opened_in == threading.get_ident():
             raise InvalidTask("together", "cannot be used inside of another such block")
+        if not has_route:
+            self._find_route()
         # A thread of a block may have a block of its own, whose tasks join the outer one at its end.
         self._outer = None if self.submit_now else block_of(self.client)
         inherited.pass_on()
@@ -135,7 +142,9 @@ class Together:
         self._end()
 
     async def __aenter__(self) -> Together:
-        return self.__enter__()
+        if in_handler := running_task() is not None:
+            await in_thread(self._find_route)
+        return self._open(has_route=in_handler)
 
     async def __aexit__(self, kind: type[BaseException] | None, *_: object) -> None:
         """Does not block the event loop while the disk writes."""

@@ -951,3 +951,30 @@ def test_a_ruling_that_comes_too_late_submits_nothing(oncekeeper_cluster: InMemo
         assert asyncio.run(rule(node, seen, verdict, "human:test")) == {handle.task_id: outcome}
     oncekeeper_cluster.run_until_idle()
     assert runs == {"careful": 2, "ends": 1, "one": 1, "two": 1}
+
+
+def test_an_async_block_does_not_open_the_log_on_the_event_loop(
+    oncekeeper_cluster: InMemoryCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """There it would hold up all coroutines, and could not wait for a log that is away."""
+    app = App("shop")
+    on_loop = []
+    monkeypatch.setattr(
+        InMemoryClient,
+        "has_marks",
+        property(lambda _: on_loop.append(asyncio._get_running_loop() is not None) or True),
+    )
+
+    @app.task(on_doubt="rerun")
+    def child() -> None:
+        pass
+
+    @app.task(on_doubt="hold")
+    async def parent() -> None:
+        async with app.together():
+            await child.submit_async()
+
+    task = parent.submit()
+    oncekeeper_cluster.run()
+    assert oncekeeper_cluster.runs(task) == 1
+    assert set(on_loop) == {False}
