@@ -54,7 +54,6 @@ from oncekeeper.raft.ledger.late_reports import hear_late
 from oncekeeper.raft.ledger.leases import LEASES_SINCE
 from oncekeeper.raft.ledger.limit_queue import TICKET_MS, LimitTicket, Waiter
 from oncekeeper.raft.ledger.limits import ANY_REVISION, NO_LIMIT, START_WITHIN_MS_MAX
-from oncekeeper.raft.ledger.standstills import note_work
 from oncekeeper.raft.ledger.state import LedgerCorrupt, LedgerState, TaskValue, put
 from oncekeeper.raft.ledger.suspects import HolderReport, standing, take_report
 from oncekeeper.raft.ledger.value_table import VALUES_SINCE
@@ -74,7 +73,7 @@ def claim(state: LedgerState, command: Claim) -> Answered:
     # With nodes without disks, the ledger's clock stands still while none of them reaches the database. Its next
     # step adds the missed time, but only that since the last ``note_work``. Otherwise the step would cut short a
     # rate's window or a retry's delay that a command has just begun.
-    note_work(state)
+    state.note_work()
     ids = command.ids
     total = state.check_ids("ids", ids)
     check_number("attempt", command.attempt, 0, 2**31)
@@ -272,7 +271,6 @@ def _claimable(state: LedgerState, command: Claim, value: TaskValue) -> tuple[Ou
 def extend(state: LedgerState, command: Extend) -> Answered:
     """A program outside of the cluster has fetched these claimed tasks from a node, and that node has given it more
     time. The ledger notes the time, because the program runs on if the node is lost."""
-    note_work(state)  # as in ``claim``
     state.check_ids("ids", command.ids)
     check_number("ms", command.ms, 1, state.settings.retry_delay_ms_max)
     spans: list[Span] = []
@@ -288,16 +286,17 @@ def extend(state: LedgerState, command: Extend) -> Answered:
 def _away(state: LedgerState, ids: Ids, fence: int, ms: int) -> None:
     """Remembers that a program outside of the cluster might still be running these tasks for ``ms`` from now on. If
     they become suspects, no policy or check resolves them before then."""
+    until_ms = state.begin_wait(ms)
 
     def longer(past: Past) -> Past:
         before_ms = past.away_until_ms if past.away_fence == fence else 0
-        return replace(past, away_fence=fence, away_until_ms=max(before_ms, state.now_ms + ms))
+        return replace(past, away_fence=fence, away_until_ms=max(before_ms, until_ms))
 
     state.remember(ids, longer)
 
 
 def settle(state: LedgerState, command: Settle) -> Answered:
-    note_work(state)  # as in ``claim``
+    state.note_work()  # as in ``claim``
     total = 0
     for settlement in command.settlements:
         total += state.check_ids("settlements.ids", settlement.ids)

@@ -249,7 +249,7 @@ def hold(state: LedgerState, command: Hold) -> Answered:
     turn = command.turn if state.version >= STEERING_SINCE else None
     check_number("turn", turn or 0, 0, state.index)
     state.check_room("ids", command.ids)
-    until_ms = state.now_ms + command.hold_ms
+    until_ms = state.begin_wait(command.hold_ms)
     fence = 0 if turn is None else turn or state.index
 
     def note_turn(ids: Ids) -> None:

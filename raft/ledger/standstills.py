@@ -7,10 +7,10 @@ a standstill adds the time that has passed. A *proposal* is a batch of commands,
 Three rules guard against ending things early:
 
 - The time is measured by the database's clock and by the containers' wall clocks, and the shorter one counts.
-- It counts from the last command that called ``note_work``, or from the previous ``Advance`` if that is later.
-  Those commands ask to run tasks (``Claim``), report how attempts have ended (``Settle``), give a running task more
-  time (``Extend``), or begin a search for ordered tasks (``NoteStrays``). After an outage they may come before the
-  first ``Advance``, and the times that they begin must not be cut short.
+- It counts from the last command that called ``state.note_work``, or from the previous ``Advance`` if that is
+  later. Those commands ask to run tasks (``Claim``), report how attempts have ended (``Settle``), or begin a
+  debounce or another wait (``state.begin_wait``). After an outage they may come before the first ``Advance``, and
+  the times that they begin must not be cut short.
 - The deadlines of nodes and remote workers (*holders*) move with the clock, and so does the time until which the
   ledger recognises a repeated proposal (``state.tokens``). A holder may still be running, and only have lost the
   database. Its tasks must not be put in doubt, and a proposal that it sends again must not be applied twice.
@@ -44,20 +44,13 @@ for ended ones, and the leader must be able to renew their memory before it is f
 (node/leader/memory_renewer.py)."""
 
 
-def note_work(state: LedgerState) -> None:
-    """Notes the proposer's wall clock as the time from which a standstill counts. So a time that the calling
-    command begins is not cut short."""
-    if state.database_ms:
-        state.worked_ms = max(state.worked_ms, state.wall_ms)
-
-
 def catch_up(state: LedgerState, command: Advance) -> None:
     # ``after_ms`` is the ``database_ms`` that the proposer last saw in the ledger. If the ledger has another one,
     # the command has waited for the database, and its times are outdated.
     if state.version < STANDSTILLS_SINCE or not command.database_ms or command.after_ms != state.database_ms:
         return
     away_ms = command.database_ms - state.database_ms if state.database_ms else 0  # by the database's clock
-    passed_ms = min(away_ms, state.wall_ms - state.worked_ms)  # worked_ms: see note_work
+    passed_ms = min(away_ms, state.wall_ms - state.worked_ms)  # worked_ms: the second rule above
     state.database_ms = command.database_ms
     state.worked_ms = state.wall_ms
     if away_ms <= STANDSTILL_MS:

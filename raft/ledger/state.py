@@ -315,6 +315,18 @@ class LedgerState:
 
     # --- changes ----------------------------------------------------------------------------------------------
 
+    def note_work(self) -> None:
+        """Moves ``worked_ms`` to the present, so that a time which this command begins is not cut short."""
+        if self.database_ms:
+            self.worked_ms = max(self.worked_ms, self.wall_ms)
+
+    def begin_wait(self, ms: int) -> int:
+        """Returns the ledger time at which a wait of this length ends. Unlike a plain sum with ``now_ms``, the
+        wait keeps its length if the clock is about to catch up after an outage."""
+        if ms:
+            self.note_work()
+        return self.now_ms + ms
+
     def move(self, ids: Ids, count: int, old: TaskValue | None, new: TaskValue) -> None:
         """Changes the value of ``ids`` from ``old`` (None: they are new) to ``new``.
 

@@ -234,7 +234,7 @@ def _rule_suspect(state: LedgerState, command: Rule, ids: Ids, count: int, suspe
         state.execute(ids, count, suspect)
     elif command.verdict is Verdict.NOT_EXECUTED:
         now = state.now_ms
-        due_ms = now + command.delay_ms if state.version >= PASTS_SINCE else now
+        due_ms = state.begin_wait(command.delay_ms) if state.version >= PASTS_SINCE else now
         if command.gave_up or command.failed:
             _failed(state, ids, suspect, command.gave_up)
         else:

@@ -76,7 +76,6 @@ from oncekeeper.raft.ledger.events import Deleted, TasksMerged
 from oncekeeper.raft.ledger.fingerprints import bind, check_fingerprints
 from oncekeeper.raft.ledger.input_checks import check_name, check_number, check_text, reject
 from oncekeeper.raft.ledger.queues import cancel
-from oncekeeper.raft.ledger.standstills import note_work
 from oncekeeper.raft.ledger.state import LedgerState, put
 from oncekeeper.raft.ledger.suspects import standing
 from oncekeeper.raft.ledger.value_table import (
@@ -178,13 +177,12 @@ def note_lost_merges(state: LedgerState, command: NoteLostMerges) -> Done:
 def note_strays(state: LedgerState, command: NoteStrays) -> Done:
     """Notes until when nodes must search all partitions for *strays*: ordered or debounced tasks that may stand
     outside of their value's partition, because their submitter did not know the rule."""
-    note_work(state)  # so that this time is not cut short when the clock catches up after an outage
     check_text("order", command.order)
     check_number("ms", command.ms, 0, state.settings.retry_delay_ms_max)
     until_ms = state.values.strays_until_ms
     if command.order not in until_ms and len(until_ms) >= state.settings.classes_max:
         reject(f"order: {len(until_ms)} orders are known, as many as classes_max allows")
-    until_ms[command.order] = max(until_ms.get(command.order, 0), state.now_ms + command.ms)
+    until_ms[command.order] = max(until_ms.get(command.order, 0), state.begin_wait(command.ms))
     return Done()
 
 
@@ -276,6 +274,7 @@ def _admit_one(state: LedgerState, command: Admit, task_id: TaskId, at: int) -> 
     # for their first worker.
     permit.was_claimed = isinstance(task_state, Suspect | Dead)
     if rule.debounce_ms:
+        state.note_work()  # the longest debounce counts from now, also if the clock is behind after an outage
         permit.first_ms = permit.last_ms = command.times_ms[at]
     submit = _submit_of(state, command, at, task_id)
     if submit is not None and rule.debounce_ms and not permit.was_claimed:

@@ -4,6 +4,7 @@ from unittest import mock
 
 import pytest
 
+from oncekeeper.dedup.value_rules import ValueRule
 from oncekeeper.node.leader.time_keeper import TimeKeeper
 from oncekeeper.raft.ledger import commands as c
 from oncekeeper.raft.ledger.absences import deadline_ms
@@ -108,6 +109,41 @@ def test_a_retry_that_is_settled_after_an_outage_is_not_cut_short():
     it.settle(it.session, it.fence, TASK, c.Result.RETRY, 25_000)
     it.advance("old")
     assert it.retry_in_ms() == 25_000
+
+
+@pytest.mark.parametrize(
+    ("ended", "command"),
+    [
+        (c.Result.DOUBT, c.Rule(TASK, c.Verdict.NOT_EXECUTED, "check", delay_ms=25_000)),
+        (c.Result.RETRY, c.Hold(TASK, 25_000, turn=0)),
+    ],
+)
+def test_nor_is_the_wait_that_a_resolution_or_a_reschedule_begins(ended, command):
+    it = Containers()
+    it.settle(it.session, it.fence, TASK, ended)
+    it.stand_still(HOUR_MS)
+    it.do(command)
+    it.advance("old")
+    assert it.retry_in_ms() == 25_000
+
+
+def test_nor_is_a_debounce():
+    it = Containers()
+    it.stand_still(HOUR_MS)
+    rule = ValueRule("account", debounce_ms=25_000, debounce_max_ms=50_000)
+    it.do(c.Admit(run_of(2), "app.index", rule, bytes(16), 0, (0,), (it.wall_ms,)))
+    it.advance("old")
+    assert it.ledger.values.permits[2].debounce_left_ms(it.wall_ms, it.ledger.now_ms) == 25_000
+
+
+def test_a_resolution_without_a_delay_lets_the_clock_catch_up():
+    """A person may resolve a task while no container runs. Other tasks' retries must not wait longer for that."""
+    it = Containers()
+    it.settle(it.session, it.fence, TASK, c.Result.DOUBT)
+    it.stand_still(HOUR_MS)
+    it.do(c.Rule(TASK, c.Verdict.NOT_EXECUTED, "human:ann"))
+    it.advance()
+    assert it.ledger.now_ms == HOUR_MS - it.ledger.settings.advance_ms_max
 
 
 def test_more_time_that_a_program_gets_after_an_outage_is_not_cut_short():
