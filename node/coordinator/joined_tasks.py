@@ -132,9 +132,8 @@ def join_admitted(pieces: Sequence[TaskSlice], may_join: Callable[[TaskSlice], b
     does not matter here, and they may come from any batches.
 
     All must have the same handler, and the same kind of id. The caller must leave out ``unique`` and ``debounce``
-    tasks, and those so old that the ledger may have forgotten their run. ``may_join`` is asked only about the first
-    piece."""
-    if len(pieces) < 2 or not may_join(pieces[0]):
+    tasks, and those so old that the ledger may have forgotten their run. ``may_join``: as for ``join``."""
+    if len(pieces) < 2:
         return list(pieces)
     found: list[TaskSlice] = []
     groups: dict[object, _Group] = {}
@@ -148,7 +147,12 @@ def join_admitted(pieces: Sequence[TaskSlice], may_join: Callable[[TaskSlice], b
             found.append(piece)
             continue
         alike = _options_of(batch), not batch.traceparent, row is None
-        members = (groups.get(alike) or groups.setdefault(alike, _Group({}, 0, 0))).members
+        if alike not in groups:
+            if not may_join(piece):
+                found.append(piece)
+                continue
+            groups[alike] = _Group({}, 0, 0)
+        members = groups[alike].members
         for at, task_id in enumerate(piece.ids):
             member = piece.part(at, 1)
             if len(members) >= JOINED_TASKS_MAX or members.setdefault(task_id, member) is not member:

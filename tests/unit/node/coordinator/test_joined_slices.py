@@ -21,7 +21,7 @@ from oncekeeper.node.coordinator.base import messages as m
 from oncekeeper.node.coordinator.base.settlements import Closing
 from oncekeeper.node.coordinator.base.slices import JoinedSlice, TaskSlice
 from oncekeeper.node.coordinator.dead_letters import KEY_TAKEN, notices, occasions_of, refused
-from oncekeeper.node.coordinator.joined_tasks import TASK_BYTES_MAX, WINDOW_MS, join
+from oncekeeper.node.coordinator.joined_tasks import TASK_BYTES_MAX, WINDOW_MS, join, join_admitted
 from oncekeeper.raft.ledger.commands import AllocateIds, Cancel, Claim, PutQueue, Result, Settle, Settlement
 from oncekeeper.raft.ledger.ledger import Ledger
 from oncekeeper.worker.messages import Ended, Mode, Part, Report, Work
@@ -244,6 +244,15 @@ def test_workers_and_the_history_get_the_trace_of_each_task(takes: str, runs: in
     assert {each.ids: (each.traceparent, each.results) for each in node.world.attempts} == {
         ids_of([number]): (trace, (b"%d" % number,)) for number, trace in traces.items()
     }
+
+
+@pytest.mark.parametrize("traced", [(1, 2), (3, 4)])
+def test_tasks_with_permits_are_joined_only_if_their_own_kind_may_be(traced) -> None:
+    """A worker in another language takes one trace for all tasks of a slice."""
+    rows = [single(each, traceparent=trace_of(each) if each in traced else "") for each in (1, 2, 3, 4)]
+    pieces = join_admitted(read(rows), lambda piece: not piece.batch.traceparent)
+    others = [each for each in (1, 2, 3, 4) if each not in traced]
+    assert [list(piece.ids) for piece in pieces] == [[traced[0]], [traced[1]], others]
 
 
 def test_the_position_stops_at_a_task_that_still_runs() -> None:
