@@ -134,6 +134,22 @@ def test_a_time_that_was_read_before_a_move_and_arrives_after_it_is_read_again()
     assert world.starts_of(7) == [delayed, later]
 
 
+@pytest.mark.parametrize("later_was_delayed", [False, True])
+def test_a_task_whose_producer_gave_no_time_does_not_pass_one_that_was_moved_to_now(later_was_delayed):
+    world = searched_world(nodes=1)
+    (delayed,) = put_each(world, [""], due_ms=world.wall_ms + 60_000)
+    world.work(3)
+    with in_a_slow_partition(delayed):
+        move(world, delayed, 0)
+        (later,) = put_each(world, [""], submitted_ms=0, due_ms=later_was_delayed * (world.wall_ms + 60_000))
+        world.work(3)
+        if later_was_delayed:
+            move(world, later, 0)
+        world.work(10)
+    world.check_end()
+    assert world.starts_of(7) == [delayed, later]
+
+
 @pytest.mark.parametrize("seed", range(tries(16)))  # with 3, a task overtakes if no time is read again
 def test_after_any_moves_the_tasks_that_are_due_start_in_order(seed):
     world = searched_world(**({"values": TIGHT} if seed % 2 else {}))

@@ -18,7 +18,7 @@ from __future__ import annotations
 from collections import Counter, OrderedDict
 from collections.abc import Iterator, Mapping
 from heapq import heapify, heappop, heappush, heapreplace
-from itertools import groupby, islice, pairwise
+from itertools import chain, groupby, islice, pairwise
 from typing import NamedTuple
 
 import msgspec
@@ -71,7 +71,7 @@ class _Neighbours(msgspec.Struct, frozen=True, gc=False):
 class FirstOfValue(NamedTuple):
     """The first task of a value in one partition. These sort by their submits."""
 
-    submitted_ms: int  # as in ``_Neighbours``, but 0 for the ``head`` of a line if its message has no time
+    submitted_ms: int  # as in ``_Neighbours``
     serial: int
     """From the task's id. It orders the tasks that one program has submitted in the same millisecond. For tasks
     with an idempotency key, that order is arbitrary."""
@@ -209,6 +209,16 @@ class StrayIndex:
             del self._values[key]
             self._strayed.pop(key, None)
         return found
+
+    def stored_ms(self, key: bytes, partition: int, offset: int) -> int:
+        """Returns when the log stored this task, whose message has no time of its submit; 0 if the index lacks it.
+        Each such task has an entry of its own."""
+        value = self._values.get(key, _Value())
+        entries = chain(value.ready.get(partition, ()), value.dependents, (tasks for _, tasks in value.timed))
+        for tasks in entries:
+            if (tasks.partition, tasks.offset) == (partition, offset):
+                return tasks.submitted_ms
+        return 0
 
     def _end_waits(self, value: _Value, wall_ms: int) -> None:
         due = value.dependents

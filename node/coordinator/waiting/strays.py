@@ -222,8 +222,9 @@ class Strays:
             self._indexer.want(partition, offset + 1)
             self._awaiting_search.setdefault(partition, {})[key] = None
             return True
-        head = FirstOfValue(piece.batch.submitted_ms, serial_of(task_id), partition, offset, task_id)
         firsts = index.firsts(key, wall_ms)
+        submitted_ms = piece.batch.submitted_ms or index.stored_ms(key, partition, offset)
+        head = FirstOfValue(submitted_ms, serial_of(task_id), partition, offset, task_id)
         # Find out first which flows are over. Until then the index takes their dependents for waiting, so two lines
         # of the value might compare different tasks.
         if flows := index.unknown_flows(key):
