@@ -271,7 +271,7 @@ def _stuck(answer: dict[str, Any]) -> list[str]:
 
 def wait(
     idle: Annotated[
-        bool, Option("--idle", help="Until nothing is waiting, delayed, running or in an outbox.")
+        bool, Option("--idle", help="The default: until nothing waits, is delayed, runs or is in an outbox.")
     ] = False,
     timeout: Annotated[
         float | None,
@@ -280,8 +280,6 @@ def wait(
     cluster: ClusterOption = None,
     json: JsonOption = False,
 ) -> int:
-    if not idle:
-        raise BadUsage("--idle is missing: it says what to wait for")
     if timeout is not None and timeout < 0:
         raise BadUsage(f"timeout={timeout:g} must not be negative")
     api = connect(cluster)

@@ -265,7 +265,6 @@ def test_a_refusal_is_a_failure_with_its_field(asking):
         (["suspect", "rule", "1"], "say either --executed or --not-executed"),
         (["suspect", "rule", "--executed"], "name the tasks, or say --all"),
         (["suspect", "rule", "1", "--executed"], "reason is missing"),
-        (["wait"], "--idle is missing"),
         (["demo", "--orders", "3"], "orders=3 must be from 100"),
         (["cluster", "up"], "app is missing"),
         (["cluster", "up", "--app", "shop:"], "app='shop:' must be MODULE:APP"),
@@ -385,10 +384,11 @@ def test_a_bad_line_is_named_before_anything_is_submitted(asking, tmp_path):
     assert document["error"].startswith("tasks.jsonl, line 2: body must be an object")
 
 
-def test_waiting_ends_when_the_cluster_says_that_it_is_idle(asking):
+@pytest.mark.parametrize("flags", [[], ["--idle"]])
+def test_waiting_ends_when_the_cluster_says_that_it_is_idle(asking, flags):
     said = iter([status_of(waiting=2), status_of(running=1), status_of()])
     with serving({"GET /v1/status": lambda asked: (200, next(said))}) as node:
-        code, document, _ = asking("wait", "--idle", nodes=[node])
+        code, document, _ = asking("wait", *flags, nodes=[node])
     assert (code, document["idle"], document["tasks"]) == (0, True, COUNTS)
 
 
