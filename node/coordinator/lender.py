@@ -59,8 +59,8 @@ class Lender:
 
     def lend(self, wish: Wish) -> Loan:
         """Answers a wish. The loan has no tasks if this node has registered anew in the ledger (``session``) since
-        it offered the tasks, if the queue is paused, or if the two nodes' versions of the handler do not match
-        (``code``)."""
+        it offered the tasks, if the queue is paused, or if the two nodes differ in the handler's parameters, its
+        rule for each customer, or the format of tasks (``code``)."""
         state = self._state
         info = self._lanes.handlers.get(wish.handler)
         is_ours = wish.session == state.session != 0 and wish.queue not in state.paused

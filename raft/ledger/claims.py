@@ -15,8 +15,9 @@ variable ``value`` is an id's state in the ledger; None if the id is new or exec
 An answer is a list of *spans*, which ``put`` appends: (count of ids, outcome, fence, detail). The *detail* is the
 attempt for GRANTED and STALE (the command names another attempt), the holder for HELD (claimed by another), and the
 milliseconds to wait for EARLY and LIMITED. It is 0 for a STALE that is about another submit of the id
-(``_claim_parts``), and for a LIMITED that names no time: other tasks or the rule of ``per`` are in the way.
-LAPSED says that the session or lease is not live, and FENCED that the command does not fit the id's last claim.
+(``_claim_parts``), and for a LIMITED whose end the ledger does not tell, as when running tasks are in the way.
+LAPSED says that the session or lease has ended; for a Claim, it may also just have gone silent. FENCED says that
+the command does not fit the id's last claim.
 
 A session may also claim ids for a remote worker. Then the worker's own registration, its *lease*, holds the claim,
 and any node may settle it in the lease's name (raft/ledger/leases.py).
@@ -70,16 +71,16 @@ _REPORTS = {
 
 
 def claim(state: LedgerState, command: Claim) -> Answered:
-    # With nodes without disks, the ledger's clock stands still while none of them reaches the database. Its next
-    # step adds the missed time, but only that since the last ``note_work``. Otherwise the step would cut short a
-    # rate's window or a retry's delay that a command has just begun.
+    # A cluster may keep its ledger in PostgreSQL. Then the ledger's clock stops while no node can write there, and
+    # catches up at its next step. After ``note_work``, that step adds only the time since this command. Otherwise
+    # it would cut short a rate's window or a retry's delay that the command begins.
     state.note_work()
     ids = command.ids
     total = state.check_ids("ids", ids)
     check_number("attempt", command.attempt, 0, 2**31)
     check_fingerprints(state, command.fingerprints, total)
     if state.version >= GRACES_SINCE:
-        # The grace is how long the tasks may run on after their holder has gone silent, before they are suspects.
+        # The grace is how long the tasks may run on after their holder has expired, before they are suspects.
         check_number("grace_ms", command.grace_ms, 0, state.settings.retry_delay_ms_max)
     if command.after is not None and state.version >= AFTER_SINCE:
         state.check_ids("after", command.after)
@@ -107,8 +108,9 @@ def claim(state: LedgerState, command: Claim) -> Answered:
         check_number("start_within_ms", command.start_within_ms, 0, START_WITHIN_MS_MAX)
     if command.revision == ANY_REVISION and state.version >= FIRSTS_SINCE:
         # Only the recovery of a lost ledger names ANY_REVISION. Its claims have no fingerprints (``_claim_parts``).
-        # ``firsts`` keeps the fingerprints, and notes that a task claimed until now may have run without one.
-        # Otherwise a node that reads such a task again could take it for a later submit of a used id.
+        # Other claims always have one if a producer other than our client chose the task's number. So if a node
+        # reads such a task, and its id was claimed without one, it takes the task for a later submit, which must
+        # not run. This note tells nodes not to conclude that from the claims until now.
         state.firsts.note_unknown(state.index, state.wall_ms)
     if command.scopes and state.version >= 2:
         _claim_limited(state, command, spans)
@@ -207,10 +209,11 @@ def _grant_within(
 
 
 def _claim_parts(state: LedgerState, command: Claim, budget: _Budget, spans: list[Span]) -> None:
-    """Answers for each id. The task log may have several submits of one id, and only one of them may run. So a
-    claim names a checksum (*fingerprint*) of each task. The first claim *binds* the id to its fingerprint, and a
-    claim with another one is answered STALE."""
-    if command.attempt <= 1 and bind_all_new(state, command.ids, command.fingerprints):  # the usual case
+    """Answers for each id. Some ids may have several submits in the task log, as keys have on Kafka, and only one
+    of them may run. For those, a claim names a checksum (*fingerprint*) of each task; most other claims name none.
+    The first fingerprint *binds* the id, and a claim with another one is answered STALE."""
+    # A short cut if all ids are new, have fingerprints, and are 16 bytes rather than numbers.
+    if command.attempt <= 1 and bind_all_new(state, command.ids, command.fingerprints):
         _grant(state, command, budget, (command.ids, len(command.ids)), None, spans)
         return
     for ids, count, may_go_on in bind(state, command.ids, command.fingerprints):
@@ -262,7 +265,7 @@ def _claimable(state: LedgerState, command: Claim, value: TaskValue) -> tuple[Ou
         if value.due_ms > state.now_ms:
             return Outcome.EARLY, 0, value.due_ms - state.now_ms
         if value.fence >= state.index:
-            # This same entry freed the id. If it also granted it, the id would get the same fence twice.
+            # This same entry has granted the id and freed it. A second grant would have the same fence.
             return Outcome.EARLY, 0, 1
         return Outcome.GRANTED, 0, value.attempt
     return standing(value)

@@ -3,12 +3,12 @@
 The *ledger* is the replicated record of tasks, and a *claim* is its permission to run one. *Ledger time* is its own
 clock. A *reschedule* gives a waiting task another due time.
 
-A person may retry a dead or cancelled task, whose message is *parked* (stored apart) for that. The command may
-arrive late, when somebody else has retried the task and it was cancelled again. The parked message is used up then,
-and a task that the late command made waiting would wait for ever. So the command names the Raft index and the
-ledger time that its sender had seen, and does not undo a later cancel. But the state of a cancelled task has only
-the time, and the ledger's clock moves in steps. So if a cancel falls into the same step as a retry, the ledger also
-keeps the index of the cancel's entry (``cancels``).
+A person may retry a dead or cancelled task. The retry first *parks* its message (stores it apart); a cancel does
+not. Then a command makes the task waiting, and the leader moves the parked message into the task log. The command
+may arrive late, when another retry has used up that message and the task was cancelled again. It would then make
+the task wait for ever. So it names the Raft index and the ledger time that its sender had seen, and does not undo a
+later cancel. But the state of a cancelled task has only the time, and the ledger's clock moves in steps. So if a
+cancel falls into the same step as a retry, the ledger also keeps the index of the cancel's entry (``cancels``).
 
 A reschedule changes the due time of all copies that the task log has of a task. But a leader that was frozen in the
 middle of a person's retry may append another copy of the task at any time, with the old due time. And the task may
@@ -73,8 +73,8 @@ class Steering:
         the index of the entry that did it. The clock cannot tell whether such a cancel came before or after a
         retry."""
         self.due_times = _map_of(row.due_times)
-        """For waiting tasks that were rescheduled, or retried with a due time: the time before which no copy of
-        them may start (wall clock)."""
+        """For waiting tasks that were rescheduled: the time before which no copy of them may start (wall clock). If
+        the log stores every submit, as Kafka does, also for those that a person retried before they were due."""
         self.last_attempts = _map_of(row.last_attempts)
         """For tasks that run or are in doubt, and whose further attempts were cancelled: who has done that. If such
         a task would wait for another attempt, it is cancelled in that name instead."""

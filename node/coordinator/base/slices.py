@@ -78,9 +78,9 @@ class SliceState(Enum):
 _S = SliceState
 _LEFT: Final = frozenset({_S.ELSEWHERE, _S.FORWARDING})  # the tasks are left to other nodes
 _LINKED: Final = frozenset({_S.BLOCKED, _S.WALKING, _S.CONFIRMING, _S.IN_LINE})
-"""The tasks wait for other tasks, or the node finds out whether they must."""
+"""The tasks wait for other tasks or a permit, or the node is finding out whether they may run."""
 MOVES: Final[Mapping[SliceState, frozenset[SliceState]]] = {
-    # To itself: sorting may begin anew, as for a task that seemed to be in doubt before our replica caught up.
+    # To itself: sorting may begin anew, as when our replica has caught up and shows a task in doubt, not parked.
     _S.SORTING: _LEFT
     | _LINKED
     | {_S.SORTING, _S.READY, _S.TIMED, _S.HELD, _S.IN_DOUBT, _S.STORING, _S.PARKING, _S.PASSED},
@@ -158,12 +158,13 @@ class TaskSlice(msgspec.Struct, eq=False):
     """The bytes of all bodies of the batch, because the piece keeps them all in memory. 0 if they have at most
     1 KiB on average: such tasks are bounded by their number."""
     sort_key: tuple[int, int] | None = None
-    """Orders the tasks that wait for a claim, the lowest first: since when they are ready (ms, monotonic clock),
-    and a number that breaks ties. Each level of urgency subtracts more from the time than any wait can make up for.
-    The level comes from the priority, then the queue's rank, then whether it goes ahead, as after a delay
-    (node/coordinator/scheduling/urgency.py). A refused claim does not clear the key, so the piece keeps its place.
-    Its level may be raised, so that it does not starve. None, as after an attempt: it gets one when it next waits
-    for a claim."""
+    """Orders the tasks that wait for a claim, the lowest first: a time (ms, monotonic clock), and a number that
+    breaks ties. The time is when they began to wait here; under a limit or debounce, since when they could run.
+    Each level of urgency subtracts more than any wait can make up for. Priority counts first, then the order of
+    queues in Celery's workers. Last, two kinds of tasks go ahead in their queue, unless they asked to be enqueued:
+    delayed ones that are due, and those stored for a pause or for lack of memory, which are older than their time
+    says. Under a limit the time is right, so the second kind does not. A refused claim keeps the key. The level may
+    be raised, so that the piece does not starve. It is None after an attempt, so a retry queues as a new task."""
     is_sure: bool = False
     """Whether our replica of the ledger was confirmed to be up to date for these tasks. A lagging one may show
     them, or those that they wait for, as dead or cancelled although somebody has retried them. It may also show a
@@ -178,8 +179,9 @@ class TaskSlice(msgspec.Struct, eq=False):
     """A cache of ``ids``."""
     is_chained: bool = False
     """Whether the tasks wait (``batch.after``) for exactly the batch that stands before them in their partition.
-    Then this node will probably run those, too, and need not hear quickly of what ends elsewhere. It is set only if
-    one read brought both, and not for a flow. Such tasks are never joined, and a smaller part has False."""
+    Then this node will probably run those, too, and need not ask the cluster for prompt updates of the ledger. It
+    is set only if one read brought both, and not for a flow. Such tasks are never joined. It is only a hint: a
+    smaller part has False, which just costs more messages."""
     _fingerprints: Sequence[bytes] = ()
     """A cache of ``fingerprints``."""
     may_be_repeat: bool = False
@@ -222,7 +224,7 @@ class TaskSlice(msgspec.Struct, eq=False):
 
     @property
     def traceparents(self) -> tuple[str, ...]:
-        """The ``traceparent`` of each task. Empty if they all have that of ``batch``."""
+        """The ``traceparent`` of each task. Empty means that they all have that of ``batch``."""
         return ()
 
     @property
@@ -250,8 +252,8 @@ class TaskSlice(msgspec.Struct, eq=False):
 
     @property
     def fingerprints(self) -> Sequence[bytes]:
-        """A checksum of each task's handler, arguments and options, which tells two submits of one id apart
-        (dedup/first_submits.py). The parts of a slice inherit what was computed."""
+        """A checksum of each task's handler, arguments, time limit, priority, ``after`` and ``if_fails``. It shows
+        whether two submits of one id differ in these. The parts of a slice inherit what was computed."""
         if not self._fingerprints:
             self._fingerprints = fingerprints_of(self.batch, self.bodies)
         return self._fingerprints
@@ -260,8 +262,8 @@ class TaskSlice(msgspec.Struct, eq=False):
     def is_delayed(self) -> bool:
         """Whether the store may have a row that says when the tasks are due.
 
-        That holds if they came from the store. It also holds if their message has a due time, because a reschedule
-        then writes a row and leaves the message as it is.
+        That holds if they came from the store. It also holds if their message has a due time that still counts,
+        because a reschedule then writes a row and leaves the message as it is.
         """
         return self.row is not None or is_delayed(self.batch)
 

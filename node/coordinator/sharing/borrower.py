@@ -4,14 +4,16 @@ A *slot* is the room for one task in a *lane*, a pool of workers. Other nodes *o
 none. This node sends such a node a *wish*, and gets a *loan*. A *piece* is some neighbouring tasks of one batch. To
 *claim* a task is to get the grant of the *ledger* (the cluster's replicated record of tasks) to run it. Nodes are
 named by their *session*, their registration in the ledger. An offer's ``waited_ms`` says how urgent it is: how long
-its first task has waited, plus a large amount for a priority.
+its first task has waited, plus a large amount for each *level* of urgency. The level, which may be negative, comes
+from the priority, then from the order of queues in Celery's workers, and last from whether the task goes ahead of
+its queue, as a delayed one does when it is due.
 
 A borrowed task is a *guest*. This node asks for its claim within LOAN_MS of its arrival, or forgets it, and then
 its *owner*, the node that has read it from the log, takes it back by itself. This node runs a claimed guest,
 reports its result, and stores it if it becomes a dead letter. A retry is left to the owner, and so is a task of
 which nobody knows whether it took effect (node/coordinator/lender.py).
 
-A free slot goes to the node's own tasks, unless another node's are more urgent: by their priority, by their queue's
+A free slot goes to the node's own tasks, unless another node's are more urgent: by their level, by their queue's
 turn, or because they have waited OLDER_MS longer. While a wish waits for its answer, the slots for it count as
 taken. Slots that become free meanwhile are kept for the same offer, and after the answer one wish asks for all of
 them.
@@ -120,7 +122,7 @@ class Borrower:
     ) -> Iterator[m.Borrow]:
         """Yields a wish for each offer for which there is a slot. If this node's own tasks wait, the caller first
         asks with ``only_urgent``, for the offers that go ahead of them. It then claims its own tasks, and asks for
-        the slots that are left, unless it has reached its bound on claims or expired tasks for one round."""
+        the slots that are left, unless its next request to the ledger is full already."""
         if now_ms < self._looked_ms + TINY_LOOK_MS and self._lanes.wait_only_below(TINY_US):
             self.heard.look_ms = self._looked_ms + TINY_LOOK_MS
             return
@@ -133,7 +135,9 @@ class Borrower:
             sort_key = _sort_key_of(kinds[kind][0][1], now_ms)
             places[kind] = lane.waiting.place_of(kind[0], sort_key), sort_key
         for kind in sorted(places, key=places.__getitem__):
-            # During a deploy, another node may have another version of the handler. Then its ``code`` differs.
+            # ``code`` covers the handler's parameters, its rule for each customer, and the format of tasks, but not
+            # the function's body. During a deploy these may differ, and then we could not run the other node's
+            # tasks.
             code = code_of(self._lanes.handlers[kind[1]])
             for owner, offer in kinds[kind]:
                 if offer.code != code:
@@ -171,9 +175,9 @@ class Borrower:
         """Returns the least ``waited_ms`` with which tasks like the offered ones go ahead of those that wait here;
         None if none waits, or pauses and limits hold back all that do; _NEVER if it is another queue's turn."""
         sort_key = _sort_key_of(offer, now_ms)
-        # A queue's *place* is a pair, and the lowest is next. The first part is 0, unless Celery's workers want
-        # priorities to decide between queues: then it is lower for a more urgent first task. The second, its
-        # *turn*, grows by the time that its tasks take, divided by its weight.
+        # A queue's *place* is a pair, and the lowest is next. The first part is 0, unless a Celery application is
+        # configured as for Redis, where priorities also count between queues: then it is lower for a more urgent
+        # first task. The second, its *turn*, grows by the time that its tasks take, divided by its weight.
         place = lane.waiting.place_of(offer.queue, sort_key)
         # What ``waited_ms`` would be for a task of the offered priority that has only just become ready.
         just_ready_ms = offer.waited_ms - (now_ms - ready_ms_of(sort_key))
@@ -205,8 +209,9 @@ class Borrower:
         self.heard.heard(wish.session, loan.left, session, now_ms)
         left = next((offer for offer in loan.left.offers if offer.kind == kind), None)
         if not loan.tasks and left and (wish.waited_ms is None or left.waited_ms >= wish.waited_ms):
-            # The owner still offers such tasks, but has lent none. So it probably has only tasks that it must not
-            # lend, such as those so old that the ledger may have forgotten their run.
+            # The owner still offers such tasks, but has lent none, so wait for its next offer. They may be so old
+            # that the ledger has forgotten whether they ran. The owner knows that from reading the log, and puts
+            # them in doubt. A borrower might run them again.
             self.heard.forget(wish.session, kind)
         if session == asking.session and now_ms < asking.asked_ms + ASK_MS:
             self._guests += [(_guest(each, now_ms), now_ms + LOAN_MS) for each in loan.tasks]

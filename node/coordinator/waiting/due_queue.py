@@ -161,14 +161,15 @@ class DueQueue:
         self._wheel: TimingWheel[WaitRow] = TimingWheel(wall_ms)
         """The loaded rows that are not due yet."""
         self._known: dict[int, _Loaded] = {}
-        """How far each of our partitions was loaded. A partition that belongs to one paused queue has no entry."""
+        """How far each of our partitions was loaded. If each queue has its own partitions, as on Kafka, those of
+        paused queues have no entry."""
         self._due: dict[str, deque[WaitRow]] = {RUN: deque(), ENQUEUE: deque()}
         """The due rows that wait to be fetched and run (RUN), or to be appended to their queue (ENQUEUE)."""
         self._busy = _Busy()
         """The tasks that are due, and that this node has not finished with."""
         self._settled: list[WaitRow] = []
-        """The settled tasks. They stay busy until ``drops`` hands them to the store for deletion, so that a
-        load meanwhile does not bring them back."""
+        """The settled tasks. They stay busy until ``drops`` returns them, which saves needless fetches. A load may
+        still find their rows before the store has deleted them; the ledger then prevents a second run."""
         self._drops: list[LogPosition] = []
         """The places in the log from ``forget``, until ``drops`` returns them. They need not have rows."""
 
