@@ -42,7 +42,6 @@ from oncekeeper.node.coordinator.intake import Intake
 from oncekeeper.node.coordinator.scheduling.fleet import SLOT
 from oncekeeper.node.coordinator.scheduling.learned_classes import SHORT
 from oncekeeper.node.coordinator.state import CoordinatorState
-from oncekeeper.node.coordinator.waiting.delay_rules import is_far_retry
 from oncekeeper.node.coordinator.waiting.dependents import failed_before
 from oncekeeper.node.history.model import Attempt
 from oncekeeper.raft.ledger.answers import Outcome, Span
@@ -363,10 +362,7 @@ class Dispatcher:
             self.settled_tasks += piece.count
             self._intake.settled(piece)
         elif span.outcome is Outcome.SETTLED and closing.result is Result.RETRY:
-            if is_far_retry(closing.delay_ms):
-                self._state.store_writer.hand_on(piece, self._state.wall_ms + closing.delay_ms)
-            else:
-                self._intake.wait(piece, closing.delay_ms, Outcome.EARLY)
+            self._intake.retry_after(piece, closing.delay_ms)
         elif self._partitions.is_ours(piece):
             # The task is in doubt, or never started, or the ledger has refused the settlement because the claim was
             # lost. So look it up in the ledger again.

@@ -387,6 +387,13 @@ class Intake:
         claim, or ours was refused."""
         self._partitions.wait(piece, self._state.now_ms + wait_ms, why)
 
+    def retry_after(self, piece: TaskSlice, delay_ms: int) -> None:
+        """Lets failed tasks wait for their retry: in the store if that takes long, else in memory."""
+        if is_far_retry(delay_ms):
+            self._store_writer.hand_on(piece, self._state.wall_ms + delay_ms)
+        else:
+            self.wait(piece, delay_ms, Outcome.EARLY)
+
     def settled(self, piece: TaskSlice) -> None:
         """Lets the position pass the piece, or has its rows deleted. Call it when the tasks have ended, are
         skipped as repeated submits, or are on disk elsewhere."""

@@ -15,9 +15,10 @@ from __future__ import annotations
 import heapq
 import itertools
 from collections.abc import Iterator
-from typing import Final
+from typing import Final, NamedTuple
 
 from oncekeeper.node.coordinator.base.loans import LOAN_MS, LentTasks, Loan, Wish, code_of
+from oncekeeper.node.coordinator.base.pasts import divided
 from oncekeeper.node.coordinator.base.slices import SliceState, TaskSlice, share_out
 from oncekeeper.node.coordinator.intake import Intake
 from oncekeeper.node.coordinator.scheduling.limit_gate import ANSWER_TIME_FACTOR
@@ -36,6 +37,13 @@ LOOK_MS_MAX: Final = 250
 of the loan's age, and its end is rounded down to a multiple of LOOK_MS_MIN."""
 
 
+class _LentAt(NamedTuple):
+    """When a piece was lent."""
+
+    ms: int  # by the monotonic clock
+    applied_index: int  # the last entry of the ledger that our replica had applied
+
+
 class Lender:
     def __init__(self, state: CoordinatorState, intake: Intake) -> None:
         self._state = state
@@ -45,7 +53,7 @@ class Lender:
         """Gets the tasks that have come back or ended, and decides what happens to them next."""
         self._serials = itertools.count()
         """Orders the pieces that are due for a look at the same time."""
-        self._lent: list[tuple[int, int, int, TaskSlice]] = []
+        self._lent: list[tuple[int, int, _LentAt, TaskSlice]] = []
         """The lent pieces: a heap of (when to look at it, serial, when it was lent, piece), by the monotonic
         clock."""
 
@@ -70,7 +78,7 @@ class Lender:
                 assert piece.sort_key is not None
                 waited_ms = state.now_ms - piece.sort_key[0]
                 piece.enter(SliceState.LENT)
-                self._follow(piece, state.now_ms)
+                self._follow(piece, _LentAt(state.now_ms, self._ledger.applied_index))
                 tasks += [LentTasks.of(part, waited_ms) for part in piece.unjoined()]
         return Loan(tuple(tasks), state.offering.for_loan(state.paused, state.now_ms))
 
@@ -113,30 +121,30 @@ class Lender:
 
     # --- following ----------------------------------------------------------------------------------------------
 
-    def _follow(self, piece: TaskSlice, lent_ms: int) -> None:
+    def _follow(self, piece: TaskSlice, lent: _LentAt) -> None:
         now_ms = self._state.now_ms
-        wait_ms = min(max((now_ms - lent_ms) // 4, LOOK_MS_MIN), LOOK_MS_MAX)
+        wait_ms = min(max((now_ms - lent.ms) // 4, LOOK_MS_MIN), LOOK_MS_MAX)
         look_ms = (now_ms + wait_ms) // LOOK_MS_MIN * LOOK_MS_MIN  # so that many share a look
-        heapq.heappush(self._lent, (look_ms, next(self._serials), lent_ms, piece))
+        heapq.heappush(self._lent, (look_ms, next(self._serials), lent, piece))
 
     def poll(self) -> None:
         while self._lent and self._lent[0][0] <= self._state.now_ms:
-            _, _, lent_ms, whole = heapq.heappop(self._lent)
+            _, _, lent, whole = heapq.heappop(self._lent)
             if self._state.partitions.is_ours(whole):  # else the next owner reads it again
                 for piece, span in share_out((whole,), self._ledger.classify(whole.ids)):
-                    self._look_at(piece, span, lent_ms)
+                    self._look_at(piece, span, lent)
 
-    def _look_at(self, piece: TaskSlice, span: Span, lent_ms: int) -> None:
+    def _look_at(self, piece: TaskSlice, span: Span, lent: _LentAt) -> None:
         state = self._state
         # The borrower has LOAN_MS to ask for the claim, and the ledger needs some time to answer.
-        is_early = state.now_ms < lent_ms + LOAN_MS + ANSWER_TIME_FACTOR * state.gate.answer_ms
+        is_early = state.now_ms < lent.ms + LOAN_MS + ANSWER_TIME_FACTOR * state.gate.answer_ms
         # If a remote worker that this node reaches has the claim, the task goes to the intake below, which has that
         # worker asked for its report.
         if span.outcome is Outcome.HELD and span.detail not in state.fleet.workers:
             piece.enter(SliceState.HELD)
-            self._follow(piece, lent_ms)
+            self._follow(piece, lent)
         elif span.outcome is Outcome.NEW and piece.state is SliceState.LENT and is_early:
-            self._follow(piece, lent_ms)
+            self._follow(piece, lent)
         elif span.outcome is Outcome.EXECUTED:
             self._intake.sort_now((piece,))
         else:
@@ -144,7 +152,17 @@ class Lender:
             # One that nobody has claimed keeps it.
             if span.outcome is not Outcome.NEW or any(each for _, each in self._ledger.retries(piece.ids)):
                 piece.sort_key = None
-            self._intake.back(piece)
+            self._take_back(piece, lent)
+
+    def _take_back(self, piece: TaskSlice, lent: _LentAt) -> None:
+        """Tasks that have failed at the borrower wait for their retry by this node's clock, as if they had failed
+        here. By the ledger's coarse clock alone, they could start early. A reschedule overrides that delay."""
+        for part, wait_ms in divided(piece, self._ledger.retry_waits(piece.ids, lent.applied_index)):
+            if wait_ms and not self._ledger.has_reschedules(part.ids):
+                part.enter(SliceState.SORTING)
+                self._intake.retry_after(part, wait_ms)
+            else:
+                self._intake.back(part)
 
 
 def _fitting(piece: TaskSlice, count: int, room: int) -> int:

@@ -336,6 +336,21 @@ class LedgerReads:
         spans = self._state.states.spans(ids)
         return [(count, isinstance(value, Waiting) and value.how == "retry") for count, value in spans]
 
+    def retry_waits(self, ids: Ids, after_index: int) -> list[tuple[int, int]]:
+        """Returns (count, how many more real milliseconds their retry's delay may last) for the ids in their order.
+        It is 0 unless an entry after ``after_index`` has granted a claim, whose attempt has failed.
+
+        The ledger's clock moves in steps, and the first step after a failure includes time from before it. So a
+        delay may last one step longer than that clock shows."""
+        state = self._state
+
+        def wait_ms(value: object) -> int:
+            if not isinstance(value, Waiting) or value.how != "retry" or value.fence <= after_index:
+                return 0
+            return max(0, value.due_ms - max(value.at_ms, state.now_ms - state.settings.advance_ms_max))
+
+        return [(count, wait_ms(value)) for count, value in state.states.spans(ids)]
+
     @property
     def has_pasts(self) -> bool:
         return bool(self._state.pasts)

@@ -114,6 +114,19 @@ def test_nodes_without_a_partition_fill_their_slots_from_one_row():
     assert max(task.starts[0][0] for task in world.tasks.values()) < began_ms + 200
 
 
+@pytest.mark.parametrize("again_ms", [200, 2000, 70_000])
+def test_a_task_that_failed_on_another_node_waits_its_whole_delay(again_ms):
+    """The ledger's clock moves in steps, and each task fails at another moment of a step."""
+    world = cluster(1, 10)
+    world.put("work", [100_000])
+    tasks = [world.tasks[each] for each in world.put("work", [*range(2000, 2250, 25)], fails=1)]
+    for task in tasks:
+        task.again_ms = again_ms
+    world.run(again_ms + 4000)
+    assert [[node for _, node in task.starts] for task in tasks] == [["n01", "n01"]] * 10
+    assert [task for task in tasks if not 0 <= task.starts[1][0] - task.retry_ms < 600] == []
+
+
 def test_an_urgent_task_gets_the_next_free_slot_of_a_node_that_has_its_own_backlog():
     world = cluster(1, 1)
     world.put("work", [600_000])

@@ -42,6 +42,8 @@ class Task:
     starts: list[tuple[int, str]] = field(default_factory=list)
     is_running: bool = False
     ended_ms: int = 0
+    again_ms: int = 0  # as in Retry(after=…); 0: the handler's delay
+    retry_ms: int = 0  # when that wait ends
 
 
 class BusyNode(FakeNode):
@@ -100,6 +102,7 @@ class BusyNode(FakeNode):
             assert len(self.running) < self.threads, f"{self.name} has claimed a task that it cannot start"
             assert (task.is_running, task.ended_ms) == (False, 0), f"{task} starts twice"
             assert task.after is None or world.effects[task.after], f"{task} starts before the task before it"
+            assert world.now_ms >= task.retry_ms, f"{task} is retried early, at {world.now_ms}"
             task.is_running = True
             task.starts.append((world.now_ms, self.name))
             self.running.add(task_id)
@@ -113,15 +116,17 @@ class BusyNode(FakeNode):
         self.running.remove(task_id)
         task.is_running = False
         if fails := len(task.starts) <= task.fails:
-            task.ready_ms = world.now_ms + 550  # its delay, and a step of the ledger's clock
+            task.retry_ms = world.now_ms + task.again_ms
+            task.ready_ms = task.retry_ms + 550  # its delay, and a step of the ledger's clock
         else:
             task.ended_ms = world.now_ms
             world.effects[task_id] += 1
-        self._report(work, at, Ended.RAISED if fails else Ended.DONE, task.run_ms)
+        self._report(work, at, Ended.RAISED if fails else Ended.DONE, task.run_ms, fails * task.again_ms)
 
-    def _report(self, work, at: int, ended: Ended, run_ms: int) -> None:
+    def _report(self, work, at: int, ended: Ended, run_ms: int, again_ms: int = 0) -> None:
         now_ms = self.world.now_ms
-        self.feed(m.Reported((Report(work.number, (Part(at, 1, ended),), now_ms, now_ms, 1000 * run_ms, 1),)))
+        part = Part(at, 1, ended, again_ms=again_ms)
+        self.feed(m.Reported((Report(work.number, (part,), now_ms, now_ms, 1000 * run_ms, 1),)))
 
     def kill(self) -> None:
         super().kill()
