@@ -36,7 +36,7 @@ from __future__ import annotations
 
 import itertools
 from collections import deque
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from heapq import heapify, heappop, heappush
 
@@ -134,6 +134,8 @@ class Suspects:
     """Gives out the number of each Work, the message in which a worker gets tasks to check."""
     _other_apps: OtherApps
     """Knows whether another node has a handler that this one lacks."""
+    _may_have_run: Callable[[TaskSlice], bool]
+    """Whether tasks are so old that the ledger may have forgotten an earlier run."""
 
     handlers: Mapping[str, HandlerInfo] = field(factory=dict, init=False)
     """What the application registers, by name."""
@@ -151,11 +153,10 @@ class Suspects:
     _rulings: deque[_Ruling] = field(factory=deque, init=False)
     """The decisions that were not proposed yet."""
     _submitted_ms: dict[int, int] = field(factory=dict, init=False)
-    """A check may need to know how far back the lost attempt can lie (``Work.claimed_ms``). The time of the claim
-    is unknown, but it came after the first submit of each of its tasks. A log like Kafka also stores repeated
-    submits of an idempotency key, which may be later than the claim. So for each fence, this is the earliest submit
-    time among its tasks that this node has read (wall clock), without those that may be repeats. Without any, the
-    check assumes that the attempt may be of any age."""
+    """A check may need to know how far back the lost attempt can lie (``_claimed_ms``). The claim came after the
+    first submit of each of its tasks. A log like Kafka also stores repeated submits of an idempotency key, which
+    may be later than the claim. So for each fence, this is the earliest submit time among its tasks that this node
+    has read (wall clock), without those that may be repeats."""
     returned: Mailbox[TaskSlice] = field(factory=Mailbox, init=False)
     """The pieces that are not suspects of that claim any more. The caller empties this list and the next three, and
     acts on them."""
@@ -309,12 +310,20 @@ class Suspects:
         number = next(self._numbers)
         self._checking[number] = (doubt, doubt.piece.count)
         work = make_work(number, Mode.CHECK, doubt.piece, doubt.fence, doubt.attempt, info, self._ledger)
-        claimed_ms = self._submitted_ms.get(doubt.fence, 0)
+        claimed_ms = self._claimed_ms(doubt, info)
         has_waited = info.absent_ms > 0 and not doubt.is_early(info.absent_ms)
         work = msgspec.structs.replace(
             work, runs_apart=doubt.is_apart, claimed_ms=claimed_ms, has_waited=has_waited
         )
         effects.append(m.Dispatch(work))
+
+    def _claimed_ms(self, doubt: _Doubt, info: HandlerInfo) -> int:
+        """Returns a time before which the tasks have not run (wall clock); 0: unknown. That is the time of the
+        claim if our replica knows it, and no attempt can have come before. Otherwise it is that of the submit."""
+        submitted_ms = self._submitted_ms.get(doubt.fence, 0)
+        if doubt.attempt > 1 or self._may_have_run(doubt.piece) or self._has_restored_step(doubt, info):
+            return submitted_ms
+        return self._ledger.claimed_not_before_ms(doubt.fence) or submitted_ms
 
     def _rule(self, doubt: _Doubt, verdict: Verdict, by: str, reason: str) -> None:
         past = doubt.past

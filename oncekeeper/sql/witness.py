@@ -6,8 +6,8 @@ rows that are no marks, but *witnesses*. They are lost together with the marks, 
 - A witness of time says: this table has all marks that were committed since then. Workers insert it before they
   report that they are ready, so it is older than the first claim on a new database.
 - A witness of a fence says: this cluster granted that fence, and so all higher ones, after that time. A check needs
-  it for tasks that are older than the table, because the ledger does not know the time of a claim. All that a check
-  knows is that the claim came after the submit.
+  it for tasks that are older than the table, because nodes remember only the times of recent claims. Of others, a
+  check knows only that they came after the submit.
 
 On PostgreSQL, witnesses that were loaded from a dump do not count. A further row names the transaction that wrote
 the witness of time, and loading changes that, while ``VACUUM FULL`` does not. Until that row exists, the witness

@@ -112,6 +112,8 @@ def claim(state: LedgerState, command: Claim) -> Answered:
         # reads such a task, and its id was claimed without one, it takes the task for a later submit, which must
         # not run. This note tells nodes not to conclude that from the claims until now.
         state.firsts.note_unknown(state.index, state.wall_ms)
+    # A recovery's claim stands for attempts of unknown age, so its time is noted as 0.
+    state.claim_times.note(state.index, 0 if command.revision == ANY_REVISION else state.wall_ms)
     if command.scopes and state.version >= 2:
         _claim_limited(state, command, spans)
     else:

@@ -336,6 +336,11 @@ class LedgerReads:
         spans = self._state.states.spans(ids)
         return [(count, isinstance(value, Waiting) and value.how == "retry") for count, value in spans]
 
+    def claimed_not_before_ms(self, fence: int) -> int:
+        """Returns a time (wall clock) before which no task has started under this fence; 0 if this replica does
+        not know one."""
+        return self._state.claim_times.not_before_ms(fence)
+
     def retry_waits(self, ids: Ids, after_index: int) -> list[tuple[int, int]]:
         """Returns (count, how many more real milliseconds their retry's delay may last) for the ids in their order.
         It is 0 unless an entry after ``after_index`` has granted a claim, whose attempt has failed.

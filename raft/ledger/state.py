@@ -49,6 +49,7 @@ from oncekeeper.dedup.runmap import RunMap
 from oncekeeper.dedup.suspects import Suspect
 from oncekeeper.dedup.task_states import TaskStates
 from oncekeeper.raft.ledger.answers import Outcome, Span
+from oncekeeper.raft.ledger.claim_times import ClaimTimes
 from oncekeeper.raft.ledger.commands import Heartbeat
 from oncekeeper.raft.ledger.events import Deleted, Event, LimitChanged, MergeEnded
 from oncekeeper.raft.ledger.input_checks import (
@@ -144,6 +145,8 @@ class LedgerState:
         self.clocks: dict[int, int] = {}
         """The wall clock of each live session's node at its last heartbeat, by the session's number; 0 from
         older programs. So the leader can notice a clock that has jumped. No rule may depend on it either."""
+        self.claim_times = ClaimTimes()
+        """When recent claims were asked for. Snapshots lack it, so no rule may depend on it either."""
         self.wall_ms = 0
         """The proposer's wall clock, in the proposal that is being applied; 0 from older programs."""
         self.settings = settings

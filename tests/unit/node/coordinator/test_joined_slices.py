@@ -299,6 +299,7 @@ def test_a_check_is_not_told_the_submit_time_of_a_task_that_joined_after_the_cla
     world = world_with(claimed_rows, handlers={"send": handler("send", "check")})
     world.start("n1").answer_all()
     world.nodes["n1"].kill()
+    world.ledger.restore(world.ledger.snapshot())  # it forgets the time of the claim
     world.log.append_to([(0, msgspec.structs.replace(later, submitted_ms=world.wall_ms + 1))])
     node = world.start("n2")
     for _ in range(20):

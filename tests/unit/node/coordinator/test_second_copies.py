@@ -16,6 +16,7 @@ from oncekeeper.log.port import ParkedTask
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.message.wire import encode_task
 from oncekeeper.node.coordinator.base import messages as m
+from oncekeeper.node.coordinator.base.partitions import Partitions
 from oncekeeper.node.coordinator.waiting import second_copies
 from oncekeeper.node.leader.task_requeuer import append_again
 from oncekeeper.node.operations.reschedule import Rescheduled
@@ -311,8 +312,10 @@ def test_a_task_that_is_retried_and_at_once_rescheduled_starts_at_the_new_time(
     assert oncekeeper_cluster.runs(task) == 1, "and it expires by its new time"
 
 
-def test_a_worker_is_told_no_later_time_than_that_of_the_claim(monkeypatch: pytest.MonkeyPatch) -> None:
-    """checks.sql would trust a table of marks that was made after the attempt."""
+@pytest.mark.parametrize("forgotten", ["nothing", "the claim's time", "perhaps a run"])
+def test_a_check_is_told_the_time_of_the_claim_or_else_that_of_the_submit(monkeypatch, forgotten) -> None:
+    """With a later time, checks.sql would trust a table of marks that was made after the attempt. With the
+    submit's, it cannot trust one that was made in between, and asks a person."""
     world = started()
     told = []
     monkeypatch.setattr(FakeNode, "work_one", lambda node, *_: told.append(node.works.popleft()[0]))
@@ -321,7 +324,12 @@ def test_a_worker_is_told_no_later_time_than_that_of_the_claim(monkeypatch: pyte
     world.wall_ahead_ms += DAY_MS
     before_ms = world.wall_ms
     work(world)
-    assert before_ms <= told.pop().claimed_ms <= world.wall_ms
+    claimed_ms = told.pop().claimed_ms
+    assert before_ms <= claimed_ms <= world.wall_ms
+    if forgotten == "the claim's time":
+        world.ledger.restore(world.ledger.snapshot())
+    elif forgotten == "perhaps a run":
+        monkeypatch.setattr(Partitions, "may_have_run", lambda *_: True)
     world.nodes["n1"].kill()
     world.wall_ahead_ms += DAY_MS
     submit(world, "a")
@@ -329,10 +337,11 @@ def test_a_worker_is_told_no_later_time_than_that_of_the_claim(monkeypatch: pyte
     for _ in range(10):
         world.pass_time(1_000)
         work(world)
-    assert {(each.mode, each.claimed_ms) for each in told} == {(Mode.CHECK, submitted_ms)}
+    expected_ms = claimed_ms if forgotten == "nothing" else submitted_ms
+    assert {(each.mode, each.claimed_ms) for each in told} == {(Mode.CHECK, expected_ms)}
 
 
-def test_nor_is_it_told_the_time_of_a_repeat_while_the_first_submit_is_in_the_store(
+def test_a_check_is_not_told_the_time_of_a_repeat_while_the_first_submit_is_in_the_store(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     world = started()
@@ -343,6 +352,7 @@ def test_nor_is_it_told_the_time_of_a_repeat_while_the_first_submit_is_in_the_st
     work(world)
     work(world, DAY_MS)
     assert told.pop().mode is Mode.RUN
+    world.ledger.restore(world.ledger.snapshot())  # it forgets the time of the claim
     world.nodes["n1"].kill()
     world.wall_ahead_ms += DAY_MS
     submit(world, "a", due_ms=due_ms)
