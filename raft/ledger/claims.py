@@ -16,8 +16,9 @@ An answer is a list of *spans*, which ``put`` appends: (count of ids, outcome, f
 attempt for GRANTED and STALE (the command names another attempt), the holder for HELD (claimed by another), and the
 milliseconds to wait for EARLY and LIMITED. It is 0 for a STALE that is about another submit of the id
 (``_claim_parts``), and for a LIMITED whose end the ledger does not tell, as when running tasks are in the way.
-LAPSED says that the session or lease has ended; for a Claim, it may also just have gone silent. FENCED says that
-the command does not fit the id's last claim.
+LAPSED says that the session or lease has ended. For a Claim, it may also be *absent*: it went silent, and is not in
+``state.sessions`` or ``state.leases`` until it is heard again. FENCED says that the command does not fit the id's
+last claim.
 
 A session may also claim ids for a remote worker. Then the worker's own registration, its *lease*, holds the claim,
 and any node may settle it in the lease's name (raft/ledger/leases.py).
@@ -107,10 +108,10 @@ def claim(state: LedgerState, command: Claim) -> Answered:
             return Answered(tuple(spans))
         check_number("start_within_ms", command.start_within_ms, 0, START_WITHIN_MS_MAX)
     if command.revision == ANY_REVISION and state.version >= FIRSTS_SINCE:
-        # Only the recovery of a lost ledger names ANY_REVISION. Its claims have no fingerprints (``_claim_parts``).
-        # Other claims always have one if a producer other than our client chose the task's number. So if a node
-        # reads such a task, and its id was claimed without one, it takes the task for a later submit, which must
-        # not run. This note tells nodes not to conclude that from the claims until now.
+        # Usually only tasks that Oncekeeper has numbered are claimed without a fingerprint (``_claim_parts``). So
+        # if another producer's task has a number that was claimed without one, nodes conclude that it came second,
+        # and do not run it. But the recovery of a lost ledger, which alone names ANY_REVISION, claims all tasks
+        # without one. So note this index and time: nodes conclude that only from later claims.
         state.firsts.note_unknown(state.index, state.wall_ms)
     # A recovery's claim stands for attempts of unknown age, so its time is noted as 0.
     state.claim_times.note(state.index, 0 if command.revision == ANY_REVISION else state.wall_ms)
@@ -152,8 +153,8 @@ class _Budget:
     wait_ms: int
     """How long until their rates allow a start. 0: no rate was used up before this claim."""
     granted: int = 0
-    """How many ids were granted under limits; 0 for a claim without scopes. A session that got some has had its
-    turn, and queues anew for the rest."""
+    """How many ids were granted under limits; 0 for a claim without scopes. A session that got some queues for the
+    rest behind those of equal priority and age (before version 6: behind all)."""
     refused: int = 0
     """How many ids the limits have refused. Those that ``per`` holds back do not count."""
 

@@ -74,7 +74,8 @@ class Steering:
         retry."""
         self.due_times = _map_of(row.due_times)
         """For waiting tasks that were rescheduled: the time before which no copy of them may start (wall clock). If
-        the log stores every submit, as Kafka does, also for those that a person retried before they were due."""
+        the log stores every submit, as Kafka does, a person's retry also notes the parked message's due time, if
+        that lies ahead. Otherwise another submit of the id, with an earlier time, could start the task."""
         self.last_attempts = _map_of(row.last_attempts)
         """For tasks that run or are in doubt, and whose further attempts were cancelled: who has done that. If such
         a task would wait for another attempt, it is cancelled in that name instead."""

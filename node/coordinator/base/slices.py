@@ -159,17 +159,18 @@ class TaskSlice(msgspec.Struct, eq=False):
     1 KiB on average: such tasks are bounded by their number."""
     sort_key: tuple[int, int] | None = None
     """Orders the tasks that wait for a claim, the lowest first: a time (ms, monotonic clock), and a number that
-    breaks ties. The time is when they began to wait here; under a limit or debounce, since when they could run.
-    Each level of urgency subtracts more than any wait can make up for. Priority counts first, then the order of
-    queues in Celery's workers. Last, two kinds of tasks go ahead in their queue, unless they asked to be enqueued:
-    delayed ones that are due, and those stored for a pause or for lack of memory, which are older than their time
-    says. Under a limit the time is right, so the second kind does not. A refused claim keeps the key. The level may
-    be raised, so that the piece does not starve. It is None after an attempt, so a retry queues as a new task."""
+    breaks ties. The time is when they began to wait here; under a limit, since when they could run; after a
+    *debounce* (a wait in which a newer task may replace them), when that ended. Each level of urgency subtracts
+    more than any wait can make up for. Priority counts first, then the order of queues in Celery's workers, then
+    whether the tasks go ahead in their queue. Delayed tasks do when they are due. Without a limit, so do those
+    stored for a pause or for lack of memory, which are older than their time says. Retries, debounced tasks and
+    those that asked to be enqueued never do. A refused claim keeps the key, and an attempt clears it. The level may
+    be raised, so that no piece starves."""
     is_sure: bool = False
-    """Whether our replica of the ledger was confirmed to be up to date for these tasks. A lagging one may show
-    them, or those that they wait for, as dead or cancelled although somebody has retried them. It may also show a
-    permit that a cancel has taken away, with which the retried task would overtake others of its value. The node
-    believes these things only if this is True. ``Intake.sort`` resets it, as after each wait for a time."""
+    """Whether our replica of the ledger was confirmed to be up to date for these tasks. Only then does the node
+    believe that they, or those that they wait for, are dead or cancelled: somebody may have retried them. A permit
+    needs this only if it looks outdated, as when an ordered task's permit names an earlier copy, which may have
+    been cancelled. ``Intake.sort`` resets it, as after each wait for a time."""
     is_apart: bool = False
     """Whether each task needs a process of its own, because it may have killed a shared one. It is set before the
     piece waits for a claim."""

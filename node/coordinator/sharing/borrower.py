@@ -209,9 +209,9 @@ class Borrower:
         self.heard.heard(wish.session, loan.left, session, now_ms)
         left = next((offer for offer in loan.left.offers if offer.kind == kind), None)
         if not loan.tasks and left and (wish.waited_ms is None or left.waited_ms >= wish.waited_ms):
-            # The owner still offers such tasks, but has lent none, so wait for its next offer. They may be so old
-            # that the ledger has forgotten whether they ran. The owner knows that from reading the log, and puts
-            # them in doubt. A borrower might run them again.
+            # An offer counts all waiting tasks, and only at a wish does the owner check which it may lend. For
+            # example, it keeps those so old that the ledger may have forgotten their run. Asking again at once
+            # would bring nothing, so wait for its next offer.
             self.heard.forget(wish.session, kind)
         if session == asking.session and now_ms < asking.asked_ms + ASK_MS:
             self._guests += [(_guest(each, now_ms), now_ms + LOAN_MS) for each in loan.tasks]
