@@ -275,7 +275,9 @@ class Intake:
                     self._store_writer.ended(piece)
             case Outcome.SUSPECT:
                 for part in self._suspects_with_turn(piece):
-                    self._suspects.add(part, span.fence, self._state.now_ms)
+                    # Only the partition's owner knows the tasks' age, and it may lose the partition soon.
+                    may_be_old = not self._partitions.is_ours(part) or self._partitions.may_have_run(part)
+                    self._suspects.add(part, span.fence, self._state.now_ms, may_be_old)
             case Outcome.EARLY:
                 due_ms = self._state.now_ms + self._next_look_ms(piece, max(1, span.detail))
                 look_ms = -(-due_ms // EARLY_LOOK_MS) * EARLY_LOOK_MS

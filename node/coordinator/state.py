@@ -167,9 +167,7 @@ class CoordinatorState:
         attempts."""
         self.closings = Closings()
         """The settlements that were not sent to the ledger yet."""
-        self.suspects = Suspects(
-            ledger, settings, self.numbers, self.other_apps, self.partitions.may_have_run
-        )
+        self.suspects = Suspects(ledger, settings, self.numbers, self.other_apps)
         """The tasks *in doubt*, which may or may not have taken effect."""
         self.parking = Parking(self.numbers)
         """The dead letters and tasks in doubt that are being written outside of the partitions, where they wait for

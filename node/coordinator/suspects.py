@@ -36,7 +36,7 @@ from __future__ import annotations
 
 import itertools
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
 from heapq import heapify, heappop, heappush
 
@@ -72,6 +72,8 @@ class _Doubt:
     """When this node learned of the doubt. The wait for testimony counts from here, as does ``is_early``."""
     look_ms: int
     """When this node looks at the evidence next. While a check runs: when the look was due that has started it."""
+    may_be_old: bool
+    """Whether the tasks may be so old that the ledger has forgotten an earlier run."""
     tries: int = 0
     """How often the check could not tell."""
     unsure_until_ms: int = 0
@@ -134,8 +136,6 @@ class Suspects:
     """Gives out the number of each Work, the message in which a worker gets tasks to check."""
     _other_apps: OtherApps
     """Knows whether another node has a handler that this one lacks."""
-    _may_have_run: Callable[[TaskSlice], bool]
-    """Whether tasks are so old that the ledger may have forgotten an earlier run."""
 
     handlers: Mapping[str, HandlerInfo] = field(factory=dict, init=False)
     """What the application registers, by name."""
@@ -168,13 +168,13 @@ class Suspects:
     unsure: Mailbox[m.CheckUnsure] = field(factory=Mailbox, init=False)
     """A message for people about each piece whose check has just failed to tell for the first time."""
 
-    def add(self, piece: TaskSlice, fence: int, now_ms: int) -> None:
+    def add(self, piece: TaskSlice, fence: int, now_ms: int, may_be_old: bool) -> None:
         piece.enter(SliceState.IN_DOUBT)
         if not (self._undecided or self._rulings):
             self._submitted_ms.clear()
         if (submitted_ms := piece.first_submit_ms) is not None:
             self._submitted_ms[fence] = min(submitted_ms, self._submitted_ms.get(fence, submitted_ms))
-        self._wait(_Doubt(piece, fence, 1, now_ms, now_ms), now_ms)
+        self._wait(_Doubt(piece, fence, 1, now_ms, now_ms, may_be_old), now_ms)
 
     def _wait(self, doubt: _Doubt, look_ms: int) -> None:
         doubt.look_ms = look_ms
@@ -318,10 +318,11 @@ class Suspects:
         effects.append(m.Dispatch(work))
 
     def _claimed_ms(self, doubt: _Doubt, info: HandlerInfo) -> int:
-        """Returns a time before which the tasks have not run (wall clock); 0: unknown. That is the time of the
-        claim if our replica knows it, and no attempt can have come before. Otherwise it is that of the submit."""
+        """Returns how far back the check must look (wall clock); 0: unknown. That is the time of the claim if our
+        replica knows it, and this is surely the first attempt since the submit or a person's retry. Otherwise it is
+        the time of the submit."""
         submitted_ms = self._submitted_ms.get(doubt.fence, 0)
-        if doubt.attempt > 1 or self._may_have_run(doubt.piece) or self._has_restored_step(doubt, info):
+        if doubt.attempt > 1 or doubt.may_be_old or self._has_restored_step(doubt, info):
             return submitted_ms
         return self._ledger.claimed_not_before_ms(doubt.fence) or submitted_ms
 

@@ -329,7 +329,8 @@ def test_a_check_is_told_the_time_of_the_claim_or_else_that_of_the_submit(monkey
     if forgotten == "the claim's time":
         world.ledger.restore(world.ledger.snapshot())
     elif forgotten == "perhaps a run":
-        monkeypatch.setattr(Partitions, "may_have_run", lambda *_: True)
+        # The node no longer knows that at the check, as when the partition has moved meanwhile.
+        monkeypatch.setattr(Partitions, "may_have_run", lambda _, piece: piece.state.name != "IN_DOUBT")
     world.nodes["n1"].kill()
     world.wall_ahead_ms += DAY_MS
     submit(world, "a")
