@@ -113,7 +113,8 @@ def claim(state: LedgerState, command: Claim) -> Answered:
         # and do not run it. But the recovery of a lost ledger, which alone names ANY_REVISION, claims all tasks
         # without one. So note this index and time: nodes conclude that only from later claims.
         state.firsts.note_unknown(state.index, state.wall_ms)
-    # A recovery's claim stands for attempts of unknown age, so its time is noted as 0.
+    # If the tasks become suspects, a check looks for their effect back to this time. A recovery's claim stands for
+    # earlier attempts, so it notes 0 (unknown), and the check looks back to the submit.
     state.claim_times.note(state.index, 0 if command.revision == ANY_REVISION else state.wall_ms)
     if command.scopes and state.version >= 2:
         _claim_limited(state, command, spans)
@@ -153,8 +154,8 @@ class _Budget:
     wait_ms: int
     """How long until their rates allow a start. 0: no rate was used up before this claim."""
     granted: int = 0
-    """How many ids were granted under limits; 0 for a claim without scopes. A session that got some queues for the
-    rest behind those of equal priority and age (before version 6: behind all)."""
+    """How many ids were granted under limits; 0 for a claim without scopes. A session that got only some of its ids
+    loses its place, and waits behind those of equal priority and age (before version 6: behind all)."""
     refused: int = 0
     """How many ids the limits have refused. Those that ``per`` holds back do not count."""
 

@@ -151,26 +151,28 @@ class TaskSlice(msgspec.Struct, eq=False):
     state: SliceState = SliceState.SORTING
     """What this node does with the tasks now. Only ``enter`` changes it."""
     ready_ms: int = 0
-    """Since when the tasks could run (wall clock): when the log got them, when they were due, or when the tasks
-    that they waited for ended. 0: unknown. Their wait counts from here: for statistics, for their order under a
-    limit of rate or concurrency, and for moving old tasks to the store."""
+    """Since when the tasks could run (wall clock): when the log got them, when they were due, or when their wait in
+    memory for other tasks ended. 0: unknown, as after a wait in the store for anything but a time. It is used for
+    statistics, for ``sort_key``, and for moving old tasks to the store."""
     weight: int = 0
     """The bytes of all bodies of the batch, because the piece keeps them all in memory. 0 if they have at most
     1 KiB on average: such tasks are bounded by their number."""
     sort_key: tuple[int, int] | None = None
     """Orders the tasks that wait for a claim, the lowest first: a time (ms, monotonic clock), and a number that
-    breaks ties. The time is when they began to wait here; under a limit, since when they could run; after a
-    *debounce* (a wait in which a newer task may replace them), when that ended. Each level of urgency subtracts
-    more than any wait can make up for. Priority counts first, then the order of queues in Celery's workers, then
-    whether the tasks go ahead in their queue. Delayed tasks do when they are due. Without a limit, so do those
-    stored for a pause or for lack of memory, which are older than their time says. Retries, debounced tasks and
-    those that asked to be enqueued never do. A refused claim keeps the key, and an attempt clears it. The level may
-    be raised, so that no piece starves."""
+    breaks ties. A refused claim keeps the key, and an attempt clears it.
+
+    The time is when this node queued them. Under a limit of rate or concurrency, except for retries, it is
+    ``ready_ms`` (if 0: the submit or due time), converted to that clock. After a *debounce* (a wait in which a
+    newer task may replace them), it is when that ended.
+
+    Each level of urgency subtracts more than any wait can make up for. Priority counts first, then the order of
+    queues in Celery's workers, then whether the tasks go ahead of the others in their queue, as most delayed ones
+    do when they are due. The level may be raised, so that no piece starves."""
     is_sure: bool = False
     """Whether our replica of the ledger was confirmed to be up to date for these tasks. Only then does the node
-    believe that they, or those that they wait for, are dead or cancelled: somebody may have retried them. A permit
-    needs this only if it looks outdated, as when an ordered task's permit names an earlier copy, which may have
-    been cancelled. ``Intake.sort`` resets it, as after each wait for a time."""
+    believe that they, or those that they wait for, are dead or cancelled: somebody may have retried them. It also
+    waits for this if the replica may be wrong about a permit. For example, a task that was cancelled and retried
+    has lost its permit, and would overtake its line by using it. ``Intake.sort`` resets the flag."""
     is_apart: bool = False
     """Whether each task needs a process of its own, because it may have killed a shared one. It is set before the
     piece waits for a claim."""
