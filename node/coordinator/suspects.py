@@ -318,9 +318,9 @@ class Suspects:
         effects.append(m.Dispatch(work))
 
     def _claimed_ms(self, doubt: _Doubt, info: HandlerInfo) -> int:
-        """Returns how far back the check must look (wall clock); 0: unknown. That is the time of the claim if our
-        replica knows it, and this is surely the first attempt since the submit or a person's retry. Otherwise it is
-        the time of the submit."""
+        """Returns since when a check's records must be complete to prove "no effect" (wall clock); 0: unknown. That
+        is the time of the claim if our replica knows it, and this is surely the first attempt since the submit or a
+        person's retry. Otherwise it is the time of the submit."""
         submitted_ms = self._submitted_ms.get(doubt.fence, 0)
         if doubt.attempt > 1 or doubt.may_be_old or self._has_restored_step(doubt, info):
             return submitted_ms

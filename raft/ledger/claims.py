@@ -108,13 +108,15 @@ def claim(state: LedgerState, command: Claim) -> Answered:
             return Answered(tuple(spans))
         check_number("start_within_ms", command.start_within_ms, 0, START_WITHIN_MS_MAX)
     if command.revision == ANY_REVISION and state.version >= FIRSTS_SINCE:
-        # Usually only tasks that Oncekeeper has numbered are claimed without a fingerprint (``_claim_parts``). So
-        # if another producer's task has a number that was claimed without one, nodes conclude that it came second,
-        # and do not run it. But the recovery of a lost ledger, which alone names ANY_REVISION, claims all tasks
-        # without one. So note this index and time: nodes conclude that only from later claims.
+        # A program that submits without Oncekeeper's client may choose a numeric id that is taken. Its tasks are
+        # claimed with a fingerprint (``_claim_parts``). So if the id was claimed without one, another task came
+        # first: nodes skip a repeat of it, and make a dead letter of anything else. But the recovery of a lost
+        # ledger, which alone names ANY_REVISION, claims all tasks without one. So note this index and time: nodes
+        # draw that conclusion only from later claims.
         state.firsts.note_unknown(state.index, state.wall_ms)
-    # If the tasks become suspects, a check looks for their effect back to this time. A recovery's claim stands for
-    # earlier attempts, so it notes 0 (unknown), and the check looks back to the submit.
+    # A check of a suspect may find no record of its effect. That proves something only if the records are complete
+    # since the attempt, so note the claim's time. A recovery's claim stands for earlier attempts, so it notes 0
+    # (unknown), and the time of the submit counts instead.
     state.claim_times.note(state.index, 0 if command.revision == ANY_REVISION else state.wall_ms)
     if command.scopes and state.version >= 2:
         _claim_limited(state, command, spans)

@@ -151,9 +151,10 @@ class TaskSlice(msgspec.Struct, eq=False):
     state: SliceState = SliceState.SORTING
     """What this node does with the tasks now. Only ``enter`` changes it."""
     ready_ms: int = 0
-    """Since when the tasks could run (wall clock): when the log got them, when they were due, or when their wait in
-    memory for other tasks ended. 0: unknown, as after a wait in the store for anything but a time. It is used for
-    statistics, for ``sort_key``, and for moving old tasks to the store."""
+    """Since when the tasks could run (wall clock): when the log got them, when they were due, or when a debounce or
+    their wait in memory for other tasks ended. 0: unknown, as after a wait in the store for anything but a time. It
+    is used for statistics, ``sort_key``, joining, and moving old tasks to the store. A debounce counts from it, and
+    it helps to tell the first submit of an id from a later one, which must not run."""
     weight: int = 0
     """The bytes of all bodies of the batch, because the piece keeps them all in memory. 0 if they have at most
     1 KiB on average: such tasks are bounded by their number."""

@@ -13,10 +13,11 @@ its *owner*, the node that has read it from the log, takes it back by itself. Th
 reports its result, and stores it if it becomes a dead letter. A retry is left to the owner, and so is a task of
 which nobody knows whether it took effect (node/coordinator/lender.py).
 
-A free slot goes to the node's own tasks, unless another node's are more urgent: by their level, by their queue's
-turn, or because they have waited OLDER_MS longer. While a wish waits for its answer, the slots for it count as
-taken. Slots that become free meanwhile are kept for the same offer, and after the answer one wish asks for all of
-them.
+A free slot goes to the node's own tasks, unless another node's are more urgent. Within a queue, those need a higher
+level, or the same level and a wait that is OLDER_MS longer. Between queues, it must be their queue's turn, and they
+must have waited OLDER_MS (``_least_ms`` has an exception for Celery). While a wish waits for its answer, the slots
+for it count as taken. Slots that become free meanwhile are kept for the same offer, and after the answer one wish
+asks for all of them.
 """
 
 from __future__ import annotations
