@@ -97,6 +97,9 @@ class _Taken(msgspec.Struct):
     place: tuple[int, int]  # partition and offset
     level: int
     """The level of its stream, without the lift."""
+    lifted_level: int
+    """The level to which it was lifted; ``level`` if it was not. Its sort key cannot keep this, because a debounced
+    task comes back with a new key."""
     overtaking: Overtaking
     """Its credit towards a lift when it was taken (``Stream.overtaking``)."""
 
@@ -185,7 +188,9 @@ class FairQueues:
             )
         elif piece.sort_key is None or piece.sort_key is AS_NEW:
             piece.sort_key = now_ms - level * LEVEL_MS, next(self._numbers)
-        elif taken is None or taken.level != level:  # else it keeps the level to which it was lifted
+        elif taken is not None and taken.level == level:
+            piece.sort_key = at_level(piece.sort_key, taken.lifted_level)
+        else:
             piece.sort_key = at_level(piece.sort_key, level)
         queue = self._queues.get(piece.batch.queue)
         if queue is None:
@@ -275,7 +280,8 @@ class FairQueues:
         slot_time = piece.count * self._last_cost
         if stream.overtaking is not None:
             place = piece.partition, piece.offset
-            self._taken[stream_name(piece.batch)] = _Taken(place, stream.level, stream.overtaking)
+            taken = _Taken(place, stream.level, level_of(sort_key), stream.overtaking)
+            self._taken[stream_name(piece.batch)] = taken
             # A piece that was lifted has used up its credit, and the next one must earn its own. A piece that was
             # not lifted got its turn because no urgent task was waiting. Then the stream is not starving, and the
             # counting ends.

@@ -10,7 +10,7 @@ from oncekeeper.dedup.ids import Ids
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.coordinator.base.slices import TaskSlice
 from oncekeeper.node.coordinator.scheduling.fair_queues import FairQueues
-from oncekeeper.node.coordinator.scheduling.urgency import PASSES, PATIENCE_MS, QueueOrder
+from oncekeeper.node.coordinator.scheduling.urgency import PASSES, PATIENCE_MS, QueueOrder, at_level
 
 DAY_MS = 86_400_000
 _offsets = itertools.count(step=10_000)
@@ -90,6 +90,25 @@ def test_a_task_that_a_limit_refuses_stays_lifted_to_the_tasks_of_another_node()
         ours.next_stream((), ()).passed(rival := take(theirs).sort_key, 1.0)
         ours.push(take(ours), "old", now_ms)
     assert ours.next_stream((), ()).sort_key < rival
+
+
+@pytest.mark.parametrize("priority", [-2, 0, 2])
+@pytest.mark.parametrize("is_lifted", [False, True])
+def test_a_debounced_task_that_a_limit_refuses_keeps_its_level(priority, is_lifted):
+    """Each time that it comes back, it has a new key of level 0, with its due time."""
+    queues = FairQueues()
+    put(queues, "debounced", 0, priority)
+    for now_ms in range(0, 2 * PATIENCE_MS if is_lifted else 100, 100):
+        put(queues, "urgent", now_ms, priority + 1)
+        if (piece := take(queues)).batch.handler == "debounced":
+            break
+    else:
+        assert not is_lifted
+        piece = take(queues)
+    before = piece.sort_key
+    piece.sort_key = at_level(before, 0)
+    queues.push(piece, "debounced", DAY_MS, priority, since_ms=0)
+    assert piece.sort_key == before
 
 
 def test_priorities_count_between_queues_only_with_an_order_and_then_before_it():
