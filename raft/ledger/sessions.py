@@ -1,14 +1,18 @@
 """Sessions and the ledger's clock.
 
 A *session* is a node's registration in the *ledger*, the replicated record of tasks. Its heartbeats renew it, and
-it *lapses* without them. If its tasks may still run, a silent session is *absent* first, and a heartbeat makes it
-live again (raft/ledger/absences.py). When it closes, its claimed tasks are in doubt. A node's *incarnation* grows
-with each start, and each time that it joins anew because it has lost its session. *Ledger time* moves only by
-``Advance``, in which the timekeeper (the leader) reports how much monotonic time has passed. One ``Advance`` adds a
-limited time at most. The first ``Advance`` of a new timekeeper adds nothing, because the time that it measured may
-overlap with time that its predecessor has added already. If ledger time ran too fast, a session could lapse before
-its node has stopped working. If it runs a little slow, a session only lapses later. Only if the ledger is in a
-database does its clock catch up after a *standstill*, over five seconds without an ``Advance`` (from version 8 on).
+it *lapses* without them. Then it is *absent* while its tasks may still run, and closes afterwards. If the node is
+heard before that, the session is live again (raft/ledger/absences.py). A claimed task whose time to finish is over,
+or whose session closes, is *in doubt*: it does not run again until evidence or a decision allows that. A node's
+*incarnation* grows with each start, and each time that it joins anew because it has lost its session.
+
+*Ledger time* moves only by ``Advance``, in which the timekeeper (usually the leader) reports how much monotonic
+time has passed. One ``Advance`` adds a limited time at most. The first ``Advance`` of a new timekeeper adds
+nothing, because the time that it measured may overlap with time that its predecessor has added already. If ledger
+time ran too fast, a session could lapse before its node has stopped working. If it runs a little slow, a session
+only lapses later. Nodes without disks keep the ledger in a database, and so share that one's clock. Only there does
+ledger time catch up after a *standstill*, over five seconds without an ``Advance`` (from version 8 on). The
+deadlines of the sessions move with it.
 
 Ledger time moves in steps of up to a second, so it ends a session a step or two late, and later still if the leader
 has died. From version 5 on, the leader does not wait for that: it measures by itself how long a node has been
@@ -65,8 +69,8 @@ def join(state: LedgerState, command: Join) -> Joined:
     if live is not None and state.sessions[live].incarnation < command.incarnation:
         close(state, state.sessions[live], "replaced")
         live = None
-    # A repeated Join keeps its session. A new session gets the index of this Raft entry as its number, if no
-    # earlier Join of this entry has taken it.
+    # A repeated Join keeps its session. A new session gets the index of this Raft entry as its number, or the
+    # next unused number if that is higher.
     number = live if live is not None else max(state.index, state.last_session + 1)
     session = Session(
         session=number,
@@ -155,8 +159,9 @@ def advance(state: LedgerState, command: Advance) -> Advanced:
         state.timekeeper = command.timekeeper
         if takes_over and state.now_ms == before:
             # The clock stays as it is, but this counts as a step for the rate limits (at most N starts in a window
-            # of time). A task's window begins only at the second step after the ledger has let it start, because
-            # both steps may add time from before that.
+            # of time), because the next step measures from here. A task's window begins only at the second step
+            # after the ledger has let it start: the timekeeper may have read its clock for the first step before
+            # that, and the second step adds the time since that reading.
             state.limits.tick(state.now_ms, state.sessions)
             state.values.tick(state.now_ms)
             return Advanced(state.now_ms)

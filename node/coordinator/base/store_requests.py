@@ -5,9 +5,9 @@ The store is a table beside the log. Its *rows*, each for some neighbouring task
 of a due time, their rows have a number above all real times, which says what they wait for.
 
 The option ``per`` limits or orders the tasks of each *value*, such as one customer. Those that wait for a permit
-are the value's *line*. The number in its rows is a short hash of the value. A *sweep* goes through a range of such
-hashes, to find the lines that are not in memory. A *reservation* keeps the place of an ordered task in its line,
-while the task waits for a time or for other tasks.
+are the value's *line*. The number in its rows is made from a short hash of the value, which two values may share. A
+*sweep* goes through a range of such hashes, to find the lines that are not in memory. A *reservation* keeps the
+place of an ordered task in its line, while the task waits for a time or for other tasks.
 
 ``epoch`` is the number of this node's ownership of the partition. An answer for an earlier one is ignored.
 ``ticket`` is a number that the coordinator gives to a request, and that the answer repeats. A partition's
@@ -70,7 +70,8 @@ class FetchDue(msgspec.Struct, frozen=True):
 
 class DueFetched(msgspec.Struct, frozen=True):
     """The answer to FetchDue. ``found`` has the rows that still wait for the same time, each with its message.
-    A row whose encryption key is missing is left out. It stays in the store, and a later LoadDue finds it."""
+    A row may come back in several parts, or only in part. One whose encryption key is missing is left out. It stays
+    in the store, and a later LoadDue finds it."""
 
     fetch: FetchDue
     found: tuple[tuple[WaitRow, Fetched | Undecodable], ...]
@@ -123,15 +124,16 @@ class LoadLines(msgspec.Struct, frozen=True):
     """The present time (wall clock). Of each line's reservations that are due after it, only the soonest is
     wanted: until its time, none of them is due, so later tasks of the line may overtake them."""
     holders: tuple[tuple[TaskId, int], ...] = ()
-    """Tasks that hold a permit, and that the node does not have in memory. None of them still waits for a debounce
-    (node/coordinator/waiting/value_holders.py checks that). The store looks for them by id, in this partition. A
-    row that waits in a line or for other tasks is always wanted; one that waits for a paused queue or for room in
-    memory never.
+    """Tasks that hold a permit, and that the node does not have in memory, so that they may block their value. None
+    of them still waits for a debounce (node/coordinator/waiting/value_holders.py checks that). The store looks for
+    them by id, in this partition. A row that waits in a line or for other tasks is always wanted; one that waits
+    for a paused queue or for room in memory never.
 
-    A row that waits for a time is wanted only if it is due by the time beside the id (wall clock). That is:
+    A row that waits for a time is wanted only if it is due by the time beside the id (wall clock). The node then
+    makes it due at once. That time is:
 
     - With ``unique`` or ``debounce``, unless the task waits for a retry: ALL. Nobody can reschedule a task between
-      its permit and its first attempt, so the row's time is taken to be a node's, and may be wrong.
+      its permit and its first attempt, so a node chose the row's time, perhaps by an old rule or a wrong clock.
     - For a retry with ``debounce``: the end of that debounce, plus 100 ms because rows' times are rounded up. A
       later time is the retry's own, or a person's choice, and must stay.
     - For all other tasks: 100, a time long past. So their rows are left to wait."""
@@ -155,7 +157,8 @@ class LinesLoaded(msgspec.Struct, frozen=True):
     Left out are those whose tasks wait for a paused queue or for room in memory, and all but the soonest of those
     due after ``load.until_ms``. For a hash that only the sweep has met, the offset is 0: none was read."""
     is_bare: bool = False
-    """Whether the store has nothing for any line of this partition. Then a new line needs no load."""
+    """Whether the store had nothing for any line of this partition. Until something is written there, a new line
+    needs no load."""
     locked: tuple[WaitRow, ...] = ()
     """The first row of each line that cannot be read, because its encryption key is missing. ``found`` lacks that
     row, and the later ones of its line. Unreadable rows of ``load.holders`` may be here, too."""
@@ -179,7 +182,8 @@ class LinesLoaded(msgspec.Struct, frozen=True):
 
 class Defer(msgspec.Struct, frozen=True):
     """Write these tasks to the store, where they wait for a time, other tasks, a permit, their queue's resumption
-    or room in memory. Then the position may pass them. The answer is Deferred."""
+    or room in memory. Then the position may pass them. A task that has a row already keeps it unchanged. The answer
+    is Deferred."""
 
     ticket: int
     tasks: tuple[Deferral, ...]
@@ -214,8 +218,8 @@ class LookUp(msgspec.Struct, frozen=True):
     read: tuple[Fetched, ...]
     """The tasks, each with its place in the log."""
     by_id: bool = False
-    """Ask instead whether the store has an earlier submit of the same ids. The tasks are all of one partition
-    (node/coordinator/waiting/second_copies.py)."""
+    """Ask instead whether the store has an earlier submit of the same ids. The tasks must be of one partition, and
+    in the order of their offsets (node/coordinator/waiting/second_copies.py)."""
     is_wide: bool = False
     """With ``by_id``: search the queue's other partitions in the log, too. Set for tasks with idempotency keys
     whose partition may have been chosen by ``per`` or by another producer, and not by the key. Even if it is False,

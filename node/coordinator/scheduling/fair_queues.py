@@ -21,8 +21,8 @@ that *strict* mode the highest level of all queues is next, and only queues whos
 share the workers. Going ahead does not count between queues.
 
 A task usually counts as ready since it came here (``push``), and a debounced one since its due time. Under a limit
-it is ready since it could first have run, because then the nodes compare their tasks with each other
-(raft/ledger/limit_queue.py).
+the others are ready since they could first have run, because then the nodes compare their tasks with each other
+(raft/ledger/limit_queue.py). Retries are not: they come with the key AS_NEW, and count from ``push``.
 
 The tasks of each handler and level wait in a list of their own (``Stream``). If no task of a handler may be claimed
 now, the others go on. A task that higher levels keep passing is *lifted* to their level, so that it does not
@@ -68,10 +68,10 @@ class Stream(msgspec.Struct, eq=False):
     level: int  # the level that its tasks have, unless they are lifted
     pieces: deque[TaskSlice] = msgspec.field(default_factory=deque)
     overtaking: Overtaking | None = None
-    """The first task's credit towards a lift, in slot time. It begins at -PASSES times the slot time of the first
-    tasks that pass it. Once such passing has gone on for PATIENCE_MS per step of priority (urgency.py), each task
-    that passes adds its slot time, shared among the streams that it passes. At 0 the first task is lifted, and the
-    next one begins at -PASSES times the lifted tasks' slot time. None: no task has passed it."""
+    """The first task's credit towards a lift, in slot time. The slot time of a passing task is shared among the
+    streams that it passes. The credit begins at -PASSES times the first such share. Once the passing has gone on
+    for PATIENCE_MS per step of priority (urgency.py), each further share is added. At 0 the first task is lifted,
+    and the next one begins at -PASSES times the lifted tasks' slot time. None: no task has passed it."""
 
     @property
     def sort_key(self) -> SortKey:
@@ -373,7 +373,8 @@ def _among_queues(stream: Stream) -> tuple[int, float]:
 def _goes_ahead(piece: TaskSlice, taken: _Taken | None, since_ms: int | None) -> bool:
     """Whether the piece goes ahead of the tasks with the same priority in its queue, by one level. Delayed tasks do
     when they are due. So do those of ``_has_waited_for_queue``, except under a limit, where ``since_ms`` gives
-    their real age. A piece that has waited here before keeps what it had."""
+    their real age. A piece with a sort key keeps what it had here before. Retries and debounced tasks come with
+    a new key, and do not go ahead."""
     if piece.sort_key is not None:
         return goes_ahead(level_of(piece.sort_key) if taken is None else taken.level)
     return _is_due(piece) or (since_ms is None and _has_waited_for_queue(piece))

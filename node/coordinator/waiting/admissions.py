@@ -68,22 +68,24 @@ class Admitting(msgspec.Struct):
     pieces: list[TaskSlice] = []
     """The same tasks as *pieces* (neighbouring tasks of one batch), in the order of the command's ids."""
     counted: int = 0
-    """How many of them will probably get a permit of their own, and not be merged into another task. So many count
-    in ``Admissions._asked`` until the ledger answers."""
+    """How much this command counts in ``Admissions._asked`` until the ledger answers: about the number of new
+    permits. A task that is merged into another one needs none."""
     is_claimed: bool = False
     """Whether the same proposal claims them."""
 
     @property
     def goes_first(self) -> bool:
         """Whether this command stands before the claims of its proposal. It must if the proposal claims these
-        tasks. With ``unique`` it does so that these tasks can still be merged into one that the proposal claims."""
+        tasks. With ``unique`` it does so that these tasks can still be merged into one that the proposal claims.
+        With ``debounce`` it must not, or a due task could be replaced again and again, and never be claimed."""
         return self.is_claimed or bool(self.rule.unique)
 
     def unclaimed(self) -> list[TaskSlice]:
         return [] if self.is_claimed else self.pieces
 
     def command(self, wall_ms: int, expires_ms: int) -> Admit:
-        """Returns the Admit. ``expires_ms``: the handler's option ``expires``; 0: none."""
+        """Returns the Admit. ``expires_ms``: how long a task may wait before it is cancelled; 0: for ever. With
+        ``unique``, the ledger merges no task into one that will expire without a run."""
         pieces = self.pieces
         offsets = tuple([offset for offset, _ in self.tasks])
         keys = b"".join([self.lines[offset].key for offset, _ in self.tasks])
@@ -156,7 +158,8 @@ class Admissions:
 
     def gather(self, closings: Iterable[Closing], now_ms: int) -> list[Admitting]:
         """Takes from the lines the tasks that may ask for a permit now. It counts on the permits that the
-        ``closings`` free, so these must stand earlier in the same proposal."""
+        ``closings`` free, so these must stand earlier in the same proposal. Call ``answered`` once for each
+        result, because its lines wait until then."""
         lines = self._lines
         if self.rest_ms is not None and now_ms >= self.rest_ms:
             self.rest_ms = None
@@ -230,9 +233,10 @@ class Admissions:
                 continue
             rule = head.rule
             if rule.debounce_ms and lines.strays.has_other_lines(line.key):
-                # With ``debounce`` each task replaces the one before it, so they must ask in the order of their
-                # submits. Usually many ask at once. But this value also has tasks in another partition (*strays*,
-                # whose submitter did not know the rule), and one of those may be next. So take only one.
+                # With ``debounce`` the newest task replaces the others, and usually many ask at once. But this
+                # value also has tasks in another partition (*strays*, whose submitter did not know the rule), and
+                # one of those may be next. If a newer task started before that one has asked, the older arguments
+                # would run last. So take only one.
                 count = 1
             tasks = lines.take(line, line.next_tasks(head, count if rule.merges or count < free else free))
             for task in tasks:
@@ -252,8 +256,8 @@ class Admissions:
 
     def answered(self, admitting: Admitting, answer: object, now_ms: int) -> Sequence[Span]:
         """Lets the lines ask again, and returns the ledger's outcomes for the tasks. A task that got no permit
-        (LIMITED) keeps its place in its line. If the whole command was refused, all are LIMITED. Returns nothing if
-        this node has lost the partition meanwhile."""
+        (LIMITED) keeps its place, and blocks its line until the caller puts it back. If the whole command was
+        refused, all are LIMITED. Returns nothing if this node has lost the partition meanwhile."""
         self._asked -= Counter({(admitting.partition, admitting.handler, admitting.queue): admitting.counted})
         if not isinstance(answer, Answered):
             answer = Answered((Span(len(admitting.tasks), Outcome.LIMITED),))

@@ -7,7 +7,8 @@ lists the waiting tasks of all partitions by value. It stays empty until a searc
 A *search* (node/coordinator/base/stray_search.py) reads, in several *steps*, what the partitions have gained since
 the last one. It may also read the *store*, a table of waiting tasks beside the log. The search that meets the first
 stray begins again, and reads the store, too. A search *covers* the tasks that were in the log before it began: when
-it ends, the index has the strays that came before them, but those in the store only if a search has read them.
+it ends, the index has the strays that came before them, but those in the store only if a search has read them. If
+each queue has its own partitions, as on Kafka, searches read only those of the orders' queues.
 """
 
 from __future__ import annotations
@@ -30,15 +31,16 @@ from oncekeeper.node.coordinator.waiting.stray_index import StrayIndex
 class StrayIndexer:
     _ledger: LedgerReads  # the cluster's record of tasks, which tells the index which ones still wait
     _partitions: Partitions  # the partitions that this node owns, and how far it has read each
-    _flows: Flows  # tells the index whether a task has ended with all its descendants
+    _flows: Flows  # tells the index whether a listed task still waits for another task and its descendants
 
     orders: Mapping[str, DeclaredOrder] = field(factory=dict, init=False)  # by handler
     index: StrayIndex | None = None
     """The waiting tasks of all partitions, by value; empty unless ``_has_met_stray``. None before the first
     search, and after the index was dropped because it is outdated or no longer needed."""
     _ends: Mapping[int, int] = field(factory=dict, init=False)
-    """For each partition of the log: the offset up to which searches have read it for this index. The next search
-    goes on there, or begins at the committed offset if the partition has no entry."""
+    """For each partition, also those of other nodes: the offset up to which searches have read it for this index.
+    Without an entry, the next one begins at the committed offset, below which all waiting tasks are in the
+    store."""
     _has_store = False  # whether a search for this index has also read the store
     _has_met_stray = False  # whether a search for this index has met a stray, so that searches fill it
     _covered: dict[int, int] = field(factory=dict, init=False)
@@ -56,8 +58,8 @@ class StrayIndexer:
     _next_step: StraySearch | None = None
     """The step of the search that was not given to the caller yet, if any."""
     _wanted: dict[int, int] = field(factory=dict, init=False)
-    """For each partition: the offset that the next search must cover. A task from the store may lie beyond what
-    this node has read of the log. Any entry, even 0, makes a search begin."""
+    """For each partition: the next search must cover the tasks below this offset. A task from the store may lie
+    beyond what this node has read of the log. Any entry, even 0, makes a search begin."""
     is_outdated = False
     """Whether the index must not be used any more: the orders have changed, or the caller suspects a stale entry,
     because a task that others wait for does not move. The caller drops it before the next search begins."""
