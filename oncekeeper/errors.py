@@ -52,7 +52,7 @@ class ApplicationError(OncekeeperError):
 
 
 class UnencodableResult(OncekeeperError, TypeError):
-    """A handler returned a value that has no JSON form, or is too large. The task may have taken effect."""
+    """A handler returned a value that has no JSON form, or is too large. A task still counts as executed."""
 
 
 class LogUnusable(OncekeeperError):

@@ -79,7 +79,7 @@ class Submitter(Generic[P, R]):
         """Stores one task durably and returns its handle. The arguments are those of the function.
 
         In a handler, the new task belongs to the running task: it is stored when the handler has returned, and
-        never if the handler raises. See ``options(submit_now=True)``. In a workflow, it starts a step.
+        dropped if the attempt fails. See ``options(submit_now=True)``. In a workflow, it starts a step.
 
         Raises InvalidTask, KeyConflict, SubmitFailed or ClusterUnreachable if nothing was stored, and UnknownSubmit
         if the task may have been stored.

@@ -120,8 +120,8 @@ async def get_tree(node: NodeApi, id: TaskId) -> Branch:
 async def get_logs(node: NodeApi, id: TaskId, query: LocalQuery) -> LogsAnswer:
     """What a task has printed and logged
 
-    The output of failed attempts is kept as long as the history. That of other attempts is kept only while they
-    run, and for a short time after.
+    Each node keeps the output of its last 10,000 failed attempts, at most as long as the history. That of other
+    attempts is kept only while they run, and for a short time after.
     """
     return await task_logs(node, id if query.local else await results.who_runs(node, id), query.local)
 
