@@ -99,6 +99,7 @@ class IoRunner:
             self._ended,
             self._tell,
             self._on_doubt,
+            self._on_waiting,
             self._on_thread_stop,
         )
         self._coroutines = HandlerCoroutines(
@@ -160,11 +161,8 @@ class IoRunner:
         self._memory.begins(work.handler if work.mode is Mode.RUN else "")
         if work.mode is Mode.RUN and calls.info.is_async:
             self._coroutines.submit(batch)
-        else:
-            is_waiting = self._threads.submit(batch)
-            if is_waiting and not self._is_polling:
-                self._is_polling = True
-                self._loop.call_later(POLL_S, self._pass_slow_tasks)
+        elif self._threads.submit(batch):
+            self._begin_polling()
         if not self._measured_s:
             self._measure()
 
@@ -256,6 +254,17 @@ class IoRunner:
         age_s = time.time() - report.started_ms / 1000
         began_s = time.clock_gettime_ns(BOOT_CLOCK) / 1e9 - max(0.0, age_s)
         self._throttle.ended(handler, began_s, done, failed, report.busy_us / 1e6)
+
+    def _on_waiting(self) -> None:
+        """Runs on a thread that leaves tasks waiting."""
+        if not self._is_polling:
+            with contextlib.suppress(RuntimeError):  # the event loop is closed, because the process is ending
+                self._loop.call_soon_threadsafe(self._begin_polling)
+
+    def _begin_polling(self) -> None:
+        if not self._is_polling:
+            self._is_polling = True
+            self._loop.call_later(POLL_S, self._pass_slow_tasks)
 
     def _pass_slow_tasks(self) -> None:
         """Lets waiting tasks run beside slow ones, and reports tasks that ended before a slow one began."""

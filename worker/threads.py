@@ -54,7 +54,8 @@ _CHECKED = {True: Ended.TRUE, False: Ended.FALSE, None: Ended.UNSURE}
 class HandlerThreads:
     """Runs batches, each task in a copy of ``context``. Appends the ends of tasks to ``ended``, and calls ``tell``,
     from any thread, when they should be reported. ``on_doubt`` gets a task that was interrupted and has ended, and
-    its end, also from any thread. A thread calls ``on_stop`` before it ends."""
+    its end, also from any thread. A thread calls ``on_waiting`` if it falls asleep although tasks wait; then
+    ``wake_for_waiting`` must be called soon. It calls ``on_stop`` before it ends."""
 
     def __init__(
         self,
@@ -65,6 +66,7 @@ class HandlerThreads:
         ended: deque[End],
         tell: Callable[[], None],
         on_doubt: Callable[[CurrentTask, End], None],
+        on_waiting: Callable[[], None],
         on_stop: Callable[[], None] = lambda: None,
     ) -> None:
         self._context = context
@@ -74,6 +76,7 @@ class HandlerThreads:
         self._ended = ended
         self._tell = tell
         self._on_doubt = on_doubt
+        self._on_waiting = on_waiting
         self._on_stop = on_stop
         self._paces: dict[tuple[str, Mode], Pace] = {}
         """By handler and mode, because a handler's check may wait longer than the handler."""
@@ -376,6 +379,10 @@ class HandlerThreads:
                     return self._queue[0]
                 self._awake -= 1
                 self._asleep.append(wakes)
+                leaves_tasks = bool(self._queue)
+            if leaves_tasks:
+                # ``submit`` may have counted on this thread, before the pace or the limit was lowered.
+                self._on_waiting()
             if not self._sleep(wakes):
                 with self._lock:
                     self._free.append(thread)

@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import asyncio
 import time
 from collections import deque
 from collections.abc import Callable
 from contextvars import Context
 from pathlib import Path
 from threading import Event
+from unittest import mock
+
+import pytest
 
 from oncekeeper.context import CurrentTask
 from oncekeeper.dedup.ids import Ids, TaskId
@@ -16,6 +20,7 @@ from oncekeeper.raised.error_rule import ErrorOutcome
 from oncekeeper.worker.ends import Batch, End
 from oncekeeper.worker.frames import Job
 from oncekeeper.worker.handlers import Calls
+from oncekeeper.worker.io import IoRunner
 from oncekeeper.worker.messages import Ended, HandlerInfo, Mode, Work
 from oncekeeper.worker.room import Room
 from oncekeeper.worker.threads import HandlerThreads
@@ -49,6 +54,7 @@ class Threads:
             self.ended,
             lambda: None,
             lambda *_: None,
+            lambda: None,
         )
         pace = self.threads.pace("t.act", Mode.RUN)
         # One thread is enough for this handler.
@@ -68,15 +74,18 @@ class Threads:
             except TimeIsUp:
                 self.caught.append(task.id)
 
-    def submit(self, *bodies: bytes) -> bool:
+    def job(self, *bodies: bytes) -> Job:
         self._fence += 1
         ids = Ids(((1, len(bodies)),))
         record = self.journal.put(Mode.RUN, self._fence, ids, len(bodies))
         assert record is not None
         self.entry = record.entry
         work = Work(self._fence, Mode.RUN, "t.act", ids, self._fence, 1, 0, bodies)
-        job = Job(record.entry, record.states_at, work)
-        return self.threads.submit(Batch(job, self.calls, self.worker.states(record.states_at, len(bodies))))
+        return Job(record.entry, record.states_at, work)
+
+    def submit(self, *bodies: bytes) -> bool:
+        job = self.job(*bodies)
+        return self.threads.submit(Batch(job, self.calls, self.worker.states(job.states_at, len(bodies))))
 
     def running(self, entry: int) -> int:
         """Waits until a thread runs the first task of a record, and returns its number."""
@@ -107,6 +116,46 @@ def test_a_single_task_behind_a_slow_one_is_looked_after_and_gets_a_thread(tmp_p
     assert it.ended[0].batch.work.number == 2
     it.opened.set()
     it.until(lambda: len(it.ended) == 2)
+
+
+@pytest.mark.parametrize("lowered", ["the handler's pace", "the throttle's limit"])
+async def test_a_task_is_not_forgotten_if_its_thread_finds_that_it_is_one_too_many(
+    tmp_path: Path, lowered: str
+) -> None:
+    """The task got a thread of its own, so the event loop did not look after it. No other task comes or ends."""
+    it = Threads(tmp_path)
+    reports: asyncio.Queue[int] = asyncio.Queue()
+    loop = asyncio.get_running_loop()
+
+    def send(some, room):
+        for report in some:
+            loop.call_soon_threadsafe(reports.put_nowait, report.number)
+
+    handlers = {"t.act": it.calls}
+    runner = IoRunner(loop, handlers, Context(), it.worker, send, 16, 16, 0, 16, lambda: None, mock.Mock())
+    threads = runner._threads
+    pace = threads.pace("t.act", Mode.RUN)
+    pace.next_ns = 2**62
+    runner.submit(it.job(b"wait"))
+    it.running(it.entry)
+
+    def start_and_lower() -> bool:
+        del threads._start
+        if lowered == "the handler's pace":
+            pace.threads = 1
+        else:
+            runner._room.most = 1  # until the next measurement
+        return threads._start()
+
+    threads._start = start_and_lower
+    runner.submit(it.job(b""))
+    while not threads._asleep:
+        time.sleep(0)
+    try:
+        assert await asyncio.wait_for(reports.get(), DEADLINE_S / 2) == 2
+    finally:
+        it.opened.set()
+    assert await reports.get() == 1
 
 
 def test_an_interruption_hits_no_other_task_of_its_thread(tmp_path: Path) -> None:
