@@ -63,7 +63,7 @@ def prepare(side: str, source: str, undo: ExitStack) -> dict[str, str]:
 
 def excused(side: str) -> list[str]:
     """Returns patterns for the tests that need not pass on this side, from the table in the manual."""
-    page = (ROOT / "docs/reference/celery.md").read_text()
+    page = (ROOT / "docs/internals/celery.md").read_text()
     way = "hosted" if side == "hosted" else "`celery worker`"
     names = re.findall(r"`(test_\S+)`", " ".join(re.findall(rf"(?m)^\| {way} \|.*", page)))
     return [f"*[/:]{name.replace('[', '[[]')}" for name in names]
