@@ -275,8 +275,10 @@ class Intake:
                     self._store_writer.ended(piece)
             case Outcome.SUSPECT:
                 for part in self._suspects_with_turn(piece):
-                    # Only the partition's owner knows the tasks' age, and it may lose the partition soon.
-                    may_be_old = not self._partitions.is_ours(part) or self._partitions.may_have_run(part)
+                    # Only a first submit tells the tasks' age, and only to the partition's owner. This node may
+                    # lose the partition soon, so it looks now.
+                    knows_age = part.first_submit_ms is not None and self._partitions.is_ours(part)
+                    may_be_old = not knows_age or self._partitions.may_have_run(part)
                     self._suspects.add(part, span.fence, self._state.now_ms, may_be_old)
             case Outcome.EARLY:
                 due_ms = self._state.now_ms + self._next_look_ms(piece, max(1, span.detail))

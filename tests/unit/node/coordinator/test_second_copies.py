@@ -329,8 +329,11 @@ def test_a_check_is_told_the_time_of_the_claim_or_else_that_of_the_submit(monkey
     if forgotten == "the claim's time":
         world.ledger.restore(world.ledger.snapshot())
     elif forgotten == "perhaps a run":
-        # The node no longer knows that at the check, as when the partition has moved meanwhile.
-        monkeypatch.setattr(Partitions, "may_have_run", lambda _, piece: piece.state.name != "IN_DOUBT")
+        # Only the first submit is so old. And the node no longer knows that at the check, as when the partition has
+        # moved meanwhile.
+        monkeypatch.setattr(
+            Partitions, "may_have_run", lambda _, piece: not piece.offset and piece.state.name != "IN_DOUBT"
+        )
     world.nodes["n1"].kill()
     world.wall_ahead_ms += DAY_MS
     submit(world, "a")
@@ -338,8 +341,10 @@ def test_a_check_is_told_the_time_of_the_claim_or_else_that_of_the_submit(monkey
     for _ in range(10):
         world.pass_time(1_000)
         work(world)
-    expected_ms = claimed_ms if forgotten == "nothing" else submitted_ms
-    assert {(each.mode, each.claimed_ms) for each in told} == {(Mode.CHECK, expected_ms)}
+    of_first_ms = claimed_ms if forgotten == "nothing" else submitted_ms
+    # The second check is for the repeat, which does not tell the task's age.
+    checks = [(Mode.CHECK, of_first_ms), (Mode.CHECK, submitted_ms)]
+    assert [(each.mode, each.claimed_ms) for each in told] == checks
 
 
 def test_a_check_is_not_told_the_time_of_a_repeat_while_the_first_submit_is_in_the_store(
