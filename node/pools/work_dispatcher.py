@@ -214,7 +214,7 @@ class WorkDispatcher:
             slot.process.send(UseThreads(share))
 
     def _choose(self, lane: WaitingWork, work: Work, info: HandlerInfo) -> Slot | None:
-        """Returns the worker with the least load, or None if none would start this work soon."""
+        """Returns the least busy worker, of those with room if any has; None if none would start this work soon."""
         ready = [slot for slot in self._supervisor.slots[lane.kind] if slot.ready and not slot.is_recalling]
         if not ready or (lane.kind == ISOLATED and self._supervisor.is_starting_together):
             return None
@@ -223,7 +223,8 @@ class WorkDispatcher:
         def load(slot: Slot) -> int:
             return slot.coroutines if is_async else slot.tasks - slot.coroutines
 
-        slot = min(ready, key=load)
+        # The rooms of processes may differ, so the one with the least load may be the only one that is full.
+        slot = min(ready, key=lambda each: (load(each) >= self._capacity(each, is_async), load(each)))
         if lane.kind == APART:
             return next((each for each in ready if not each.tasks), None)
         if load(slot) == 0 or not lane.needs_lease:
