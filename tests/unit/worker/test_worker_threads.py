@@ -13,6 +13,7 @@ from unittest import mock
 
 import pytest
 
+from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.context import CurrentTask
 from oncekeeper.dedup.ids import Ids, TaskId
 from oncekeeper.errors import TimeIsUp
@@ -149,8 +150,7 @@ async def test_a_task_is_not_forgotten_if_its_thread_finds_that_it_is_one_too_ma
 
     threads._start = start_and_lower
     runner.submit(it.job(b""))
-    while not threads._asleep:
-        time.sleep(0)
+    eventually("the new thread sleeps", lambda: threads._asleep)
     try:
         assert await asyncio.wait_for(reports.get(), DEADLINE_S / 2) == 2
     finally:
