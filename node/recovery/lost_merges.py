@@ -6,7 +6,7 @@ itself. That does no harm, unless a possible lead has not ended, or has submitte
 
 The ledger is told of these leads, and each dependent of the task then waits for them, too, whenever it is submitted
 (raft/ledger/lost_leads.py). The dependents that exist already wait for a person if a lead has not ended, because
-that lead may itself be waiting for them.
+that lead may itself be waiting for them. That includes the leads which an earlier recovery has noted.
 """
 
 from __future__ import annotations
@@ -90,7 +90,7 @@ class LostMerges:
             for key, unended in self._leads.items()
             for task_id in self._gone.get(key, ())
         }
-        if not leads:
+        if not (leads or self._ledger.values.lost_leads):
             return
         reasons: dict[Ids, str] = {}
         async for batch in self._waiting(committed):
@@ -112,18 +112,31 @@ class LostMerges:
 
     async def _reason(self, after: Ids, leads: Mapping[TaskId, TaskId]) -> str:
         """Returns why a dependent of these tasks must wait for a person; empty if it need not."""
-        flows = FlowTasks(parents_in(after))
+        parents = parents_in(after)
+        # A dependent in doubt no longer waits for the leads that an earlier recovery has noted, unless it waits for
+        # a flow (node/coordinator/waiting/dependents.py).
+        if not parents and (reason := self._earlier_reason(after, leads)):
+            return reason
+        flows = FlowTasks(parents)
         ids = after
         while ids:
             for task_id in self._unexecuted(ids):
                 if lead := leads.get(self._ledger.describe(task_id).into or task_id):
-                    return (
-                        f"it waits for task {id_text(task_id)}, which may have been merged into task "
-                        f"{id_text(lead)} before the recovery: let it run when that task has done its work"
-                    )
+                    return _reason_text(task_id, lead)
             if ids := flows.take():
                 children = await self._log.run(partial(children_of, ids))
                 flows.add(each.ids for each in children.listed)
+        return ""
+
+    def _earlier_reason(self, after: Ids, leads: Mapping[TaskId, TaskId]) -> str:
+        """Like ``_reason``, for the merges that an earlier recovery has lost."""
+        lost_leads = self._ledger.values.lost_leads
+        for noted in self._unexecuted(lost_leads.of(after)):
+            lead = self._ledger.describe(noted).into or noted
+            # Any other lead has ended in the lost time, although the ledger does not know that yet.
+            if lead in leads or any(is_found for _, is_found in self._found.spans(ids_of([lead]))):
+                task_id = next(each for each in after if noted in lost_leads.of(ids_of([each])))
+                return _reason_text(task_id, leads.get(lead, lead))
         return ""
 
     def _unexecuted(self, ids: Ids) -> Iterator[TaskId]:
@@ -196,6 +209,13 @@ class LostMerges:
             if span.outcome not in ENDED:
                 yield batch.part(at, span.count)
             at += span.count
+
+
+def _reason_text(merged: TaskId, lead: TaskId) -> str:
+    return (
+        f"it waits for task {id_text(merged)}, which may have been merged into task "
+        f"{id_text(lead)} before the recovery: let it run when that task has done its work"
+    )
 
 
 def _merging_keys(batch: TaskBatch) -> list[bytes]:

@@ -16,6 +16,7 @@ from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.message.flows import with_flows
 from oncekeeper.message.value_keys import value_keys
 from oncekeeper.message.wire import decode_task, encode_task
+from oncekeeper.node.cluster.restored import RestoreNote
 from oncekeeper.node.coordinator.base.flow_walk import FlowWalk, before_as_walked
 from oncekeeper.node.coordinator.waiting.dependents import look_before
 from oncekeeper.node.coordinator.waiting.flows import flow_of
@@ -320,6 +321,24 @@ def test_a_dependent_that_a_person_lets_run_does_not_wait_for_a_lead_that_waits_
     assert recovered_dependent(restored) == held_for(after, SECOND, FIRST)
     restored.driver.do(Rule(run_of(DEPENDENT), Verdict.NOT_EXECUTED, "ann"))
     assert awaited_by_new_dependent(restored, after) is None
+
+
+@pytest.mark.parametrize("lead", ["waits", "may have been replaced", "was executed", "ran in the lost time"])
+def test_a_second_recovery_holds_a_dependent_that_waits_for_a_lost_lead(restored, tmp_path, lead):
+    passed(restored, task(SECOND, per=DEBOUNCED.text))
+    (at,) = restored.log.append([task(FIRST, per=DEBOUNCED.text)])
+    restored.recover()
+    if lead == "was executed":
+        execute(restored, FIRST)
+    elif lead != "waits":
+        restored.log.commit({at.partition: at.base + 1})
+    if lead == "may have been replaced":
+        restored.log.append([task(OTHER, per=DEBOUNCED.text)])
+    restored.log.append([task(DEPENDENT, after=run_of(SECOND))])
+    RestoreNote(tmp_path).write(RESTORED_MS)
+    awaited = {"waits": FIRST, "may have been replaced": OTHER}.get(lead)
+    expected = held_for(run_of(SECOND), SECOND, awaited) if awaited else ("", [])
+    assert recovered_dependent(restored) == expected
 
 
 def test_lost_leads_are_forgotten_before_their_ends_are(restored):
