@@ -21,6 +21,7 @@ from oncekeeper.handlers import Handler
 from oncekeeper.raised.error_rule import ErrorOutcome, ErrorRule
 from oncekeeper.raised.groups import decisive
 from oncekeeper.raised.reading import one_line
+from oncekeeper.raised.undecidable import COVERS_OLDER
 from oncekeeper.worker.arguments_digest import digest_of
 from oncekeeper.worker.attempt_runner import NO_RESULT, AttemptRunner, Noted
 from oncekeeper.worker.messages import HandlerInfo, Work
@@ -226,6 +227,16 @@ def task_fields(
         work.run_keys[position] if work.run_keys else "",
         work.submitted_ms,
     )
+
+
+def check_of(calls: Calls, work: Work, **options: Any) -> Callable[[CurrentTask, Any], bool | None]:
+    """Returns ``calls.check``, with what the node has told about the doubt of this Work."""
+
+    def check(task: CurrentTask, arguments: Any) -> bool | None:
+        task.__dict__[COVERS_OLDER] = work.covers_older
+        return calls.check(task, arguments, has_waited=work.has_waited, **options)
+
+    return check
 
 
 def encode_result(calls: Calls, value: object) -> tuple[bytes | None, str]:

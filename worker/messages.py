@@ -191,6 +191,9 @@ class Work(msgspec.Struct, frozen=True):
     may_report: bool = (
         False  # with ``run_keys``: whether all nodes and workers know of worker/step_reports.py
     )
+    covers_older: bool = False
+    """With CHECK: whether the doubt is about attempts before this claim, which the ledger has lost or forgotten.
+    Then ``fence`` says nothing about their time, and ``claimed_ms`` is not later than any of them."""
 
 
 STEP_REPORTS_SINCE = 8

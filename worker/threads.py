@@ -22,7 +22,6 @@ import time
 from collections import Counter, deque
 from collections.abc import Callable, Coroutine, Sequence
 from contextvars import Context
-from functools import partial
 from queue import Empty, SimpleQueue
 from typing import Any
 
@@ -34,7 +33,7 @@ from oncekeeper.worker.attempts import hosts
 from oncekeeper.worker.ends import Batch, End
 from oncekeeper.worker.failures import STATE_BYTES, failure_of, is_by_interruption, leave
 from oncekeeper.worker.forks import end_child, forked
-from oncekeeper.worker.handlers import encode_result, task_fields
+from oncekeeper.worker.handlers import check_of, encode_result, task_fields
 from oncekeeper.worker.held_results import HeldResult, HeldResults
 from oncekeeper.worker.held_up import BEHIND_SLOW, BEHIND_SLOW_MS, GROWING_MS
 from oncekeeper.worker.messages import NO_LEASE, TOO_LATE, WITHHELD, Ended, Mode
@@ -435,7 +434,7 @@ class HandlerThreads:
         decode = calls.decode
         new_context = self._context.copy
         child = forked
-        run = partial(calls.check, wait=self._wait, has_waited=work.has_waited) if is_check else calls.run
+        run = check_of(calls, work, wait=self._wait) if is_check else calls.run
         started = int(State.STARTED)
         finished = int(State.FINISHED)
         failed = int(State.FAILED)

@@ -11,7 +11,7 @@ from oncekeeper.host.systems import boot_ns
 from oncekeeper.raised.reading import one_line
 from oncekeeper.worker.companion_frames import TaskEnded, TaskHanded
 from oncekeeper.worker.failures import STATE_BYTES, failure_of
-from oncekeeper.worker.handlers import Calls, encode_result, task_fields
+from oncekeeper.worker.handlers import Calls, check_of, encode_result, task_fields
 from oncekeeper.worker.messages import Ended, Mode, Part, Work
 from oncekeeper.worker.tickets import TicketTable
 from oncekeeper.worker.work_journal import State
@@ -32,7 +32,7 @@ def run_entered(table: TicketTable, handed: TaskHanded, calls: Calls) -> TaskEnd
     before = context.enter(task := task_of(handed.work))
     try:
         if handed.work.mode is Mode.CHECK:
-            part = _check(calls, task, handed.work.bodies[0], handed.work.has_waited)
+            part = _check(calls, task, handed.work)
         else:
             part = _run(calls, task, handed.work.bodies[0])
     finally:
@@ -51,8 +51,8 @@ def _run(calls: Calls, task: CurrentTask, body: bytes) -> Part:
     return Part(0, 1, Ended.DONE, None if text is None else (text,), note)
 
 
-def _check(calls: Calls, task: CurrentTask, body: bytes, has_waited: bool) -> Part:
+def _check(calls: Calls, task: CurrentTask, work: Work) -> Part:
     try:
-        return Part(0, 1, _ANSWERS[calls.check(task, calls.decode(body), has_waited=has_waited)])
+        return Part(0, 1, _ANSWERS[check_of(calls, work)(task, calls.decode(work.bodies[0]))])
     except Exception as error:  # noqa: BLE001 - the node asks again
         return Part(0, 1, Ended.UNSURE, None, one_line(error))

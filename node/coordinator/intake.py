@@ -278,8 +278,8 @@ class Intake:
                     # Only a first submit tells the tasks' age, and only to the partition's owner. This node may
                     # lose the partition soon, so it looks now.
                     knows_age = part.first_submit_ms is not None and self._partitions.is_ours(part)
-                    may_be_old = not knows_age or self._partitions.may_have_run(part)
-                    self._suspects.add(part, span.fence, self._state.now_ms, may_be_old)
+                    is_old = self._partitions.may_have_run(part)
+                    self._suspects.add(part, span.fence, self._state.now_ms, is_old or not knows_age, is_old)
             case Outcome.EARLY:
                 due_ms = self._state.now_ms + self._next_look_ms(piece, max(1, span.detail))
                 look_ms = -(-due_ms // EARLY_LOOK_MS) * EARLY_LOOK_MS

@@ -46,8 +46,10 @@ from attrs import define, field
 from oncekeeper.dedup.ids import Ids
 from oncekeeper.dedup.pasts import NO_PAST, Past
 from oncekeeper.dedup.suspects import Suspect, is_parked
+from oncekeeper.message.firings import scheduled_ms
 from oncekeeper.node.coordinator.base import messages as m
 from oncekeeper.node.coordinator.base.messages import LedgerReads
+from oncekeeper.node.coordinator.base.older_attempts import may_be_of_recovery
 from oncekeeper.node.coordinator.base.pasts import by_past, divided
 from oncekeeper.node.coordinator.base.restored_steps import ASK_A_PERSON, restored_steps
 from oncekeeper.node.coordinator.base.settings import CoordinatorSettings
@@ -157,6 +159,9 @@ class Suspects:
     first submit of each of its tasks. A log like Kafka also stores repeated submits of an idempotency key, which
     may be later than the claim. So for each fence, this is the earliest submit time among its tasks that this node
     has read (wall clock), without those that may be repeats."""
+    _forgotten: set[int] = field(factory=set, init=False)
+    """The fences with a task so old that the ledger may have forgotten its run. By fence, because a repeated submit
+    of that task is young, and gets a check of its own."""
     returned: Mailbox[TaskSlice] = field(factory=Mailbox, init=False)
     """The pieces that are not suspects of that claim any more. The caller empties this list and the next three, and
     acts on them."""
@@ -168,10 +173,15 @@ class Suspects:
     unsure: Mailbox[m.CheckUnsure] = field(factory=Mailbox, init=False)
     """A message for people about each piece whose check has just failed to tell for the first time."""
 
-    def add(self, piece: TaskSlice, fence: int, now_ms: int, may_be_old: bool) -> None:
+    def add(self, piece: TaskSlice, fence: int, now_ms: int, may_be_old: bool, is_old: bool) -> None:
+        """``is_old``: the tasks are known to be older than the ledger's memory of keys. ``may_be_old``: that, or
+        their age is unknown."""
         piece.enter(SliceState.IN_DOUBT)
         if not (self._undecided or self._rulings):
             self._submitted_ms.clear()
+            self._forgotten.clear()
+        if is_old:
+            self._forgotten.add(fence)
         if (submitted_ms := piece.first_submit_ms) is not None:
             self._submitted_ms[fence] = min(submitted_ms, self._submitted_ms.get(fence, submitted_ms))
         self._wait(_Doubt(piece, fence, 1, now_ms, now_ms, may_be_old), now_ms)
@@ -273,7 +283,7 @@ class Suspects:
             case "skip":
                 self._rule(doubt, Verdict.EXECUTED, "policy:skip", "the handler must not run twice")
             case "check" if info is not None:
-                self._check(doubt, info, effects)
+                self._check(doubt, suspect, info, effects)
             case "hold":
                 self._park(doubt, "the handler asks for a person where a task may have run")
             case _:
@@ -305,23 +315,32 @@ class Suspects:
             until_ms = max(until_ms, suspect.since_ms + (doubt.piece.batch.ttr_ms or info.ttr_ms))
         return until_ms - self._ledger.now_ms
 
-    def _check(self, doubt: _Doubt, info: HandlerInfo, effects: list[m.Effect]) -> None:
+    def _check(self, doubt: _Doubt, suspect: Suspect, info: HandlerInfo, effects: list[m.Effect]) -> None:
         self._undecided[doubt] = None
         number = next(self._numbers)
         self._checking[number] = (doubt, doubt.piece.count)
         work = make_work(number, Mode.CHECK, doubt.piece, doubt.fence, doubt.attempt, info, self._ledger)
-        claimed_ms = self._claimed_ms(doubt, info)
+        is_forgotten = doubt.attempt == 1 and doubt.fence in self._forgotten
+        covers_older = is_forgotten or may_be_of_recovery(self._ledger, suspect.why, doubt.fence)
+        claimed_ms = self._claimed_ms(doubt, info, covers_older)
         has_waited = info.absent_ms > 0 and not doubt.is_early(info.absent_ms)
         work = msgspec.structs.replace(
-            work, runs_apart=doubt.is_apart, claimed_ms=claimed_ms, has_waited=has_waited
+            work,
+            runs_apart=doubt.is_apart,
+            claimed_ms=claimed_ms,
+            has_waited=has_waited,
+            covers_older=covers_older,
         )
         effects.append(m.Dispatch(work))
 
-    def _claimed_ms(self, doubt: _Doubt, info: HandlerInfo) -> int:
+    def _claimed_ms(self, doubt: _Doubt, info: HandlerInfo, covers_older: bool) -> int:
         """Returns since when a check's records must be complete to prove "no effect" (wall clock); 0: unknown. That
         is the time of the claim if our replica knows it, and this is surely the first attempt since the submit or a
         person's retry. Otherwise it is the time of the submit."""
         submitted_ms = self._submitted_ms.get(doubt.fence, 0)
+        if covers_older:
+            # A recovery fires schedules again, so this submit may be later than the attempt.
+            return min(submitted_ms, scheduled_ms(doubt.piece.batch) or submitted_ms)
         if doubt.attempt > 1 or doubt.may_be_old or self._has_restored_step(doubt, info):
             return submitted_ms
         return self._ledger.claimed_not_before_ms(doubt.fence) or submitted_ms

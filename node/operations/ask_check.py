@@ -16,7 +16,9 @@ from collections.abc import Mapping
 from oncekeeper.dedup.ids import TaskId, ids_of, key_places
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.message.firings import scheduled_ms
+from oncekeeper.message.times import wall_ms
 from oncekeeper.node.api import ApiError, NodeApi, Unavailable, fresh
+from oncekeeper.node.coordinator.base.older_attempts import may_be_of_recovery
 from oncekeeper.node.operations.rule import LOST_AGAIN, NO_SUSPECT, RULED, rule
 from oncekeeper.node.views.search.suspects import messages_of
 from oncekeeper.raft.ledger.commands import Verdict
@@ -74,13 +76,15 @@ async def _ask(node: NodeApi, task_id: TaskId, fence: int, batch: TaskBatch | No
         tracestate=batch.tracestate,
         due_ms=batch.due_ms,
         scheduled_ms=scheduled_ms(batch),
-        # The message of a task with a key may be a repeated submit, which came after the claim.
-        claimed_ms=0 if batch.ids.keys else batch.submitted_ms,
+        # The message of a task with a key may be a repeated submit, which came after the claim. Only
+        # a schedule's time is the same in all of them.
+        claimed_ms=min(scheduled_ms(batch), batch.submitted_ms) if batch.ids.keys else batch.submitted_ms,
         queue=batch.queue,
         after=batch.after,
         key_places=key_places(batch.after),
         run_keys=run_keys_of(batch.keys, starts_runs=False),
         has_waited=early_ms <= 0,
+        covers_older=_covers_older(node, standing, batch),
     )
     part = await node.check(work)
     if part.ended is Ended.FALSE and early_ms > 0:
@@ -91,6 +95,14 @@ async def _ask(node: NodeApi, task_id: TaskId, fence: int, batch: TaskBatch | No
     reason = f"it {SAID[verdict]} when {by} asked it again"
     outcome = (await rule(node, {task_id: fence}, verdict, "check", reason))[task_id]
     return verdict.name.lower().replace("_", " ") if outcome == RULED else outcome
+
+
+def _covers_older(node: NodeApi, standing: TaskState, batch: TaskBatch) -> bool:
+    """As ``Work.covers_older``. The task has left its partition, so only its message tells its age."""
+    if may_be_of_recovery(node.ledger, standing.why, standing.fence):
+        return True
+    is_old = 0 < node.ledger.keys_kept_ms < wall_ms() - batch.submitted_ms
+    return is_old and bool(batch.ids.keys) and standing.attempt == 1
 
 
 def _why_not(node: NodeApi, standing: TaskState, fence: int, batch: TaskBatch | None) -> str:

@@ -4,6 +4,10 @@ from __future__ import annotations
 
 from oncekeeper.errors import OncekeeperError
 
+COVERS_OLDER = "_covers_older"
+"""A key in the ``__dict__`` of a check's CurrentTask: whether the doubt is about attempts that are older than the
+task's fence. Then the evidence must reach further back."""
+
 
 class Undecidable(OncekeeperError):
     """The evidence is gone, so the node asks a person at once."""

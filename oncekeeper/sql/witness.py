@@ -7,7 +7,8 @@ rows that are no marks, but *witnesses*. They are lost together with the marks, 
   report that they are ready, so it is older than the first claim on a new database.
 - A witness of a fence says: this cluster granted that fence, and so all higher ones, after that time. A check needs
   it for tasks that are older than the table, because nodes remember only the times of recent claims. Of others, a
-  check knows only that they came after the submit.
+  check knows only that they came after the submit. It proves nothing for a claim that stands for older attempts, as
+  that of a recovery does.
 
 On PostgreSQL, witnesses that were loaded from a dump do not count. A further row names the transaction that wrote
 the witness of time, and loading changes that, while ``VACUUM FULL`` does not. Until that row exists, the witness
@@ -35,7 +36,7 @@ from oncekeeper.errors import OncekeeperError
 from oncekeeper.handlers import Handler
 from oncekeeper.message.envelope import time_text
 from oncekeeper.message.times import wall_ms
-from oncekeeper.raised.undecidable import Undecidable
+from oncekeeper.raised.undecidable import COVERS_OLDER, Undecidable
 from oncekeeper.sql.database import Execute
 from oncekeeper.sql.mark_table import MarkTable
 
@@ -123,7 +124,8 @@ class Witness:
         """Raises Undecidable if the table may have lost the mark of this attempt. Call it after the search for
         the mark, because the table may also be emptied in between."""
         reach = self.renew(execute, marks)
-        if task.claimed_ms is not None and task.claimed_ms < reach.since_ms and task.fence < reach.fence:
+        has_later_fence = task.fence >= reach.fence and not task.__dict__.get(COVERS_OLDER)
+        if task.claimed_ms is not None and task.claimed_ms < reach.since_ms and not has_later_fence:
             raise Undecidable(
                 f"the table {marks.name} has no mark of this task, but it may have lost one. It is complete only "
                 f"since {time_text(reach.since_ms)}, because it was made, emptied or restored, or old marks "

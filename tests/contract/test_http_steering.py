@@ -14,11 +14,13 @@ from oncekeeper.letters import ON_CANCELLED, ON_RULED
 from oncekeeper.log.port import ParkedTask, UnknownAppend, Unsent
 from oncekeeper.message.wire import encode_task
 from oncekeeper.node.api import PartitionStatus
+from oncekeeper.node.operations import ask_check
 from oncekeeper.node.telemetry.activity import TaskActivity
 from oncekeeper.raft.ledger.commands import (
     AllocateIds,
     Cancel,
     Join,
+    Leave,
     RaiseVersion,
     Result,
     Rule,
@@ -276,6 +278,27 @@ async def test_a_check_that_is_asked_again_is_not_told_the_time_of_a_submit_that
         node.apply(Rule(ids_of([task_id]), Verdict.HELD, "policy:hold", "the check could not tell", fence))
         await call.post("/v1/suspects/check", {"ids": [id_text(task_id)], "fences": [fence]})
     assert [work.claimed_ms > 0 for work in node.checked] == [True, False]
+
+
+@pytest.mark.parametrize("claim", ["ordinary", "of a recovery", "after the retention"])
+async def test_a_check_that_is_asked_again_is_told_whether_its_claim_stands_for_older_attempts(
+    node: FakeNode, call: Caller, monkeypatch: pytest.MonkeyPatch, claim: str
+) -> None:
+    await call.post("/v1/tasks", {"tasks": [{**TASK, "key": "a"}]})
+    task_id = keyed_id("default", "a")
+    session = node.join()
+    if claim == "of a recovery":
+        fence = node.claim(session, one(task_id))
+        node.apply(Leave(session))
+    else:
+        fence = node.settle(session, one(task_id), Result.DOUBT)
+    node.apply(Rule(one(task_id), Verdict.HELD, "policy:hold", "the check could not tell", fence))
+    if claim == "after the retention":
+        monkeypatch.setattr(type(node.ledger), "keys_kept_ms", 60_000)
+        later_ms = ask_check.wall_ms() + 60_001
+        monkeypatch.setattr(ask_check, "wall_ms", lambda: later_ms)
+    await call.post("/v1/suspects/check", {"ids": [id_text(task_id)], "fences": [fence]})
+    assert [work.covers_older for work in node.checked] == [claim != "ordinary"]
 
 
 async def test_a_person_cannot_make_a_check_say_no_too_early(node: FakeNode, call: Caller) -> None:

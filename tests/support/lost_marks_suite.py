@@ -6,11 +6,16 @@ from dataclasses import dataclass
 
 import pytest
 import sqlalchemy as sa
+from msgspec.structs import replace
 
 from oncekeeper import App, CurrentTask, OncekeeperError, checks, tables
 from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.chaos.testing import InMemoryCluster
+from oncekeeper.dedup.ids import ids_of
 from oncekeeper.sql import trimming, witness
+from oncekeeper.worker.handlers import calls_of, check_of
+from oncekeeper.worker.messages import Mode, Work
+from oncekeeper.worker.ticket_runner import task_of
 
 LOST = "made, emptied or restored"
 HOUR_MS = 3_600_000
@@ -110,6 +115,22 @@ def test_tasks_that_are_older_than_the_table_are_judged_by_their_fence(shop):
     assert [shop.answer(fence, 0) for fence in (49, 50)] == [None, False]
     shop.sql("DELETE FROM marks WHERE cluster <> '+'")
     assert shop.answer(60, before_ms) is None
+
+
+def test_the_fence_of_a_claim_that_stands_for_older_attempts_proves_nothing(shop):
+    before_ms = a_moment_later()
+    shop.check.prepare_marks()
+    shop.run(1, fence=40, claimed_ms=(later_ms := a_moment_later()))
+
+    def answer(claimed_ms, covers_older):
+        work = Work(0, Mode.CHECK, "sell", ids_of([99]), 50, 1, 0, (b'{"number":99}',), claimed_ms=claimed_ms)
+        calls = calls_of(shop.sell.handler)
+        check = check_of(calls, replace(work, covers_older=covers_older))
+        return check(task_of(work), calls.decode(work.bodies[0]))
+
+    assert [answer(before_ms, False), answer(later_ms, True)] == [False, False]
+    with pytest.raises(OncekeeperError, match=LOST):
+        answer(before_ms, True)
 
 
 def test_a_busy_worker_notices_that_the_table_was_emptied(shop, monkeypatch):

@@ -66,6 +66,7 @@ LEFT_OUT_OF_WORK = LEFT_OUT | {
     "submitted_ms",
     "scheduled_ms",
     "has_waited",
+    "covers_older",
     "may_report",
     "of_results",
 }

@@ -345,6 +345,7 @@ def test_a_check_is_told_the_time_of_the_claim_or_else_that_of_the_submit(monkey
     # The second check is for the repeat, which does not tell the task's age.
     checks = [(Mode.CHECK, of_first_ms), (Mode.CHECK, submitted_ms)]
     assert [(each.mode, each.claimed_ms) for each in told] == checks
+    assert [each.covers_older for each in told] == [forgotten == "perhaps a run"] * 2
 
 
 def test_a_check_is_not_told_the_time_of_a_repeat_while_the_first_submit_is_in_the_store(

@@ -6,6 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from oncekeeper.chaos.testing import memory_node
 from oncekeeper.chaos.testing.memory_cluster import InMemoryCluster
 from oncekeeper.chaos.testing.world import WorldAsNode, at_once
 from oncekeeper.node.cluster.restored import RestoreNote
@@ -13,6 +14,8 @@ from oncekeeper.node.operations.trust_runs import trust_runs
 from oncekeeper.node.recovery.recovery import Recovery
 from oncekeeper.node.views.runs.troubled_runs import troubled_runs
 from oncekeeper.raft.ledger.commands import DoubtRuns
+from oncekeeper.worker.handlers import task_fields
+from oncekeeper.worker.messages import Mode
 from oncekeeper.workflows import receive
 from tests.support.workflow_shop import Shop
 
@@ -153,6 +156,30 @@ def test_a_run_that_a_schedule_catches_up_on_is_in_doubt(cluster, back_up):
     restore()
     held(cluster)
     assert shop.done == ["bill"]
+
+
+def test_the_check_of_a_firing_that_is_caught_up_on_is_told_how_old_its_attempt_may_be(
+    cluster, back_up, monkeypatch
+):
+    shop = Shop()
+    told = []
+
+    def make_task(work, at):
+        told.append((work.mode, work.covers_older, work.claimed_ms == work.scheduled_ms))
+        return task_fields(work, at)
+
+    @shop.app.task(schedule="0 * * * *", on_doubt="check")
+    def hourly() -> None:
+        pass
+
+    hourly.check(lambda: True)
+    cluster.use(shop.app)
+    restore = back_up()
+    cluster.advance("31m")
+    monkeypatch.setattr(memory_node, "task_fields", make_task)
+    restore()
+    cluster.advance(30)
+    assert told == [(Mode.CHECK, True, True)]
 
 
 def test_a_run_that_is_submitted_after_the_restore_is_not_in_doubt(cluster, back_up):
