@@ -24,40 +24,44 @@ class LostMerge(msgspec.Struct, frozen=True, array_like=True):
 
 
 class LostLeadsRow(msgspec.Struct, frozen=True, array_like=True):
-    """``LostLeads`` as it stands in a snapshot, with the same fields."""
+    """``LostLeads`` as it stands in a snapshot."""
 
-    merges: tuple[LostMerge, ...] = ()
-    noted_ms: int = 0
+    notes: tuple[tuple[int, LostMerge], ...] = ()
 
 
 class LostLeads:
     def __init__(self, row: LostLeadsRow) -> None:
-        self._by_value: dict[bytes, LostMerge] = {}
-        """The merged tasks and the possible leads of each value, by the value's key."""
+        self._notes: list[tuple[int, LostMerge]] = []
+        """What recoveries have noted, the oldest first, each with its time by the ledger's own clock. A note is
+        dropped when it is as old as the shortest time for which the ledger remembers ended tasks (retention.py).
+        Otherwise a forgotten lead would look as if it had not ended."""
+        self._leads: dict[bytes, Ids] = {}
+        """The possible leads of each value, from all notes, by the value's key."""
         self._values: RunMap[bytes] = RunMap()
         """The key of each merged task's value."""
-        self.noted_ms = row.noted_ms
-        """When a recovery has last added something, by the ledger's own clock. The whole table is dropped when this
-        is as old as the shortest time for which the ledger remembers ended tasks (retention.py). Otherwise a
-        forgotten lead would look as if it had not ended."""
-        for each in row.merges:
-            self.add(each)
+        for noted_ms, each in row.notes:
+            self.add(each, noted_ms)
 
     def row(self) -> LostLeadsRow:
-        return LostLeadsRow(tuple(self._by_value.values()), self.noted_ms)
+        return LostLeadsRow(tuple(self._notes))
 
     def __len__(self) -> int:
         return len(self._values)
 
-    def add(self, lost: LostMerge) -> None:
-        known = self._by_value.get(lost.key) or LostMerge(lost.key, NO_IDS, NO_IDS)
-        ids = merged([known.ids, lost.ids])
-        self._by_value[lost.key] = LostMerge(lost.key, ids, merged([known.leads, lost.leads]))
+    def add(self, lost: LostMerge, now_ms: int) -> None:
+        self._notes.append((now_ms, lost))
+        self._leads[lost.key] = merged([self._leads.get(lost.key, NO_IDS), lost.leads])
         self._values.set(lost.ids, lost.key)
+
+    def newer_than(self, until_ms: int) -> LostLeads:
+        """Returns the table without what was noted up to this time."""
+        if not self._notes or self._notes[0][0] > until_ms:
+            return self
+        return LostLeads(LostLeadsRow(tuple(note for note in self._notes if note[0] > until_ms)))
 
     def of(self, ids: Ids) -> Ids:
         """Returns the possible leads of these tasks."""
-        if not self._by_value:
+        if not self._leads:
             return NO_IDS
         keys = dict.fromkeys(key for _, key in self._values.spans(ids) if key is not None)
-        return merged([self._by_value[key].leads for key in keys]) if keys else NO_IDS
+        return merged([self._leads[key] for key in keys]) if keys else NO_IDS

@@ -18,7 +18,6 @@ from oncekeeper.dedup.claims import Cancelled, Waiting
 from oncekeeper.dedup.ids import Ids, ids_of
 from oncekeeper.raft.ledger.key_keeping import shrink
 from oncekeeper.raft.ledger.late_reports import retire_late
-from oncekeeper.raft.ledger.lost_leads import LostLeads, LostLeadsRow
 from oncekeeper.raft.ledger.overlaps import note_ends
 from oncekeeper.raft.ledger.state import FAILED_APART_SINCE, LedgerState, TaskValue
 
@@ -52,11 +51,10 @@ def retire(state: LedgerState, before_ms: int) -> None:
 def _retire_lost_leads(state: LedgerState) -> None:
     """With ``unique`` or ``debounce``, one task (the *lead*) runs in place of others. A recovery from a backup may
     not know which one did. Then a task that waits for a replaced one also waits for each possible lead. This
-    forgets all those links when the newest is as old as the shorter retention. Otherwise a task could wait for ever
+    forgets each of those links when it is as old as the shorter retention. Otherwise a task could wait for ever
     for a lead whose end the ledger has forgotten."""
     kept_ms = min(state.settings.keyed_retention_ms, state.settings.closed_retention_ms)
-    if state.values.lost_leads and state.values.lost_leads.noted_ms + kept_ms <= state.now_ms:
-        state.values.lost_leads = LostLeads(LostLeadsRow())
+    state.values.lost_leads = state.values.lost_leads.newer_than(state.now_ms - kept_ms)
 
 
 def _retire_waiting(state: LedgerState, step: int) -> None:

@@ -57,7 +57,7 @@ from itertools import repeat
 from msgspec.structs import replace
 
 from oncekeeper.dedup.claims import Cancelled, Dead, MergedTask, Waiting
-from oncekeeper.dedup.ids import KEY_BYTES, Ids, TaskId, ids_of
+from oncekeeper.dedup.ids import KEY_BYTES, NO_IDS, Ids, TaskId, ids_of
 from oncekeeper.dedup.runmap import in_spans
 from oncekeeper.dedup.submits import SubmitOrder, SubmitTimes
 from oncekeeper.dedup.suspects import Suspect
@@ -164,13 +164,12 @@ def note_lost_merges(state: LedgerState, command: NoteLostMerges) -> Done:
         state.check_ids("merges.leads", each.leads)
     lost_leads = state.values.lost_leads
     for each in command.merges:
-        lost_leads.add(each)
+        lost_leads.add(each, state.now_ms)
         # In the backup, one of these tasks may be a lead itself. The tasks that were merged into it end when it
         # does, so its possible leads are theirs, too.
         for permit in state.values.of(each.ids):
             for ids, _, _ in state.under(state.merged, permit.merge) if permit.merge else ():
-                lost_leads.add(replace(each, ids=ids))
-        lost_leads.noted_ms = state.now_ms
+                lost_leads.add(replace(each, ids=ids, leads=NO_IDS), state.now_ms)  # its value has the leads
     return Done()
 
 

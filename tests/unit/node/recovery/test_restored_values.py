@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from oncekeeper.dedup.ids import Ids, TaskId, ids_of
+from oncekeeper.dedup.ids import NO_IDS, Ids, TaskId, ids_of, keyed_id
 from oncekeeper.dedup.value_rules import ValueRule
 from oncekeeper.log.children import child_of, children_of
 from oncekeeper.log.delay_port import RUN, Deferral, when_executed
@@ -349,3 +349,25 @@ def test_lost_leads_are_forgotten_before_their_ends_are(restored):
     state.now_ms += state.settings.keyed_retention_ms
     restored.driver.pass_ms(state.FORGET_STEP_MS + 1_000)
     assert len(restored.driver.ledger.values.lost_leads) == 0
+
+
+@pytest.mark.parametrize("body", [b"{}", b'{"v":2}'])
+def test_a_second_recovery_does_not_keep_the_leads_of_the_first_for_longer(restored, tmp_path, body):
+    driver = restored.driver
+    keyed = ids_of([keyed_id("q", "lead")])
+    passed(restored, task(SECOND, per=UNIQUE.text))
+    restored.log.append([task(FIRST, ids=keyed, per=UNIQUE.text)])
+    restored.recover()
+    driver.do(Rule(keyed, Verdict.EXECUTED, "ann"))
+    settings = driver.ledger._state.settings
+    kept_ms = min(settings.keyed_retention_ms, settings.closed_retention_ms)
+    driver.ledger._state.now_ms += kept_ms - HOUR_MS
+    passed(restored, task(PARENT, per=UNIQUE.text, bodies=(body,)))
+    restored.log.append([task(OTHER, per=UNIQUE.text, bodies=(body,))])
+    RestoreNote(tmp_path).write(RESTORED_MS)
+    restored.recover()
+    driver.ledger.restore(driver.ledger.snapshot())
+    driver.ledger._state.now_ms += HOUR_MS
+    driver.pass_ms(driver.ledger._state.FORGET_STEP_MS + 1_000)
+    leads = [driver.ledger.values.lost_leads.of(run_of(each)) for each in (SECOND, PARENT)]
+    assert leads == [NO_IDS, run_of(OTHER)]
