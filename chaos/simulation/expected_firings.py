@@ -62,7 +62,6 @@ class Known:
     """The latest time that has fired or was left out."""
     fired: int = 0
     decided: set[int] = field(default_factory=set)
-    era: int = 0
     overlap: str = "allow"
     skipped: int = 0
     task_ms: int = 0
@@ -90,6 +89,8 @@ class ExpectedFirings:
         self.known: dict[str, Known] = {}
         self._aside: dict[str, Known] = {}
         """Schedules as they were when their code stopped running."""
+        self._eras: dict[str, int] = {}
+        """The era of each name that has had several. It outlives a deletion of the schedule."""
         self.owed: dict[Firing, c.Timetable] = {}
         """Firings that were decided, but whose tasks are not in the log yet."""
         self._asked: dict[Firing, list[tuple[int, int]]] = {}
@@ -194,7 +195,7 @@ class ExpectedFirings:
         self._aside.pop(command.name, None)
         if known.passed_ms > command.to_ms:
             known.passed_ms = 0
-            known.era += 1
+            self._eras[command.name] = self._eras.get(command.name, 0) + 1
         known.since_ms = command.to_ms
         known.revision = index
 
@@ -284,7 +285,7 @@ class ExpectedFirings:
             reached.add(f"firing: {known.timetable.catch_up}")
             self.owed.setdefault(firing, known.timetable)
             self._tasks[firing] = known.timetable
-            era = f", in era {known.era}" if known.era else ""
+            era = f", in era {self._eras[command.name]}" if command.name in self._eras else ""
             self._texts[f"schedule {command.name} for {time_text(command.at_ms)}{era}"] = firing
             # A deleted schedule of the same name may have had the same firing; it has the same task.
             if firing in self._ids:

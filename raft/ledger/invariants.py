@@ -147,7 +147,9 @@ def _check_schedules(state: LedgerState) -> None:
         _require(schedule.fired_ms >= 0 and schedule.since_ms >= 0, f"schedule {name} has no times")
     names = state.schedules.keys() | state.set_aside.keys()
     _require(state.overlaps.keys() <= names, "the overlap of a deleted schedule is kept")
-    _require(state.schedule_clocks.keys() <= names, "the clock of a deleted schedule is kept")
+    for name, clock in state.schedule_clocks.items():
+        is_only_era = clock.era > 0 and not clock.leaps
+        _require(name in names or is_only_era, "more than the era of a deleted schedule is kept")
     _require(set(state.code_of.values()) <= state.node_codes.keys(), "the code of a node is forgotten")
     _require(len(state.firings) <= state.settings.firings_max, "there are more firings than firings_max")
     for (name, at_ms), firing in state.firings.items():

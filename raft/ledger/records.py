@@ -219,7 +219,8 @@ class ScheduleClock(msgspec.Struct, frozen=True, array_like=True):
 
     era: int = 0
     """How often the schedule was moved back to before a time that had fired. This number is a part of its tasks'
-    ids, so a time that fires again makes a new task, and is not dropped as a duplicate."""
+    ids, so a time that fires again makes a new task, and is not dropped as a duplicate. It outlives a deletion of
+    the schedule."""
     leaps: tuple[Leap, ...] = ()
     """The last jumps, the oldest first."""
 

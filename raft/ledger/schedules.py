@@ -52,7 +52,7 @@ from oncekeeper.raft.ledger.overlaps import (
     note_task,
     overlap_of,
 )
-from oncekeeper.raft.ledger.records import Firing, Schedule, SetAside
+from oncekeeper.raft.ledger.records import Firing, Schedule, ScheduleClock, SetAside
 from oncekeeper.raft.ledger.state import LedgerState
 
 CATCH_UPS: Final = ("none", "latest", "all")
@@ -149,7 +149,10 @@ def _take_aside(state: LedgerState, name: str, owner: str) -> Schedule | None:
 
 def _forget(state: LedgerState, name: str) -> None:
     state.overlaps.pop(name, None)
-    state.schedule_clocks.pop(name, None)
+    # The era stays, because it is a part of the tasks' ids. A new schedule of this name would otherwise take the
+    # ids of times that have fired too early, and these firings would be dropped as duplicates.
+    if era := state.schedule_clocks.pop(name, ScheduleClock()).era:
+        state.schedule_clocks[name] = ScheduleClock(era)
     state.set_aside.pop(name, None)
     if state.version >= 2:  # version 1 kept the firings, and must replay as it did
         # Delete the schedule's firings too. If the task log refuses their tasks, they would stay here for ever.

@@ -57,6 +57,17 @@ def test_times_that_fired_too_early_fire_again_when_they_come():
     assert world.run(5) == [early[0] - 1, *early, early[-1] + 1]
 
 
+def test_they_also_fire_again_if_the_schedule_was_deleted_and_made_again():
+    world = Clocked()
+    early = world.run(3, DAY)
+    world.run(2)
+    world.apply(c.DeleteSchedule("tick", "hand", "ann"))
+    world.ledger.restore(world.ledger.snapshot())
+    world.now_ms = START_MS + DAY - 1000
+    world.put("tick", "every 1s")
+    assert world.run(5) == [early[0] - 1, *early, early[-1] + 1]
+
+
 def test_times_that_fired_by_a_clock_that_was_wrong_for_long_do_not_fire_again_in_hindsight():
     world = Clocked("all", "every 1m")
     world.run(1, 2000 * MINUTE)
