@@ -3,7 +3,7 @@
 The *ledger* is the replicated record of who may run which task. Here a *record* is one submit in the task log. Some
 logs store every submit of an idempotency key, and in each log a producer may name a number (a *range id*) that is
 not its own. Then several records have one id, in any partitions, and they may differ. A *fingerprint* is a checksum
-of a record. A node that asks to run tasks sends their fingerprints if one of them may have other records: a key in
+of a record. A node that asks to run tasks sends the fingerprint of each that may have other records: a key in
 such a log, or a number that another producer may have named, or that was bound before. The ledger *binds* each id
 to the first fingerprint that it gets, and a person's retry binds it anew. It lets no record with another
 fingerprint run. So a later submit cannot change a bound task's arguments, or the options that the fingerprint

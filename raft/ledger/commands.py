@@ -178,8 +178,9 @@ class Claim(msgspec.Struct, frozen=True, array_like=True, tag="C"):
     fingerprints: tuple[bytes, ...] | None = None
     """The task log may have several submits of one id, with different arguments, and only the first may run. So the
     claim has a checksum of each task (dedup/first_submits.py), and gets STALE for an id for which the ledger knows
-    another. Empty: the node has computed none, and gets STALE for each id for which the ledger knows one. None:
-    nothing is compared, as when the task log has only one submit of each of these ids. Version 8."""
+    another. Empty: the node has computed none, and gets STALE for each id for which the ledger knows one. An empty
+    checksum says the same of one task. None: nothing is compared, as when the task log has only one submit of each
+    of these ids. Version 8."""
 
 
 class Expire(msgspec.Struct, frozen=True, array_like=True, tag="EX"):

@@ -23,8 +23,8 @@ from oncekeeper.raft.ledger.state import LedgerState
 def check_fingerprints(state: LedgerState, fingerprints: tuple[bytes, ...] | None, count: int) -> None:
     if state.version < FIRSTS_SINCE or not fingerprints:
         return
-    if len(fingerprints) != count or set(map(len, fingerprints)) != {FINGERPRINT_BYTES}:
-        reject(f"fingerprints must be empty, or have {FINGERPRINT_BYTES} bytes for each id")
+    if len(fingerprints) != count or not set(map(len, fingerprints)) <= {0, FINGERPRINT_BYTES}:
+        reject(f"fingerprints must be empty, or have {FINGERPRINT_BYTES} bytes or none for each id")
 
 
 def bind(
@@ -33,7 +33,7 @@ def bind(
     """Binds the unbound ids that are new or waiting. Returns all in parts: (ids, count, whether they may go on).
 
     ``fingerprints``: one for each id. Empty: the node has computed none, so only ids that are not bound may go on.
-    None: nothing is compared, and all may."""
+    An empty fingerprint says the same of one id. None: nothing is compared, and all may."""
     firsts = state.firsts
     count = len(ids)
     if fingerprints is None or state.version < FIRSTS_SINCE:
@@ -45,7 +45,7 @@ def bind(
     free = _claimable(state, ids)
     fits = []
     for task_id, fingerprint in zip(ids, fingerprints, strict=True):
-        if task_id in free and task_id not in firsts.bound:
+        if fingerprint and task_id in free and task_id not in firsts.bound:
             firsts.bind(task_id, fingerprint)
         fits.append(firsts.bound.get(task_id, fingerprint) == fingerprint)
     return ((ids, count, True),) if all(fits) else cut(ids, in_spans(fits))
@@ -57,7 +57,7 @@ def bind_all_new(state: LedgerState, ids: Ids, fingerprints: tuple[bytes, ...] |
     if not fingerprints or state.version < FIRSTS_SINCE or ids.runs or state.firsts.has_any(ids):
         return False
     count = len(ids)
-    if repeats(ids) or state.states.spans(ids) != [(count, None)]:
+    if not all(fingerprints) or repeats(ids) or state.states.spans(ids) != [(count, None)]:
         return False
     if state.executed.spans(ids) != [(count, False)]:
         return False
@@ -71,6 +71,8 @@ def parked_submits(state: LedgerState, command: Revive, count: int) -> dict[Task
     if state.version < FIRSTS_SINCE or not command.fingerprints:
         return {}
     check_fingerprints(state, command.fingerprints, count)
+    if not all(command.fingerprints):
+        reject(f"fingerprints must be empty, or have {FINGERPRINT_BYTES} bytes for each id")
     if len(command.due_times_ms) != count or not all(0 <= ms < 2**62 for ms in command.due_times_ms):
         reject("due_times_ms must have a time for each fingerprint")
     return dict(zip(command.ids, zip(command.fingerprints, command.due_times_ms, strict=True), strict=True))

@@ -56,8 +56,8 @@ class Admit(msgspec.Struct, frozen=True, array_like=True, tag="AD"):
     or will before its retry. Version 8."""
     fingerprints: tuple[bytes, ...] | None = None
     """The task log may have several submits of one id, and only the first may run. This is a checksum of each task,
-    and the answer is STALE if the ledger knows another for its id. Empty: STALE if it knows any. None: the log has
-    only one submit of each id, so nothing is compared. Version 8."""
+    and the answer is STALE if the ledger knows another for its id. Empty, as a whole or for one task: STALE if it
+    knows any. None: the log has only one submit of each id, so nothing is compared. Version 8."""
 
 
 class ChangeRule(msgspec.Struct, frozen=True, array_like=True, tag="CU"):

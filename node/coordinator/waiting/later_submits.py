@@ -22,6 +22,7 @@ from enum import Enum, auto
 
 from attrs import define, field
 
+from oncekeeper.dedup.claims import repeats
 from oncekeeper.dedup.first_submits import FIRSTS_SINCE, RECENT_MS, Likeness, compared
 from oncekeeper.dedup.ids import TaskId, ids_of, united
 from oncekeeper.dedup.runmap import in_spans
@@ -35,7 +36,7 @@ from oncekeeper.log.fingerprints import (
 from oncekeeper.message.envelope import Header
 from oncekeeper.node.coordinator.base import messages as m
 from oncekeeper.node.coordinator.base.pasts import divided
-from oncekeeper.node.coordinator.base.slices import JoinedSlice, SliceState, TaskSlice, is_keyed
+from oncekeeper.node.coordinator.base.slices import JoinedSlice, SliceState, TaskSlice, gather_ids, is_keyed
 from oncekeeper.raft.ledger.answers import Outcome
 
 
@@ -109,12 +110,29 @@ class LaterSubmits:
     def fingerprints(self, pieces: Sequence[TaskSlice]) -> tuple[bytes, ...] | None:
         """Returns the fingerprints for a command that claims the pieces, or asks for their *permits* (their turns
         under the option ``per``). None: the ledger need not compare. Empty: the tasks have none, so the ledger must
-        refuse each id for which it knows one."""
+        refuse each id for which it knows one. An empty fingerprint says the same of one task."""
         if not self.is_compared(pieces[0]):
             return None
         if not any(map(self.needs_fingerprints, pieces)):
             return ()
-        return tuple([each for piece in pieces for each in piece.fingerprints])
+        # If an id stands twice, its first task must bind it, or the second would take its place.
+        if is_keyed(pieces[0]) or repeats(gather_ids(pieces)):
+            return tuple([each for piece in pieces for each in piece.fingerprints])
+        return tuple([each for piece in pieces for each in self._needed_fingerprints(piece)])
+
+    def _needed_fingerprints(self, piece: TaskSlice) -> Sequence[bytes]:
+        """Tasks that need no fingerprint get an empty one. Otherwise the ledger would note their numbers for good,
+        and a late copy of such a task would look like another task with its number."""
+        if not self.needs_fingerprints(piece):
+            return [b""] * piece.count
+        members = piece.members if isinstance(piece, JoinedSlice) else [piece] * piece.count
+        numbers = self._ledger.firsts.numbers
+        return [
+            each
+            if self._is_foreign(member.batch) or (isinstance(number, int) and numbers.get(number))
+            else b""
+            for number, member, each in zip(piece.ids, members, piece.fingerprints, strict=True)
+        ]
 
     def fates(self, piece: TaskSlice, outcome: Outcome, wall_ms: int) -> Iterable[tuple[TaskSlice, Fate]]:
         """Divides a piece for which ``may_have_any`` holds, and for which the ledger has answered ``outcome``."""

@@ -300,6 +300,33 @@ def test_a_task_that_cannot_be_compared_is_shown_and_no_retry_runs_it(log, first
         decode_task(letter.message)
 
 
+@on_each_log
+@pytest.mark.parametrize("per", ["", ORDERED, ValueRule("account", unique="waiting").text])
+def test_a_late_copy_of_our_own_task_is_dropped_although_it_ran_beside_a_foreign_one(log, per):
+    world = log(per=per)
+    world.propose((AllocateIds(9),))
+    for number in range(1, 7):  # tasks are claimed together once their handler is known to be quick
+        world.numbered(number, FIRST, **world.signed)
+        world.work()
+    world.effects.clear()
+    ours = world.put(0, ids=ids_of([7]), bodies=(FIRST,), **world.signed)
+    world.put(0, ids=ids_of([8]), bodies=(LATER,), **{"submitted_ms": world.wall_ms} | world.unsigned)
+    assert world.letters() == []
+    world.ledger.firsts.retire(world.ledger.now_ms + 2 * RECENT_MS)
+    world.log.append_to([(0, ours)])
+    assert (world.letters(), world.effects) == ([], {7: 1, 8: 1})
+    assert world.ledger.firsts.row().numbers == (ids_of([8]),)
+
+
+@on_each_log
+def test_of_two_tasks_with_one_number_that_ask_for_permits_together_the_first_runs(log):
+    world = log(per=ORDERED)
+    world.propose((AllocateIds(9),))
+    world.numbered(7, FIRST, **world.signed)
+    world.numbered(7, LATER, **world.unsigned)
+    assert (len(world.letters()), world.runs) == (1, [(7, FIRST)])
+
+
 def test_a_number_that_ran_before_the_upgrade_may_be_read_again():
     world = AllSubmits(version=FIRSTS_SINCE - 1)
     world.propose((AllocateIds(9),))
