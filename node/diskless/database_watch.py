@@ -1,8 +1,9 @@
 """Watches a container's connections: says why it cannot work, and stops it if only a restart can help.
 
 A new password shows only at the next login, while the open connections go on. From the first refusal the container
-claims no more tasks: it could not replace a connection that it loses, and so could not record their ends. If the
-refusal lasts, the container lets its tasks end, and exits, so that its platform starts one with the new password.
+claims only tasks that may simply run again (``on_doubt="rerun"``): it could not replace a connection that it loses,
+and so could not record their ends. If the refusal lasts, the container lets its tasks end, and exits, so that its
+platform starts one with the new password.
 """
 
 from __future__ import annotations
@@ -93,7 +94,10 @@ class DatabaseWatch:
             del node.notes["refused"]
             _log.warning("the database no longer refuses this container")
         else:
-            node.notes["refused"] = f"{refusal.hindrance.value}, so this container claims no new tasks"
+            node.notes["refused"] = (
+                f"{refusal.hindrance.value}, so this container claims no new tasks, "
+                'except those with on_doubt="rerun"'
+            )
             _log.error("%s", node.notes["refused"])
 
     def _reason_to_restart(self) -> str:
