@@ -159,6 +159,9 @@ class LineUp:
                 # only up to ``debounce_max`` after the first submit. If each queued as of now, it would begin at
                 # the end, and under steady submits none would ever get a busy worker.
                 piece.ready_ms = due_ms
+                if piece.sort_key is None:  # the new key must not revive what an attempt has ended
+                    piece.lift = None
+                    piece.overtaking = None
                 piece.sort_key = self._gate.own_ms(due_ms), -piece.offset
             self.add_free(piece)
 

@@ -169,6 +169,12 @@ class TaskSlice(msgspec.Struct, eq=False):
     Each level of urgency subtracts more than any wait can make up for. Priority counts first, then the order of
     queues in Celery's workers, then whether the tasks go ahead of the others in their queue, as most delayed ones
     do when they are due. The level may be raised, so that no piece starves."""
+    lift: tuple[int, int] | None = None
+    """If the level was raised: the tasks' own level, and the raised one. ``sort_key`` has only the second, and a
+    debounced task gets a new key each time that it comes back. Means nothing without a ``sort_key``."""
+    overtaking: tuple[int, float, object] | None = None
+    """The fields of the tasks' ``Overtaking`` (their credit towards a lift) when they were taken for a claim or a
+    borrower. If they come back, they must not wait all over again. Means nothing without a ``sort_key``."""
     is_sure: bool = False
     """Whether our replica of the ledger was confirmed to be up to date for these tasks. Only then does the node
     believe that they, or those that they wait for, are dead or cancelled: somebody may have retried them. It also
@@ -296,6 +302,8 @@ class TaskSlice(msgspec.Struct, eq=False):
             self.weight,
         )
         part.sort_key = self.sort_key
+        part.lift = self.lift
+        part.overtaking = self.overtaking
         part.is_sure = self.is_sure
         part.is_apart = self.is_apart
         part.seat = self.seat
@@ -369,6 +377,8 @@ class JoinedSlice(TaskSlice, kw_only=True):
                 self.members[at],
                 state=self.state,
                 sort_key=self.sort_key,
+                lift=self.lift,
+                overtaking=self.overtaking,
                 is_sure=self.is_sure,
                 is_apart=self.is_apart,
                 seat=self.seat,

@@ -86,22 +86,8 @@ class Stream(msgspec.Struct, eq=False):
             if self.overtaking is None:
                 self.overtaking = Overtaking(ready_ms_of(by), -PASSES * slot_time)
             if self.overtaking.passed(self.level, by, slot_time, (by, tasks)):
+                self.pieces[0].lift = self.level, level_of(by)
                 self.pieces[0].sort_key = at_level(self.sort_key, level_of(by))
-
-
-class _Taken(msgspec.Struct):
-    """A piece that was taken for a claim or a borrower after more urgent tasks had passed it. If a limit refuses
-    the claim, or the borrower makes none, the piece comes back, and must not wait all over again. This record keeps
-    its progress meanwhile."""
-
-    place: tuple[int, int]  # partition and offset
-    level: int
-    """The level of its stream, without the lift."""
-    lifted_level: int
-    """The level to which it was lifted; ``level`` if it was not. Its sort key cannot keep this, because a debounced
-    task comes back with a new key."""
-    overtaking: Overtaking
-    """Its credit towards a lift when it was taken (``Stream.overtaking``)."""
 
 
 class _Queue(msgspec.Struct, eq=False):
@@ -152,8 +138,6 @@ class FairQueues:
         self._order = QueueOrder() if order is None else order
         """Says whether the mode is strict, and each queue's *rank* in the order that Celery's workers want. Among
         tasks of one priority, a higher rank gives a lower level, so rank 0 goes first."""
-        self._taken: dict[StreamName, _Taken] = {}
-        """For each StreamName: the last piece that was taken after others had passed it, in case it comes back."""
         self._queues: dict[str, _Queue] = {}
         """The queues with waiting tasks, by name. An empty queue stays while its start is above ``_served``, so
         that it cannot shed the slot time that it has just used."""
@@ -177,10 +161,10 @@ class FairQueues:
         ``now_ms``. ``handler``: the name under which it is queued, the same for all unknown handlers.
         """
         piece.enter(SliceState.READY)
-        taken = self._taken_before(piece)
-        level = level_for(
-            priority, self._order.ranks.get(piece.batch.queue, 0), _goes_ahead(piece, taken, since_ms)
-        )
+        if piece.sort_key is None or piece.sort_key is AS_NEW:
+            piece.lift = None
+            piece.overtaking = None
+        level = level_for(priority, self._order.ranks.get(piece.batch.queue, 0), _goes_ahead(piece, since_ms))
         if piece.sort_key is None and since_ms is not None:
             piece.sort_key = (
                 since_ms - level * LEVEL_MS,
@@ -188,9 +172,10 @@ class FairQueues:
             )
         elif piece.sort_key is None or piece.sort_key is AS_NEW:
             piece.sort_key = now_ms - level * LEVEL_MS, next(self._numbers)
-        elif taken is not None and taken.level == level:
-            piece.sort_key = at_level(piece.sort_key, taken.lifted_level)
+        elif piece.lift is not None and piece.lift[0] == level:
+            piece.sort_key = at_level(piece.sort_key, piece.lift[1])
         else:
+            piece.lift = None
             piece.sort_key = at_level(piece.sort_key, level)
         queue = self._queues.get(piece.batch.queue)
         if queue is None:
@@ -200,8 +185,9 @@ class FairQueues:
         stream = queue.streams.get((handler, level))
         if stream is None:
             stream = queue.streams[handler, level] = Stream(queue, handler, level)
-        if taken is not None:
-            stream.overtaking = taken.overtaking
+        if piece.overtaking is not None:
+            stream.overtaking = Overtaking(*piece.overtaking)
+            piece.overtaking = None
         if not stream.pieces or piece.sort_key > _sort_key_of(stream.pieces[-1]):
             stream.pieces.append(piece)
         else:
@@ -210,13 +196,6 @@ class FairQueues:
             bisect.insort_left(stream.pieces, piece, key=_sort_key_of)
         self._counts.add(piece, piece.count)
         queue.tasks += piece.count
-
-    def _taken_before(self, piece: TaskSlice) -> _Taken | None:
-        if not self._taken or piece.sort_key is None or piece.sort_key is AS_NEW:
-            return None
-        taken = self._taken.get(name := stream_name(piece.batch))
-        is_same = taken is not None and taken.place == (piece.partition, piece.offset)
-        return self._taken.pop(name) if is_same else None
 
     def next_stream(self, paused: Container[str], blocked: Container[tuple[str, str]]) -> Stream | None:
         """Returns the stream whose first task is next. Skips ``paused`` queues, and ``blocked`` pairs of queue and
@@ -276,12 +255,11 @@ class FairQueues:
         if count < piece.count:
             stream.pieces.appendleft(piece.part(count, piece.count - count))
             stream.pieces[0].sort_key = at_level(sort_key, stream.level)
+            stream.pieces[0].lift = None
             piece = piece.part(0, count)
         slot_time = piece.count * self._last_cost
         if stream.overtaking is not None:
-            place = piece.partition, piece.offset
-            taken = _Taken(place, stream.level, level_of(sort_key), stream.overtaking)
-            self._taken[stream_name(piece.batch)] = taken
+            piece.overtaking = msgspec.structs.astuple(stream.overtaking)
             # A piece that was lifted has used up its credit, and the next one must earn its own. A piece that was
             # not lifted got its turn because no urgent task was waiting. Then the stream is not starving, and the
             # counting ends.
@@ -370,13 +348,14 @@ def _among_queues(stream: Stream) -> tuple[int, float]:
     return -between_queues(level_of(stream.sort_key)), stream.queue.start
 
 
-def _goes_ahead(piece: TaskSlice, taken: _Taken | None, since_ms: int | None) -> bool:
+def _goes_ahead(piece: TaskSlice, since_ms: int | None) -> bool:
     """Whether the piece goes ahead of the tasks with the same priority in its queue, by one level. Delayed tasks do
     when they are due. So do those of ``_has_waited_for_queue``, except under a limit, where ``since_ms`` gives
     their real age. A piece with a sort key keeps what it had here before. Retries and debounced tasks come with
     a new key, and do not go ahead."""
     if piece.sort_key is not None:
-        return goes_ahead(level_of(piece.sort_key) if taken is None else taken.level)
+        # A lifted key has the level of the tasks that passed the piece.
+        return goes_ahead(level_of(piece.sort_key) if piece.lift is None else piece.lift[0])
     return _is_due(piece) or (since_ms is None and _has_waited_for_queue(piece))
 
 

@@ -126,3 +126,51 @@ def test_priorities_count_between_queues_only_with_an_order_and_then_before_it()
 def test_the_orders_of_several_workers_become_one():
     assert ordered("ab", "bc", "x").ranks == {"a": 0, "b": 1, "c": 2, "x": 0}
     assert ordered("abc", "ba").ranks == {"a": 0, "b": 0, "c": 2}
+
+
+def until_lifted(queues, **urgent):
+    """Lets urgent tasks pass until the first task "old" is next. Returns its stream."""
+    for now_ms in range(0, 2 * PATIENCE_MS, 100):
+        put(queues, "urgent", now_ms, 1, **urgent)
+        if (stream := queues.next_stream((), ())).handler == "old":
+            return stream
+        take(queues)
+    raise AssertionError("it was not lifted")
+
+
+def second_is_taken_too(queues, stream):
+    first = take(queues)
+    assert names(queues, 2) == ["urgent", "old"]
+    return first
+
+
+def only_the_front_is_granted(queues, stream):
+    return queues.take(stream, 2, 1.0).part(1, 1)
+
+
+def is_taken_out(queues, stream):
+    (piece,) = queues.take_out(lambda piece: piece.batch.handler == "old")
+    return piece
+
+
+@pytest.mark.parametrize("leaves", [second_is_taken_too, only_the_front_is_granted, is_taken_out])
+@pytest.mark.parametrize("is_due", [False, True])
+def test_a_lifted_task_that_comes_back_has_its_own_level_and_its_lift(leaves, is_due):
+    queues = FairQueues()
+    put(queues, "old", 0, count=2, due_ms=5 * is_due)
+    stream = until_lifted(queues, due_ms=5 * (not is_due))
+    before = stream.level, stream.sort_key
+    queues.push(leaves(queues, stream), "old", DAY_MS)
+    assert [(each.level, each.sort_key) for each in queues.streams() if each.handler == "old"] == [before]
+
+
+def test_a_lift_ends_with_the_attempt():
+    queues = FairQueues()
+    put(queues, "old", 0)
+    until_lifted(queues)
+    piece = take(queues)
+    piece.sort_key = None
+    for _ in range(2):  # the retry is queued, and a limit refuses it
+        queues.take_out(lambda _: True)
+        queues.push(piece, "old", DAY_MS)
+        assert [(each.sort_key[0], each.overtaking) for each in queues.streams()] == [(DAY_MS, None)]
