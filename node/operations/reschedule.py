@@ -8,7 +8,8 @@ where it waits for its turn. So:
    task is at work, this one waits for its turn, and begins anew.
 2. The task's row in the log's store gets the new time, durably. A task without a row (it is due soon, or was not
    read yet) gets one. A node that finds the task in its queue looks for a row before it starts the task
-   (node/coordinator/waiting/row_look_ups.py).
+   (node/coordinator/waiting/row_look_ups.py). If a row's time has changed since before the first step, the
+   reschedule may have stalled and lost its turn. It leaves that row as it is, and begins anew.
 3. Every node with a live session forgets which delayed tasks it has fetched, and confirms it when no claim for them
    is under way. The reschedule waits for a node that does not answer until that node's lease has ended. A node that
    opens a session later reads the new time. The ``barrier`` before this step makes all earlier sessions known here.
@@ -99,7 +100,7 @@ class Untold(msgspec.Struct, frozen=True):
 
 
 class Overdue(msgspec.Struct, frozen=True):
-    """The hold ended before we did, so the task may have started,
+    """The hold ended before we did, or only some rows were moved. So the task may have started,
     by its old time or its new one. Asking again is safe."""
 
 
@@ -249,11 +250,20 @@ class Rescheduler:
             return refused
         standing = self._ledger.describe(task_id)
         awaits_retry = standing.why == "retry" and standing.due_ms > self._ledger.now_ms
+        # After overlapping reschedules, a task may be in its line although the ledger has a later time for it. It
+        # holds back its value until then anyway, so an earlier time can only help. The hold changes the ledger's
+        # time, so this is read before.
+        is_brought_forward = max(due_ms, self._wall_ms()) < self._ledger.rescheduled_to_ms(task_id)
+
+        def has_permit() -> bool:
+            return not is_brought_forward and self._has_unused_permit(task_id)
 
         def is_in_line(log: TaskLog) -> bool:
             """Whether the task's time has come, and it has joined the line of its value. It may get the value's
             permit at any moment then, also under a hold, and would keep it until its new time."""
-            due = None if awaits_retry else due_message(log, task_id, known, self._wall_ms())
+            if awaits_retry or is_brought_forward:
+                return False
+            due = due_message(log, task_id, known, self._wall_ms())
             return due is not None and self._has_rule(due)
 
         def keep(log: TaskLog) -> MovedRows:
@@ -261,11 +271,17 @@ class Rescheduler:
                 return MovedRows(frozenset(row.partition for row in log.delays.find(task_id)))
             return move_rows(log, known, task_id, due_ms)
 
-        if self._has_unused_permit(task_id) or await self._with_log(is_in_line):
+        if has_permit() or await self._with_log(is_in_line):
             return NotDelayed()
         hold = _Hold(self._ledger, self._propose, task_id, due_ms)
         try:
-            return await hold.take() or await self._under(hold, keep, task_id, due_ms)
+            if (late := await hold.take()) is not None:
+                return late
+            if has_permit():
+                # It became due before the hold began. With a new time, it would hold back its value until then.
+                ended = await hold.give_back()
+                return ended if isinstance(ended, TooLate) else NotDelayed()
+            return await self._under(hold, keep, task_id, due_ms)
         except Exception:
             await hold.drop()
             raise
@@ -297,14 +313,14 @@ class Rescheduler:
     async def _under(
         self, hold: _Hold, keep: Callable[[TaskLog], MovedRows], task_id: TaskId, due_ms: int
     ) -> Result:
-        if self._has_unused_permit(task_id):
-            # It became due before the hold began. With a new time, it would hold back its value until then.
-            late = await hold.give_back()
-            return late if isinstance(late, TooLate) else NotDelayed()
         kept = await self._with_log(keep)
-        if not kept.stands:
+        if kept.is_overtaken or not kept.stands:
             late = await hold.give_back()
             await asyncio.gather(*(self._tell(name, kept.partitions) for name in sorted(self._live())))
+            if kept.stands:
+                return Overdue()  # some rows have our time, so no answer may say that nothing was changed
+            if kept.is_overtaken:
+                raise _NotOurTurn
             return late if isinstance(late, TooLate) else NotDelayed()
         try:
             await self._barrier(PROPOSE_MS)
@@ -348,7 +364,7 @@ class Rescheduler:
 
 
 class _NotOurTurn(Exception):
-    """Another reschedule of the task is at work. Nothing was changed."""
+    """Another reschedule of the task is at work, or has come in between. Nothing was changed."""
 
 
 class _Hold:

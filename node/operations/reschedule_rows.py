@@ -36,6 +36,15 @@ class FoundCopies(msgspec.Struct, frozen=True):
     is_passed: bool = False
     """The task is not in the store, and the committed positions have passed all its places."""
 
+    row_times: dict[tuple[int, int], int] = msgspec.field(default_factory=dict)
+    """The due time of each of its rows, by partition and offset."""
+
+    def due_ms_at(self, row: WaitRow) -> int | None:
+        """The time that the row has unless somebody has moved it since. A new row has that of its message."""
+        places = (*self.places, *self.open_places)
+        times = {(each.partition, each.offset): each.batch.due_ms for each in places} | self.row_times
+        return times.get((row.partition, row.offset))
+
     @property
     def is_delayed(self) -> bool:
         in_queue = any(place.batch.then == ENQUEUED for place in self.places)
@@ -48,13 +57,14 @@ def find_copies(log: TaskLog, task_id: TaskId, may_have_copies: bool) -> FoundCo
     if rows := delays.find(task_id):
         copies = log.find(task_id) if may_have_copies else log.look_up(task_id) or []
         open_places = [place for place in copies if place.offset >= committed.get(place.partition, 0)]
+        row_times = {(row.partition, row.offset): row.due_ms for row in rows}
         if any(row.reason is WaitsFor.TIME for row in rows):
-            return FoundCopies(in_store=True, open_places=open_places)
+            return FoundCopies(in_store=True, open_places=open_places, row_times=row_times)
         # Its queue is paused. The task counts as delayed only if it was submitted with a due time. The same rule
         # holds for tasks in memory.
         found = delays.fetch(rows)
         kept = [Located(row.partition, row.offset, it.batch) for row, it in found if isinstance(it, Fetched)]
-        return FoundCopies(places=kept, open_places=open_places)
+        return FoundCopies(places=kept, open_places=open_places, row_times=row_times)
     places = log.find(task_id)
     open_places = [place for place in places if place.offset >= committed.get(place.partition, 0)]
     return FoundCopies(places=places, open_places=open_places, is_passed=not open_places)
@@ -78,10 +88,16 @@ class MovedRows(msgspec.Struct, frozen=True):
     """The task is in the store, with its new time."""
     takes_turn: bool = False
     places: tuple[LogPosition, ...] = ()  # of its rows
+    is_overtaken: bool = False
+    """Somebody else has changed a row since ``find_copies``, and it keeps their time. ``stands`` then says whether
+    another row has ours."""
 
 
 def move_rows(log: TaskLog, known: FoundCopies, task_id: TaskId, due_ms: int) -> MovedRows:
-    """Gives the task's rows in the store the new time. Makes rows for its copies in the log that have none."""
+    """Gives the task's rows in the store the new time. Makes rows for its copies in the log that have none.
+
+    A row moves only from the time in ``known``. The caller may have stalled and lost its turn. If it overwrote the
+    later time of another reschedule, the ledger would keep that one, and the due task would not start."""
     delays = log.delays
     rows = delays.find(task_id)
     stored = {(row.partition, row.offset) for row in rows}
@@ -96,12 +112,22 @@ def move_rows(log: TaskLog, known: FoundCopies, task_id: TaskId, due_ms: int) ->
     untimed = decoded(fetch_heads(delays, [row for row in rows if row.reason is not WaitsFor.TIME]))
     in_queue = {row for item, row in untimed if item.batch.then == ENQUEUED}
     rows = [row for row in rows if row not in in_queue]
-    others = [LogPosition(row.partition, row.offset) for row in rows if row.due_ms != due_ms]
-    stands = bool(rows) and (not others or delays.move(others, due_ms) > 0)
+    others = [row for row in rows if row.due_ms != due_ms]
+    by_time: dict[int, list[LogPosition]] = {}
+    for row in others:
+        if (was_ms := known.due_ms_at(row)) is not None:
+            by_time.setdefault(was_ms, []).append(LogPosition(row.partition, row.offset))
+    moved = sum(delays.move(some, due_ms, was_ms) for was_ms, some in by_time.items())
+    # A row that was not moved has another time, or is gone.
+    left = {(row.partition, row.offset) for row in others} if moved < len(others) else set()
+    is_overtaken = bool(left) and any(
+        (row.partition, row.offset) in left and row.due_ms != due_ms for row in delays.find(task_id)
+    )
+    stands = moved > 0 or (len(others) < len(rows) and (is_overtaken or not others))
     partitions = {row.partition for row in rows} | {place.partition for place in (*places, *known.places)}
     takes_turn = any(row.then == ENQUEUE for row in rows)
     positions = tuple(LogPosition(row.partition, row.offset) for row in rows)
-    return MovedRows(frozenset(partitions), stands, takes_turn, positions)
+    return MovedRows(frozenset(partitions), stands, takes_turn, positions, is_overtaken)
 
 
 def _deferral(place: Located, due_ms: int) -> Deferral:

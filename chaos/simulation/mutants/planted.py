@@ -426,7 +426,7 @@ PLANTS = (
     Plant(
         "acknowledged-and-not-moved",
         "a reschedule is acknowledged, but the task keeps its old time",
-        edit(reschedule, "move_rows", "delays.move(others, due_ms) > 0", "True"),
+        edit(reschedule, "move_rows", "delays.move(some, due_ms, was_ms)", "len(some)"),
         CUT_RESCHEDULE,
     ),
     Plant(

@@ -64,7 +64,7 @@ class Reason(Flag):
     """Why a task does not start. A delayed task has one of the first three, a waiting one any of the next three."""
 
     DELAY = auto()
-    """Its message or its row in the store has a later time."""
+    """Its message or its row in the store has a later time, or the ledger has one from a reschedule."""
     RETRY = auto()
     DEBOUNCE = auto()
     PAUSE = auto()
@@ -140,12 +140,14 @@ def statuses(ledger: Ledger, ids: Ids, known: Circumstances, now_ms: int) -> Ite
 
 def _alike(ledger: Ledger, ids: Ids, *, is_postponed: bool) -> Iterable[Ids]:
     """Divides tasks that ``classify`` takes for equal. Each debounced task has a time of its own, and a retry that
-    is due in the ledger may have been postponed in the store."""
+    is due in the ledger may have been postponed in the store. A reschedule gives a task its own time, too."""
     permits = ledger.values.permits
     retried = set(ledger.retried(ids) if is_postponed else ())
-    if not retried and (not permits or permits.keys().isdisjoint(ids)):
+    if not retried and not ledger.has_reschedules(ids) and (not permits or permits.keys().isdisjoint(ids)):
         return [ids]
-    kinds = groupby((debounced_until(permits.get(each)), each in retried) for each in ids)
+    kinds = groupby(
+        (debounced_until(permits.get(each)), each in retried, ledger.rescheduled_to_ms(each)) for each in ids
+    )
     return (part for part, _, _ in cut(ids, [(len(list(alike)), None) for _, alike in kinds]))
 
 
@@ -161,6 +163,9 @@ def _unclaimed(ledger: Ledger, task_id: TaskId, known: Circumstances, now_ms: in
     due_ms = known.due_ms
     if standing.state != "waiting" and permit is None and known.if_new is not ShownState.WAITING:
         return TaskStatus(known.if_new)
+    # After overlapping reschedules, the ledger may have a later time than the row. No claim is granted before it.
+    if (rescheduled_ms := ledger.rescheduled_to_ms(task_id)) > max(due_ms, now_ms):
+        due_ms = rescheduled_ms
     left_ms = ledger_left_ms(ledger, standing.due_ms, now_ms)
     # The ledger's clock stands still while there is no majority, so a retry may be due later than its row says.
     if left_ms > 0 and standing.why in ("retry", "ruled") and now_ms + left_ms > due_ms + LEDGER_LAG_MS:

@@ -4,12 +4,15 @@ import asyncio
 import random
 from types import SimpleNamespace
 
+import msgspec
 import pytest
 
 from oncekeeper.dedup.ids import ids_of, keyed_id
+from oncekeeper.log.delay_port import RUN, Deferral, LogPosition
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.operations import reschedule
-from oncekeeper.node.operations.reschedule import Overdue, Rescheduled
+from oncekeeper.node.operations.reschedule import NotDelayed, Overdue, Rescheduled
+from oncekeeper.node.views.task.state import Circumstances, Reason, ShownState, TaskStatus, statuses
 from oncekeeper.raft.ledger.commands import Claim, Hold
 from oncekeeper.raft.ledger.versions import NEWEST
 from tests.support.coordinated import RescheduleCaller, World, handler
@@ -51,8 +54,8 @@ class SlowCaller(RescheduleCaller):
         return await super().tell(name, partitions)
 
 
-def started(seed):
-    world = World(seed, {"mail": handler("mail")})
+def started(seed, per=""):
+    world = World(seed, {"mail": msgspec.structs.replace(handler("mail"), per=per)})
     world.start("n1")
     while world.ledger.version < NEWEST:
         world.raise_version()
@@ -61,9 +64,7 @@ def started(seed):
 
 def with_delayed_task(seed, then):
     world = started(seed)
-    times = {"submitted_ms": world.wall_ms, "due_ms": world.wall_ms + 2 * HOUR_MS}
-    batch = TaskBatch(handler="mail", ids=ids_of([TASK]), bodies=(b"{}",), keys=("a",), then=then, **times)
-    world.log.append([batch])
+    world.log.append([delayed(world, then=then)])
     work_for(world, 1)
     return world
 
@@ -126,3 +127,107 @@ def test_a_task_that_is_moved_to_the_present_does_not_wait_until_its_hold_would_
     assert RescheduleCaller(world).reschedule(TASK, world.wall_ms) == Rescheduled()
     work_for(world, 1)
     assert world.effects == {TASK: 1}
+
+
+class Crash(BaseException):
+    pass
+
+
+class StallingCaller(RescheduleCaller):
+    """It stalls once it has its hold, and crashes after the next step in the log."""
+
+    def __init__(self, world, meanwhile):
+        super().__init__(world)
+        self.meanwhile = meanwhile
+
+    async def with_log(self, work):
+        if not self.world.ledger.has_reschedules(ids_of([TASK])):
+            return work(self.world.log)
+        await self.meanwhile()
+        work(self.world.log)
+        raise Crash
+
+
+@pytest.mark.parametrize("has_row", [True, False])
+async def test_a_reschedule_that_has_stalled_does_not_overwrite_the_time_of_a_later_one(has_row):
+    world = with_delayed_task(1, "") if has_row else started(1)
+    if not has_row:
+        world.log.append([delayed(world)])
+    later_ms = world.wall_ms + HOUR_MS
+
+    async def meanwhile():
+        for _ in range(10):
+            world.pass_time(400)
+        assert await RescheduleCaller(world).steps().reschedule(TASK, later_ms) == Rescheduled()
+
+    with pytest.raises(Crash):
+        await StallingCaller(world, meanwhile).steps().reschedule(TASK, world.wall_ms)
+    assert [row.due_ms for row in world.log.delays.find(TASK)] == [later_ms]
+    assert world.ledger.rescheduled_to_ms(TASK) == later_ms
+
+
+def delayed(world, **header):
+    times = {"submitted_ms": world.wall_ms, "due_ms": world.wall_ms + 2 * HOUR_MS}
+    return TaskBatch(handler="mail", ids=ids_of([TASK]), bodies=(b"{}",), keys=("a",), **times, **header)
+
+
+def move_row(world, due_ms):
+    row = world.log.delays.find(TASK)[0]
+    world.log.delays.move([LogPosition(row.partition, row.offset)], due_ms)
+
+
+@pytest.mark.parametrize(("copies", "answer"), [(1, Rescheduled()), (2, Overdue())])
+def test_a_reschedule_whose_row_was_moved_begins_anew_unless_it_has_changed_another(copies, answer):
+    world = with_delayed_task(1, "")
+    (row,) = world.log.delays.find(TASK)
+    if copies == 2:
+        with world.log._write() as database:  # a submit of the same id would not be stored
+            world.log.put_into(database, [(row.partition, delayed(world))])
+        world.log.delays.defer([Deferral(row.partition, row.offset + 1, row.due_ms, RUN, delayed(world))])
+    assert len(world.log.delays.find(TASK)) == copies
+    propose = world.propose
+
+    def with_move(commands):
+        world.propose = propose
+        move_row(world, world.wall_ms + HOUR_MS)
+        return propose(commands)
+
+    world.propose = with_move
+    assert RescheduleCaller(world).reschedule(TASK, world.wall_ms + 60_000) == answer
+    assert world.wall_ms + 60_000 in [row.due_ms for row in world.log.delays.find(TASK)]
+
+
+@pytest.mark.parametrize("rule", ["customer ordered=customer", "customer concurrency=1"])
+@pytest.mark.parametrize("in_ms", [0, 3_000, 120_000])
+def test_a_task_with_a_permit_can_be_brought_forward_if_only_the_ledger_delays_it(rule, in_ms):
+    world = started(1, rule)
+    world.log.append([msgspec.structs.replace(delayed(world, per=rule), bodies=(b'{"customer":1}',))])
+    work_for(world, 1)
+    caller = RescheduleCaller(world)
+    later_ms = world.wall_ms + HOUR_MS
+    assert caller.reschedule(TASK, later_ms) == Rescheduled()
+    move_row(world, world.wall_ms)
+    asyncio.run(caller.tell("n1", frozenset(row.partition for row in world.log.delays.find(TASK))))
+    work_for(world, 2)
+    assert TASK in world.ledger.values.permits
+    assert caller.reschedule(TASK, later_ms + 1) == NotDelayed()
+    due_ms = world.wall_ms + in_ms
+    assert caller.reschedule(TASK, due_ms) == Rescheduled()
+    while world.wall_ms < due_ms:
+        assert not world.effects
+        work_for(world, 1)
+    work_for(world, 12)
+    assert (world.effects, world.unsettled()) == ({TASK: 1}, 0)
+
+
+def test_a_task_that_only_the_ledger_delays_is_shown_as_delayed():
+    world = started(1)
+    ids = world.submit("mail", 2)
+    first = ids.part(0, 1)
+    later_ms = world.wall_ms + HOUR_MS
+    world.propose((Hold(first, 5_000, turn=0),))
+    world.propose((Hold(first, 0, later_ms),))
+    assert list(statuses(world.ledger, ids, Circumstances(), world.wall_ms)) == [
+        (first, TaskStatus(ShownState.DELAYED, Reason.DELAY, later_ms)),
+        (ids.part(1, 1), TaskStatus(ShownState.WAITING)),
+    ]
