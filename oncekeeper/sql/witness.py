@@ -19,6 +19,7 @@ effect, too.
 A table may have marks and no witness at all, because an earlier release made it, or because old rows were deleted.
 Then the new witness has the time of the oldest marks. On PostgreSQL, those of ``checks.django`` prove no age. A
 DELETE spares the mark of an open transaction, and that mark may be much older than others that were deleted.
+``checks.sql`` cannot tell them from its own, so it trusts no marks in a table that it may share with Django.
 
 Earlier releases ignore these rows, because the id of a cluster never begins with "+".
 """
@@ -177,14 +178,30 @@ def _file_of(execute: Execute, marks: MarkTable) -> int:
 def _file(marks: MarkTable) -> str:
     if marks.dialect != "postgresql":
         return "0"
-    table = "CAST('{}' AS regclass)".format(marks.name.replace("'", "''"))
+    table = _regclass(marks)
     # A partitioned table has no file.
     return f"CAST(coalesce(pg_relation_filenode({table}), CAST({table} AS oid)) AS bigint)"
 
 
+def _regclass(marks: MarkTable) -> str:
+    return "CAST('{}' AS regclass)".format(marks.name.replace("'", "''"))
+
+
+def _may_be_djangos(execute: Execute, marks: MarkTable) -> bool:
+    """Whether ``checks.django`` may use this table, too. Django may have another search path and other rights than
+    we, so this asks only the catalogue, and in all schemas."""
+    return bool(
+        execute(
+            f"SELECT 1 FROM pg_class WHERE oid = {_regclass(marks)} AND relname = 'oncekeeper_effects'"
+            " AND EXISTS (SELECT 1 FROM pg_class WHERE relname = 'django_migrations')"
+        )
+    )
+
+
 def _age_ms(execute: Execute, marks: MarkTable) -> int:
     """Returns for how long the table has had one of its marks, at least."""
-    if marks.has_early_marks and marks.dialect == "postgresql":  # in SQLite, a DELETE waits for the commit
+    # In SQLite, a DELETE waits for the commit.
+    if marks.dialect == "postgresql" and (marks.has_early_marks or _may_be_djangos(execute, marks)):
         return 0
     some = f'SELECT "at" FROM {marks.name} LIMIT {_SOME_MARKS}'
     ((age_s,),) = execute(f"SELECT {_AGE_S[marks.dialect]} FROM ({some}) AS marks")

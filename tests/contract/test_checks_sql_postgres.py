@@ -26,6 +26,7 @@ from oncekeeper.chaos.testing import InMemoryCluster
 from oncekeeper.chaos.testing.children import Notes, run_in_child
 from oncekeeper.context import CurrentTask
 from oncekeeper.handlers import Handler
+from oncekeeper.raised.undecidable import Undecidable
 from oncekeeper.worker.failures import ended_by
 from oncekeeper.worker.handlers import calls_of
 from oncekeeper.worker.messages import Ended
@@ -564,3 +565,31 @@ def test_marks_that_were_loaded_from_a_dump_say_nothing_of_later_tasks(shop: Sho
         cluster.run_until_idle()
         assert LOST in cluster.suspects()[handle.id]
     assert shop.sales() == [1, 2]
+
+
+@pytest.mark.parametrize(
+    ("table", "has_django", "is_trusted"),
+    [("oncekeeper_effects", True, False), ("oncekeeper_effects", False, True), ("marks", True, True)],
+)
+def test_a_mark_that_django_may_have_committed_after_a_delete_proves_no_age(
+    shop: Shop, table: str, has_django: bool, is_trusted: bool
+) -> None:
+    shop.sql("CREATE SCHEMA shared")
+    check = checks.sql(shop.engine, table := f"shared.{table}")
+    try:
+        if has_django:
+            shop.sql("CREATE TABLE shared.django_migrations (app text)")
+        check.prepare_marks()
+        with shop.engine.begin() as of_django:  # it inserts its mark first, and has been running for long
+            mark = f"INSERT INTO {table} VALUES ('', '1', 5, now() - interval '2 hours', false)"
+            of_django.execute(sa.text(mark))
+            task = CurrentTask(99, "sell", 9, claimed_ms=a_moment_later())
+            a_moment_later()
+            shop.sql(f"DELETE FROM {table}")
+        if is_trusted:
+            assert check.took_effect(task, {}) is False
+        else:
+            with pytest.raises(Undecidable, match=LOST):
+                check.took_effect(task, {})
+    finally:
+        shop.sql("DROP SCHEMA shared CASCADE")
