@@ -29,7 +29,7 @@ import msgspec
 
 from oncekeeper.check_strategy import CheckStrategy, Found
 from oncekeeper.context import CurrentTask
-from oncekeeper.declarations.check_templates import filled_path, filled_url, verify_template
+from oncekeeper.declarations.check_templates import filled_path, filled_url, has_task_id, verify_template
 from oncekeeper.dedup.ids import TaskId
 from oncekeeper.errors import InvalidHandler
 from oncekeeper.host.libraries import require
@@ -118,6 +118,7 @@ class FileCheck:
 
     def __init__(self, path: str | Callable[..., str | os.PathLike[str]]) -> None:
         self._path = path
+        self._checks_by_id = has_task_id(path)
 
     def recording(self, task: CurrentTask) -> AbstractContextManager[object]:
         return nullcontext()
@@ -168,6 +169,7 @@ class HttpCheck:
         timeout: Duration = 10,
     ) -> None:
         self._url = url
+        self._checks_by_id = has_task_id(url)
         self._found = found
         self.absent_after = (
             None if absent_after is None else _seconds("absent_after", absent_after, ABSENT_S_MAX)

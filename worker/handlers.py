@@ -82,6 +82,7 @@ def calls_of(
         takes=takes,
         plain_types=plain_types,
         stops_repeats=stops_repeats,
+        checks_by_id=getattr(handler.strategy, "_checks_by_id", False) is True,
         has_undo=handler.undo is not None,
     )
     decode: Callable[[bytes], Any] = handler.decode if handler.starts_runs else handler.signature.decode

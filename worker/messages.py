@@ -73,6 +73,7 @@ class HandlerInfo(msgspec.Struct, frozen=True, array_like=True):
     stops_repeats: bool = (
         False  # its check strategy rolls back a second attempt that goes on beside the first
     )
+    checks_by_id: bool = False  # whether the template of its ready-made check has the task's id
     has_outbox: bool = False  # whether its application has one, which only workers can read
     queue_orders: tuple[tuple[str, ...], ...] = ()
     """The orders in which workers want to empty their queues. With any order, even an empty one, priorities also

@@ -17,7 +17,8 @@ to read. Evidence is gathered in this order:
 2. *The handler's policy*: ``rerun`` and ``skip`` rule at once; ``check`` runs the user's check in a worker.
    A task that somebody cancelled while it ran does not count as executed by ``skip``: it is cancelled.
    If a workflow began before a restore from a backup, its further tasks may be in doubt
-   (``_has_restored_step``). ``skip`` would leave out all of them, so a person decides.
+   (``_has_restored_step``). ``skip`` would leave out all of them, so a person decides. So it is with
+   a check that knows only ids, because such a task may have had another one.
    A log entry that cannot be decoded has no handler and never ran, so it is ruled "not executed".
    A check that cannot tell is asked again, until the task has been in doubt for ``check_wait_ms``: the service
    that it asks may be down, or restarting.
@@ -51,7 +52,7 @@ from oncekeeper.node.coordinator.base import messages as m
 from oncekeeper.node.coordinator.base.messages import LedgerReads
 from oncekeeper.node.coordinator.base.older_attempts import may_be_of_recovery
 from oncekeeper.node.coordinator.base.pasts import by_past, divided
-from oncekeeper.node.coordinator.base.restored_steps import ASK_A_PERSON, restored_steps
+from oncekeeper.node.coordinator.base.restored_steps import ASK_A_PERSON, restored_steps, was_in_backup
 from oncekeeper.node.coordinator.base.settings import CoordinatorSettings
 from oncekeeper.node.coordinator.base.settlements import make_work, retry_delay_ms
 from oncekeeper.node.coordinator.base.slices import Mailbox, SliceState, TaskSlice, gather_ids, is_keyed
@@ -282,6 +283,8 @@ class Suspects:
                 self._park(doubt, ASK_A_PERSON)
             case "skip":
                 self._rule(doubt, Verdict.EXECUTED, "policy:skip", "the handler must not run twice")
+            case "check" if info is not None and self._may_have_other_id(doubt, suspect, info):
+                self._park(doubt, ASK_A_PERSON)
             case "check" if info is not None:
                 self._check(doubt, suspect, info, effects)
             case "hold":
@@ -304,6 +307,14 @@ class Suspects:
         these tasks is in doubt for that reason."""
         parts = restored_steps(self._ledger, doubt.piece, doubt.fence, doubt.attempt, info)
         return any(is_restored for _, is_restored in parts)
+
+    def _may_have_other_id(self, doubt: _Doubt, suspect: Suspect, info: HandlerInfo) -> bool:
+        """Whether the handler's check may know one of these tasks by another id, or another task by this id."""
+        return (
+            (info.stops_repeats or info.checks_by_id)
+            and self._has_restored_step(doubt, info)
+            and not was_in_backup(self._ledger, doubt.piece, suspect.why)
+        )
 
     def _away_ms(self, doubt: _Doubt, suspect: Suspect, info: HandlerInfo) -> int:
         """Returns for how much longer an outside program that has pulled the task may still run it; 0 or less: it

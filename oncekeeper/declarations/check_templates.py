@@ -68,6 +68,13 @@ def _names_in(template: str) -> list[str]:
     return [re.split(r"[.\[]", field)[0] for field in fields]
 
 
+def has_task_id(template: object) -> bool:
+    try:
+        return isinstance(template, str) and "task_id" in _names_in(template)
+    except ValueError:  # such a check raises, and a person decides anyway
+        return False
+
+
 def verify_template(template: object, handler: CheckedOptions) -> None:
     """Raises InvalidHandler if the handler's arguments cannot fill the template. Only with ``strict``, because
     programs of earlier releases must still start: their check raises after a crash, and a person decides."""

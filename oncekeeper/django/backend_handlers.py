@@ -183,6 +183,7 @@ class _WithOwnArguments:
         self.judges_errors = getattr(strategy, "judges_errors", False)
         self.absent_after = getattr(strategy, "absent_after", None)
         self.stops_repeats = getattr(strategy, "stops_repeats", False)
+        self._checks_by_id = getattr(strategy, "_checks_by_id", False)
         self.with_marks = getattr(strategy, "with_marks", None)
         self.verify = getattr(strategy, "verify", None)
         self.prepare_marks = getattr(strategy, "prepare_marks", None)

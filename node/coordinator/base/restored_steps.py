@@ -5,6 +5,10 @@ run goes on from an older state, and may start steps that it has started before.
 cluster's replicated record of tasks) has no trace of these (raft/ledger/run_doubts.py). So the node puts the steps
 of such a run *in doubt* (it is unknown whether they took effect) instead of starting them, unless they are safe to
 repeat. That ends when a person *trusts* the runs (``oncekeeper workflow trust``).
+
+Such a step may get another id than before: a run that begins again has another birth, and on another path a
+step's number belongs to another step. A strategy with ``stops_repeats`` or ``checks_by_id`` knows a task by its
+id. So its "no" may repeat an effect, and its "yes" may lose one, and a person must decide.
 """
 
 from __future__ import annotations
@@ -33,8 +37,14 @@ def restored_steps(
     same for this claim when a person trusts the runs afterwards."""
     doubt = ledger.run_doubt
     # A later attempt comes only after the doubt about the first one was decided. A handler with "rerun" may run
-    # twice, and one with ``stops_repeats`` rolls a second effect back by itself.
-    if not doubt.covers(fence) or attempt > 1 or info.on_doubt == "rerun" or info.stops_repeats:
+    # twice.
+    if not doubt.covers(fence) or attempt > 1 or info.on_doubt == "rerun":
         return [(piece.count, False)]
     found = groupby(is_of_older_run(key, doubt.before_ms) for key in piece.keys)
     return [(len(list(same)), is_older) for is_older, same in found] or [(piece.count, False)]
+
+
+def was_in_backup(ledger: LedgerReads, piece: TaskSlice, why: str) -> bool:
+    """Whether these steps in doubt are older than the restore, and so have had their ids all the time. ``why``: as
+    in ``Suspect``. A node has reported the doubt about later steps by itself, unless it was lost just then."""
+    return why != "doubt" and piece.batch.submitted_ms < ledger.run_doubt.before_ms

@@ -5,11 +5,15 @@ from datetime import UTC, datetime
 from types import SimpleNamespace
 
 import pytest
+import sqlalchemy as sa
 
+from oncekeeper import App, checks, current_task
 from oncekeeper.chaos.testing import memory_node
 from oncekeeper.chaos.testing.memory_cluster import InMemoryCluster
 from oncekeeper.chaos.testing.world import WorldAsNode, at_once
+from oncekeeper.dedup.ids import parse_id
 from oncekeeper.node.cluster.restored import RestoreNote
+from oncekeeper.node.operations.ask_check import ask_check
 from oncekeeper.node.operations.trust_runs import trust_runs
 from oncekeeper.node.recovery.recovery import Recovery
 from oncekeeper.node.views.runs.troubled_runs import troubled_runs
@@ -156,6 +160,105 @@ def test_a_run_that_a_schedule_catches_up_on_is_in_doubt(cluster, back_up):
     restore()
     held(cluster)
     assert shop.done == ["bill"]
+
+
+@pytest.fixture
+def books(tmp_path):
+    """An application whose step ``book`` has checks.sql, and a function that returns what it has written."""
+    engine = sa.create_engine(f"sqlite:///{tmp_path}/books.db")
+    app = App("books")
+
+    def sql(statement, **values):
+        with engine.begin() as connection:
+            result = connection.execute(sa.text(statement), values)
+            return list(result.scalars()) if result.returns_rows else None
+
+    @app.task(on_doubt=checks.sql(engine), queue="books")
+    def book(text: str) -> None:
+        sql("INSERT INTO books VALUES (:text)", text=text)
+
+    sql("CREATE TABLE books (text)")
+    yield SimpleNamespace(app=app, book=book, written=lambda: sql("SELECT text FROM books"))
+    engine.dispose()
+
+
+def test_a_step_with_marks_waits_for_a_person_because_it_may_have_had_another_id(cluster, back_up, books):
+    @books.app.workflow(schedule="0 * * * *")
+    def hourly() -> None:
+        books.book("bill")
+
+    cluster.use(books.app)
+    restore = back_up()
+    cluster.advance("31m")
+    restore()
+    cluster.advance(30)
+    assert books.written() == ["bill"]
+    step = held(cluster)
+    assert "oncekeeper workflow trust" in cluster.in_doubt()[step]
+    task_id = parse_id(step)
+    fences = {task_id: cluster._world.ledger.describe(task_id).fence}
+    said = asyncio.run(ask_check(WorldAsNode(cluster._world), fences, "ann"))
+    assert "may have had another id" in said[task_id]
+
+
+@pytest.mark.parametrize("field", ["task_id", "text"])
+def test_a_ready_made_check_needs_a_person_only_if_it_looks_for_the_id(cluster, back_up, tmp_path, field):
+    app = App("files")
+    done = []
+
+    @app.task(on_doubt=checks.file(f"{tmp_path}/{{{field}}}"))
+    def write(text: str) -> None:
+        done.append(text)
+        (tmp_path / (text if field == "text" else current_task().id_text)).touch()
+
+    @app.workflow(schedule="0 * * * *")
+    def hourly() -> None:
+        write("bill")
+
+    cluster.use(app)
+    restore = back_up()
+    cluster.advance("31m")
+    restore()
+    cluster.advance(30)
+    assert (done, len(cluster.in_doubt())) == (["bill"], field == "task_id")
+
+
+def test_a_step_is_not_left_out_for_the_mark_of_one_that_had_its_id(cluster, back_up, books):
+    @books.app.workflow
+    def flow() -> None:
+        books.book(receive("go"))
+        books.book("last")
+
+    run = flow.submit()
+    cluster.advance(5)
+    restore = back_up()
+    run.send("go", "charge")
+    run.result()
+    restore()
+    run.send("go", "refund")
+    held(cluster)
+    assert books.written() == ["charge", "last"]
+
+
+@pytest.mark.parametrize("has_run", [True, False])
+def test_a_step_with_marks_that_is_in_the_backup_keeps_its_id_and_needs_no_person(
+    cluster, back_up, books, has_run
+):
+    @books.app.workflow
+    def flow() -> None:
+        books.book("charge")
+
+    cluster.pause("books")
+    run = flow.submit()
+    cluster.advance(5)
+    restore = back_up()
+    if has_run:
+        cluster.resume("books")
+        run.result()
+    restore()
+    cluster.resume("books")
+    run.result()
+    assert books.written() == ["charge"]
 
 
 def test_the_check_of_a_firing_that_is_caught_up_on_is_told_how_old_its_attempt_may_be(
