@@ -521,8 +521,9 @@ class App:
 
         It gets the current task, and must have one ``yield``, at which the task runs. An error before the ``yield``
         fails the attempt, which is tried again also with ``strict``, because the handler has not run.
-        After the ``yield`` the outcome of the task is final: an error there is only logged. The first middleware
-        that was declared is the outermost.
+        An error after the ``yield`` is only logged. But with ``strict``, an error of a database, or ``InDoubt``,
+        puts a task in doubt that has returned, because its commit may have failed. The first middleware that was
+        declared is the outermost.
         """
         check_middleware(function)
         self._middleware.append(function)

@@ -216,6 +216,8 @@ ATTEMPT = "_attempt"
 data that can be compared, encoded and pickled."""
 CALL = "_call"
 """Another such key: the CalledHandler of its handler, and the task's arguments as the worker has decoded them."""
+TEARDOWN = "_teardown"
+"""Another such key: a function that ends a framework's context of the task, and may raise InDoubt."""
 
 
 class CalledHandler(Protocol):

@@ -24,6 +24,7 @@ import msgspec
 from oncekeeper.context import (
     ATTEMPT,
     CALL,
+    TEARDOWN,
     CurrentTask,
     Holding,
     Phase,
@@ -103,6 +104,8 @@ class AttemptRunner:
         self._handler = handler
         self.strict = handler.strict
         self.leaves_open = handler.errors.leaves_open
+        if handler.strict:
+            run = _async_with_teardown(run) if handler.is_async else _with_teardown(run)
         self._run = run
         self._check = check
         held = Holding.HELD if handler.on_doubt == "rerun" else Holding.NOTED
@@ -337,6 +340,29 @@ class AttemptRunner:
             return ended is Ended.INVALID
         is_wanted = issubclass(type(error), Retry)
         return (owned.took_effect and not is_wanted) or task.attempt > self._handler.retries
+
+
+def _with_teardown(run: Run) -> Run:
+    """A framework's teardown may commit the handler's writes, so it comes before anything says that the task is
+    done."""
+
+    def wrapped(task: CurrentTask, arguments: Any) -> Any:
+        value = run(task, arguments)
+        if tear_down := task.__dict__.pop(TEARDOWN, None):
+            tear_down()
+        return value
+
+    return wrapped
+
+
+def _async_with_teardown(run: Run) -> Run:
+    async def wrapped(task: CurrentTask, arguments: Any) -> Any:
+        value = await run(task, arguments)
+        if tear_down := task.__dict__.pop(TEARDOWN, None):
+            tear_down()
+        return value
+
+    return wrapped
 
 
 def _run_step(run: Run, task: CurrentTask, arguments: Any) -> Any:

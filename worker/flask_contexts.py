@@ -7,16 +7,19 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
 from contextvars import ContextVar
+from functools import partial
 from typing import Any
 
 from msgspec.structs import replace
 
-from oncekeeper.context import CurrentTask
+from oncekeeper.context import TEARDOWN, CurrentTask
 from oncekeeper.errors import Interruption
+from oncekeeper.raised.late_errors import doubt_after_return
 from oncekeeper.worker.handlers import Calls
 
 _log = logging.getLogger("oncekeeper.worker")
-_is_ending: ContextVar[bool] = ContextVar("oncekeeper_ends_app_context", default=False)
+_errors: ContextVar[list[BaseException] | None] = ContextVar("oncekeeper_teardown_errors", default=None)
+"""What the teardown of a task's context has raised so far. None: no such teardown is running."""
 
 
 def with_own_app_context(calls: Calls) -> Calls:
@@ -27,12 +30,16 @@ def with_own_app_context(calls: Calls) -> Calls:
     if (new_context := _app_contexts()) is None:
         return calls
 
+    def run(task: CurrentTask, arguments: Any) -> Any:
+        with new_context(task):
+            return calls.run(task, arguments)
+
     async def run_async(task: CurrentTask, arguments: Any) -> Any:
-        with new_context():
+        with new_context(task):
             return await calls.run(task, arguments)
 
-    run = run_async if calls.info.is_async else in_own_app_context(calls.run)
-    return replace(calls, run=run, check=in_own_app_context(calls.check))
+    check = in_own_app_context(calls.check)
+    return replace(calls, run=run_async if calls.info.is_async else run, check=check)
 
 
 def in_own_app_context(call: Callable[..., Any]) -> Callable[..., Any]:
@@ -41,13 +48,13 @@ def in_own_app_context(call: Callable[..., Any]) -> Callable[..., Any]:
         return call
 
     def wrapped(*args: Any, **kwargs: Any) -> Any:
-        with new_context():
+        with new_context(None):
             return call(*args, **kwargs)
 
     return wrapped
 
 
-def _app_contexts() -> Callable[[], _AppContext] | None:
+def _app_contexts() -> Callable[[CurrentTask | None], _AppContext] | None:
     flask = sys.modules.get("flask")
     if flask is None or not flask.has_app_context():
         return None
@@ -57,14 +64,17 @@ def _app_contexts() -> Callable[[], _AppContext] | None:
         each if isinstance(each, _Teardown) else _Teardown(app.ensure_sync(each))
         for each in app.teardown_appcontext_funcs
     ]
-    return lambda: _AppContext(app, values)
+    return partial(_AppContext, app, values)
 
 
 class _AppContext:
-    """A new application context of Flask, whose ``g`` begins with these values."""
+    """A new application context of Flask, whose ``g`` begins with these values. ``task``: the task whose handler
+    runs in it, if any."""
 
-    def __init__(self, app: Any, values: dict[str, Any]) -> None:
+    def __init__(self, app: Any, values: dict[str, Any], task: CurrentTask | None) -> None:
         self._app = app
+        self._task = task
+        self._has_ended = False
         self._context = app.app_context()
         vars(self._context.g).update(values)
 
@@ -75,33 +85,52 @@ class _AppContext:
         session = getattr(self._app.extensions.get("sqlalchemy"), "session", None)
         if (registry := getattr(session, "registry", None)) is not None:
             registry.clear()
+        if self._task is not None:
+            self._task.__dict__[TEARDOWN] = partial(self._end_after_return, self._task)
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
-        token = _is_ending.set(True)
+        if self._task is not None:
+            self._task.__dict__.pop(TEARDOWN, None)
+        if not self._has_ended:
+            self._end(error)
+
+    def _end_after_return(self, task: CurrentTask) -> None:
+        """Raises InDoubt if the teardown may have failed to commit the handler's writes."""
+        for error in self._end(None):
+            if (doubt := doubt_after_return(task, error, "Flask's teardown")) is not None:
+                raise doubt
+
+    def _end(self, error: BaseException | None) -> list[BaseException]:
+        """Returns the errors of the teardown, which are logged."""
+        self._has_ended = True
+        errors: list[BaseException] = []
+        token = _errors.set(errors)
         try:
-            with _logging_errors():
+            with _collecting(errors):
                 self._context.pop(error)
         finally:
-            _is_ending.reset(token)
+            _errors.reset(token)
+        return errors
 
 
 class _Teardown:
-    """A function of ``teardown_appcontext`` whose error at the end of a task is only logged. Flask would leave out
+    """A function of ``teardown_appcontext`` whose error at the end of a task is not raised. Flask would leave out
     the other functions, among them the one that rolls back the task's session and returns its connection."""
 
     def __init__(self, function: Callable[[BaseException | None], object]) -> None:
         self._function = function
 
     def __call__(self, error: BaseException | None) -> None:
-        with _logging_errors() if _is_ending.get() else nullcontext():
+        with nullcontext() if (errors := _errors.get()) is None else _collecting(errors):
             self._function(error)
 
 
 @contextmanager
-def _logging_errors() -> Iterator[None]:
+def _collecting(errors: list[BaseException]) -> Iterator[None]:
     try:
         yield
     except (Interruption, KeyboardInterrupt):
         raise
-    except BaseException:  # noqa: BLE001 - if this error counted, a task that has taken effect would run again
+    except BaseException as error:  # noqa: BLE001 - as a failure, it would repeat a task that has taken effect
+        errors.append(error)
         _log.exception("the teardown of Flask's application context failed after the task had ended")

@@ -9,8 +9,9 @@ from functools import wraps
 from types import TracebackType
 
 from oncekeeper.context import CurrentTask
-from oncekeeper.errors import AlreadyExecuted, Interruption, InvalidHandler
+from oncekeeper.errors import AlreadyExecuted, InDoubt, Interruption, InvalidHandler
 from oncekeeper.raised.error_rule import no_effect
+from oncekeeper.raised.late_errors import doubt_after_return
 from oncekeeper.submits.owner_here import end_owning
 
 Middleware = Callable[[CurrentTask], Generator[None, None, None]]
@@ -49,8 +50,8 @@ def failure_middleware(function: FailureHook) -> Middleware:
 class Hooks:
     """A context manager in which a task runs, with the application's middleware around it.
 
-    The middleware cannot change how the task ended. If an error after its ``yield`` counted, a task whose effect
-    has happened would run again."""
+    An error after a middleware's ``yield`` never fails the task, because its effect has happened, and would be
+    repeated. But it may put a task in doubt that has returned (oncekeeper/raised/late_errors.py)."""
 
     __slots__ = ("_entered", "_middleware", "_task")
 
@@ -97,7 +98,10 @@ class Hooks:
             except (Interruption, KeyboardInterrupt) as other:
                 if other is not error:  # it comes from outside, and the worker must see it
                     raise
-            except BaseException as other:  # noqa: BLE001 - the task has ended, so its outcome is final
+            except BaseException as other:  # the task has ended, so this error cannot fail it
+                if error is None and (doubt := self._doubt(middleware, other)) is not None:
+                    self._leave(doubt)  # the outer middleware must not commit either
+                    raise doubt from other
                 # Python turns a StopIteration that leaves a generator into a RuntimeError.
                 is_passed_on = type(error) is StopIteration and other.__cause__ is error
                 if other is not error and not is_passed_on:
@@ -105,6 +109,11 @@ class Hooks:
             finally:
                 if error is not None:
                     BaseException.with_traceback(error, trace)  # without the frames of the middleware
+
+    def _doubt(self, middleware: Middleware, error: BaseException) -> InDoubt | None:
+        if str(getattr(middleware, "__module__", "")).startswith("oncekeeper.django."):
+            return None  # ours closes connections and sends signals, and commits nothing for the handler
+        return doubt_after_return(self._task, error, f"middleware {_name(middleware)}")
 
 
 def _name(function: Callable[..., object]) -> str:

@@ -231,6 +231,16 @@ class LentConnection:
                 raise
             return False
 
+    def has_uncommitted_writes(self) -> bool:
+        """Whether the handler has changed rows in the open transaction. To lock rows, or to update none, is no
+        change. False for an async engine, which cannot be asked here."""
+        if not self._has_sent_write or self._engine.dialect.is_async or self.lent is None:
+            return False
+        try:
+            return self.lent.is_valid and drivers.in_transaction(self._driver) and self._can_commit_writes()
+        except SQLAlchemyError:  # the connection is lost, and so are the writes
+            return True
+
     def _count_anew(self) -> None:
         self._has_sent_write = False
         if self._is_sqlite:
@@ -359,7 +369,10 @@ class LentConnection:
             if run is not None and run.is_strict:
                 raise run.refusal(_AUTOCOMMIT)
             self._insert_loose_marks(runs, is_alone=True)
-        self._has_sent_write |= statements.first_word(statement) in transactions.WRITES
+        if statements.first_word(statement) in transactions.WRITES:
+            self._has_sent_write = True
+            if run is not None and parties.is_handler:
+                run.written_on.add(self)
         return statement
 
     def _before_commit_as_sql(self, runs: Sequence[Recording], statement: str) -> None:

@@ -28,7 +28,7 @@ from oncekeeper.sql.engines import inner, is_autocommit, opened
 from oncekeeper.sql.foreseen_result import foreseen_result
 from oncekeeper.sql.mark_store import MarkStore
 from oncekeeper.sql.mark_table import MarkTable
-from oncekeeper.sql.recording import PutOwned, Recording
+from oncekeeper.sql.recording import UNCOMMITTED, PutOwned, Recording
 
 if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncEngine
@@ -67,6 +67,7 @@ class SqlMarks:
         self._must_mark = must_mark
         self._result = result
         self._warned = False
+        self._has_warned_of_uncommitted = False
         self._handlers: dict[str, Handler] = {}
         self.put_owned: PutOwned | None = None
         """Inserts submits into the application's outbox, in the handler's transaction, and returns those that it
@@ -96,7 +97,7 @@ class SqlMarks:
         # an async handler does this at its first transaction, where it may wait for the database
         if not self.is_async:
             self._store.before_attempt(task)
-        return Recording(task, self._store, self.put_owned, self._unmarked, self._foreseen)
+        return Recording(task, self._store, self.put_owned, self._unmarked, self._uncommitted, self._foreseen)
 
     def prepare_marks(self) -> None:
         """Makes the table and its witness, also if this process has seen them before."""
@@ -127,6 +128,18 @@ class SqlMarks:
             return handler.encode_result(foreseen_result(handler.function.__code__))
         except Exception:  # noqa: BLE001 - then only a person can tell the result after a crash
             return None
+
+    def _uncommitted(self, task: CurrentTask) -> str:
+        """Returns a remark for a run without ``strict`` that has left writes uncommitted."""
+        if not self._has_warned_of_uncommitted:
+            self._has_warned_of_uncommitted = True
+            _log.warning(
+                "%s %s. They are rolled back, or committed without the task's mark, and it counts as executed. "
+                "Commit in the handler. strict=True makes this an error. (Said once in each process.)",
+                task.handler,
+                UNCOMMITTED,
+            )
+        return f"it {UNCOMMITTED}"
 
     def _unmarked(self, task: CurrentTask) -> str:
         """Returns a remark for a run that returned without a mark: it had nothing to write, or wrote by another way

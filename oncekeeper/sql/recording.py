@@ -18,7 +18,7 @@ from __future__ import annotations
 import weakref
 from collections.abc import Callable
 from contextlib import ExitStack
-from typing import Any, cast
+from typing import Any, Protocol
 
 import sqlalchemy as sa
 from sqlalchemy import event
@@ -36,9 +36,17 @@ from oncekeeper.submits.held import Submit
 PutOwned = Callable[[sa.Connection, list[Submit]], list[Submit]]
 
 
+UNCOMMITTED = "has returned with writes that it has not committed"
+
+
+class _Connection(Protocol):
+    def has_uncommitted_writes(self) -> bool: ...
+
+
 class Recording(MarkedRun):
-    """``put_owned``: as in SqlMarks. ``unmarked`` returns the note for a run that has returned without a mark.
-    ``result`` returns the JSON to keep with the mark, if there is any."""
+    """``put_owned``: as in SqlMarks. ``unmarked`` returns the note for a run that has returned without a mark, and
+    ``uncommitted`` for one that has left writes uncommitted. ``result`` returns the JSON to keep with the mark,
+    if there is any."""
 
     def __init__(
         self,
@@ -46,6 +54,7 @@ class Recording(MarkedRun):
         store: MarkStore,
         put_owned: PutOwned | None,
         unmarked: Callable[[CurrentTask], str],
+        uncommitted: Callable[[CurrentTask], str],
         result: Callable[[CurrentTask], bytes | None],
     ) -> None:
         super().__init__(task)
@@ -58,9 +67,15 @@ class Recording(MarkedRun):
         back."""
         self.writes_elsewhere = False
         """Whether the handler has begun to write to another database. It gets one loose mark for all of that."""
-        self.sessions: weakref.WeakSet[Session] = weakref.WeakSet()
+        self.begun_sessions: weakref.WeakSet[Session] = weakref.WeakSet()
+        """The sessions in which the handler has begun a transaction."""
+        self.used_sessions: weakref.WeakSet[Session] = weakref.WeakSet()
+        """The sessions that it has read from or added to. Middleware may have begun their transactions."""
+        self.written_on: weakref.WeakSet[_Connection] = weakref.WeakSet()
+        """The connections on which it has sent a statement that writes."""
         self._put_owned = put_owned
         self._unmarked = unmarked
+        self._uncommitted = uncommitted
         self._result = result
         self._is_prepared = not store.engine.dialect.is_async
         self._running = ExitStack()
@@ -73,6 +88,7 @@ class Recording(MarkedRun):
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         self._running.close()
+        has_uncommitted = error is None and self._has_uncommitted_writes()
         self._close_sessions()
         self.end(error)
         if error is None and self.relies_on_autocommit:
@@ -80,14 +96,27 @@ class Recording(MarkedRun):
                 "the handler has written without a commit, and that was rolled back; checks.sql needs a "
                 "transaction for its mark, also if the driver has autocommit: use `with engine.begin()`"
             )
+        if has_uncommitted and self.is_strict:
+            raise self.refusal(
+                f"the handler {UNCOMMITTED}; commit them in the handler, or roll them back: a commit in middleware "
+                "or a teardown would lack the task's mark"
+            )
         if error is None and self.has_no_mark:
             self.note = self._unmarked(self.task)
+        if has_uncommitted:
+            self.note = self._uncommitted(self.task)
+
+    def _has_uncommitted_writes(self) -> bool:
+        sessions = (each for each in (*self.begun_sessions, *self.used_sessions) if each.in_transaction())
+        return any(map(_has_unflushed, sessions)) or any(
+            each.has_uncommitted_writes() for each in self.written_on
+        )
 
     def _close_sessions(self) -> None:
         """Closes sessions that the handler left open, such as a scoped_session. They still hold what the handler
         did not commit. The next task of this thread would commit that under its own mark, and a retry of this task
         would write it a second time."""
-        for session in self.sessions:
+        for session in self.begun_sessions:
             if session.in_transaction():
                 try:
                     session.close()
@@ -155,12 +184,28 @@ class Recording(MarkedRun):
         return self.found(mark)
 
 
-@event.listens_for(Session, "after_transaction_create")
-def _on_session_begin(session: Session, transaction: SessionTransaction) -> None:
+def _has_unflushed(session: Session) -> bool:
+    return bool(session.new or session.deleted) or any(map(session.is_modified, session.dirty))
+
+
+def _plain_run_here() -> Recording | None:
+    """Returns the run whose handler calls this, unless its engine is async: an AsyncSession can only be used on its
+    event loop, and async handlers do not share the session of a thread."""
     writer = writer_here()
     run = writer.run
-    # Not for async engines: an AsyncSession can only be closed on its event loop, and async handlers do not share
-    # the session of a thread.
-    is_closable = isinstance(run, Recording) and not run.store.engine.dialect.is_async
-    if is_closable and writer.is_handler and transaction.parent is None:
-        cast(Recording, run).sessions.add(session)
+    if isinstance(run, Recording) and writer.is_handler and not run.store.engine.dialect.is_async:
+        return run
+    return None
+
+
+@event.listens_for(Session, "after_transaction_create")
+def _on_session_begin(session: Session, transaction: SessionTransaction) -> None:
+    if transaction.parent is None and (run := _plain_run_here()) is not None:
+        run.begun_sessions.add(session)
+
+
+@event.listens_for(Session, "after_begin")
+@event.listens_for(Session, "transient_to_pending")
+def _on_session_use(session: Session, *_: object) -> None:
+    if (run := _plain_run_here()) is not None:
+        run.used_sessions.add(session)

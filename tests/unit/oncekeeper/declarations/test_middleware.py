@@ -1,4 +1,4 @@
-"""Middleware runs around each task of an application, and cannot change how it ended."""
+"""Middleware runs around each task of an application, and cannot make it fail once it has ended."""
 
 from __future__ import annotations
 
