@@ -235,14 +235,16 @@ class OftenStopped(msgspec.Struct, frozen=True):
 
 
 class Frozen(msgspec.Struct, frozen=True):
-    """A process in which one task keeps the others from going on."""
+    """A process in which one task keeps the others from going on, or which runs none of its tasks."""
 
     pid: int
     how: str
-    """How it does so, in words for people."""
-    turn_ns: int  # when its event loop last ran
+    """What is wrong, in words for people."""
+    turn_ns: int  # when it was last seen to go on; a new value means that it has moved
     tasks: frozenset[TaskId]  # all that it has got, and not reported
-    suspects: tuple[tuple[str, TaskId], ...]  # the handlers and ids of those that may be the cause
+    suspects: tuple[
+        tuple[str, TaskId], ...
+    ]  # the handlers and ids of those that may be the cause; empty: none runs
     worker: str = ""  # the remote worker that has the process
 
 

@@ -198,6 +198,7 @@ class ReportReceiver:
             if part.ended is Ended.NOT_STARTED or handed.work.mode is not Mode.RUN:
                 # Without a record the evidence is "never handed over". That is as good as "not started".
                 self._dispatcher.release(report.number, part.at, part.count)
+        slot.end_idleness()
         if ran:
             slot.has_run = True
             slot.failures = 0

@@ -50,11 +50,13 @@ SILENT_COMPUTED_NS = 2_000_000_000
 """A process counts as silent if it has had no pulse for SILENT_NS, and has used this much processor time since.
 One that has used less may only be waiting for a processor."""
 MUTE_NS = 30_000_000_000
-"""After so long without a pulse it counts as silent in any case, because a library may also wait with the lock."""
+"""After so long without a pulse it counts as silent in any case, because a library may also wait with the lock.
+A process is also replaced if it has been idle for so long, although it has tasks."""
 SLOW_NS = 1_000_000_000
 """A process that runs one task at a time counts as blocked if other tasks wait behind one that runs this long."""
 HOLDS_LOCK = "one of its tasks holds Python's interpreter lock"
 BLOCKS_LOOP = "one of its async tasks blocks the event loop"
+STARTS_NOTHING = "it neither runs nor reports the tasks that it has got"
 RECALL_NS = 50_000_000
 """Isolated tasks are recalled if they wait behind one that runs this long."""
 GRACE_OVER = "the cluster was out of reach for longer than one of its tasks may run on (grace_ms)"
@@ -139,6 +141,10 @@ class Handed:
             self.storing.pop(position, None)
         return True
 
+    def has_unfinished(self) -> bool:
+        """Whether a task has started, and has neither ended nor been reported."""
+        return (UNTOLD, State.STARTED) in zip(self.told, self.record.states, strict=False)
+
     def hung(self) -> int:
         """Returns how many tasks have exceeded their time limit and not ended."""
         return sum(self.told[position] == UNTOLD for position in self.timed_out)
@@ -176,6 +182,10 @@ class Slot:
         """How many synchronous tasks a new process may run at once, before it has told more."""
         self.was_held_up = False  # whether a task has kept the others in its process from going on
         self.held_up_by = ""  # how one did that at the last scan; "": none did
+        self.idle_since_ns = 0
+        """Since when its process has had tasks, and has neither run nor reported one; 0: that is not so. It may be
+        stopped, or blocked by something that is no task, such as a coroutine that a handler has left behind."""
+        self.idle_ns = 0  # how long that had lasted at the last scan
         self.is_spare = False  # its process was told to end, because it is not needed
         self.journal = journal
         self.process: WorkerProcess | None = None
@@ -230,8 +240,12 @@ class Slot:
                 yield handed, position, started_ns
 
     def frozen(self) -> Frozen | None:
-        """Returns the tasks of the process, if one of them keeps others from going on."""
-        if self.process is None or not self.held_up_by or self.tasks < 2:
+        """Returns the tasks of the process, if one of them keeps others from going on, or if it starts none."""
+        if self.process is None:
+            return None
+        if self.idle_ns > SILENT_NS and (tasks := self._untold_tasks()):
+            return Frozen(self.process.pid, STARTS_NOTHING, self.idle_since_ns, tasks, ())
+        if not self.held_up_by or self.tasks < 2:
             return None
         suspects = [
             (handed.work.handler, task)
@@ -241,13 +255,31 @@ class Slot:
         ]
         if not suspects:
             return None
-        tasks = frozenset(
+        turn_ns = self.journal.pulse[2]
+        return Frozen(self.process.pid, self.held_up_by, turn_ns, self._untold_tasks(), tuple(suspects))
+
+    def _untold_tasks(self) -> frozenset[TaskId]:
+        return frozenset(
             task
             for handed in self.handed.values()
             for task, told in zip(handed.work.ids, handed.told, strict=False)
             if told == UNTOLD
         )
-        return Frozen(self.process.pid, self.held_up_by, self.journal.pulse[2], tasks, tuple(suspects))
+
+    def end_idleness(self) -> None:
+        self.idle_since_ns = self.idle_ns = 0
+
+    def _time_idleness(self, now_ns: int, is_running: bool) -> None:
+        # The state bytes count, too, because a program that is not ours may write no cells.
+        if is_running or not self.handed or any(handed.has_unfinished() for handed in self.handed.values()):
+            self.end_idleness()
+            return
+        self.idle_since_ns = self.idle_since_ns or now_ns
+        self.idle_ns = now_ns - max(self.idle_since_ns, self.woke_ns)
+        # If it has never run a task, the application's start may be at fault, and the next process would be no
+        # better. So it stays, and a person is told.
+        if self.idle_ns > MUTE_NS and self.has_run:
+            self.ailing = self.ailing or STARTS_NOTHING
 
     @property
     def may_take_effect(self) -> bool:
@@ -317,6 +349,7 @@ class Slot:
         found.in_vain = found.in_time if found.is_silent else on_loop if found.is_stalled else 0
         self.held_up_by = HOLDS_LOCK if found.is_silent else BLOCKS_LOOP if found.is_stalled else ""
         self.was_held_up |= bool(self.held_up_by)
+        self._time_idleness(now_ns, is_running)
         return found
 
     def _is_silent(self, now_ns: int) -> bool:

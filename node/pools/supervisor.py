@@ -338,6 +338,7 @@ class WorkerSupervisor:
         slot.quiet_scans = 0
         slot.was_held_up = False
         slot.held_up_by = ""
+        slot.end_idleness()
         slot.room = min(slot.room_min, self._settings.io_threads)
         slot.greeted = False
         slot.memory = None
@@ -378,7 +379,6 @@ class WorkerSupervisor:
         slot.timer = self._loop.call_later(limit_ms / 1000, process.kill, why)
 
     def _take_hello(self, slot: Slot, process: WorkerProcess, hello: WorkerHello) -> None:
-        self._awaited.discard(process)
         if hello.error:
             process.killed_why = hello.error
             return  # the process ends by itself, and _take_end() handles that as a failed start
@@ -406,6 +406,7 @@ class WorkerSupervisor:
             slot.timer = None
         slot.ready = not self._stopping
         slot.greeted = True
+        self._awaited.discard(process)  # ``_take_end`` does this for one that fails, and wakes the dispatch
         # Equal parts, because idle threads keep their connections for a while.
         part = math.ceil(hello.threads / self._settings.io_workers) or self._settings.io_threads
         slot.threads = hello.threads

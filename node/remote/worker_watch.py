@@ -79,7 +79,7 @@ class WorkerWatch:
                 overdue.setdefault(ours[task_id], []).append(task_id)
             lengthy += (replace(each, handler=ours[each.task]) for each in told.lengthy if each.task in ours)
             for each in told.frozen:
-                if each.suspects and (tasks := each.tasks.intersection(ours)):
+                if tasks := each.tasks.intersection(ours):
                     # The cause may be a task of another node.
                     suspects = tuple((cut(name, TEXT_MAX), task) for name, task in each.suspects)
                     how = cut(each.how, TEXT_MAX)

@@ -66,6 +66,11 @@ CAUSES: Final = {
         "Stop it with `oncekeeper task cancel ID --running`, or kill the process; the other tasks that run in it "
         "are then in doubt. Give its handler `isolate=True`, or a `time_limit`.",
     ),
+    "unresponsive": Advice(
+        "A worker process has got tasks, and starts none of them",
+        "Kill it; its tasks then go to another one. If that does no better, look for a thread or coroutine that "
+        "the application starts, and that blocks the event loop or holds the interpreter lock.",
+    ),
     "overdue": Advice(
         "Tasks have exceeded their time limit, and do not end",
         "They count against concurrency limits until their worker has ended.",

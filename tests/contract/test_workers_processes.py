@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
 from pathlib import Path
 
 import pytest
 
 from oncekeeper import App, InvalidHandler, current_worker
+from oncekeeper.chaos.harness.waiting import eventually_async
 from oncekeeper.worker.messages import Ended
 from tests.support.recorder import lines, write_module
 from tests.support.worker_pool import LEASE_FOR_EVER, bench, body
@@ -83,3 +85,27 @@ def test_outside_of_a_worker_there_is_none_and_a_wrong_number_is_refused() -> No
     assert current_worker() is None
     with pytest.raises(InvalidHandler, match="processes=0 must be a whole number from 1 to 512"):
         App("t", processes=0)
+
+
+ONE_START_FAILS = """
+app._process_rules = {"start_together": True}
+if current_worker().kind == "isolated":
+    record("isolated", os.getpid())
+    if lines("isolated")[0] == str(os.getpid()):
+        wait_for_file("fail")
+        raise ImportError("a file is missing")
+"""
+
+
+@pytest.mark.nightly
+async def test_processes_that_start_together_get_their_tasks_when_the_last_one_fails(tmp_path: Path) -> None:
+    module = write_module(tmp_path, "t", APP + ONE_START_FAILS)
+    async with bench(tmp_path / "work", restart_delay_s=600, restart_delay_s_max=600, **module) as it:
+        await eventually_async(
+            "the other one is ready",
+            lambda: any(each.kind == "isolated" and each.ready for each in it.pools.stats().workers),
+        )
+        number = it.submit("t.step", [body(name="quick")])
+        await asyncio.sleep(0)  # the dispatch finds that a process is still starting
+        (tmp_path / "fail").touch()
+        assert [end.ended for end in await it.ends(number, 1)] == [Ended.DONE]

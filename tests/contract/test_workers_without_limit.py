@@ -1,4 +1,4 @@
-"""Tasks without a time limit, when their worker is replaced, and when they hold it up."""
+"""Tasks without a time limit, when their worker is replaced, and when they or something else hold it up."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.support.recorder import lines, write_module
 from tests.support.worker_pool import Bench, bench, body, is_running
 
 APP = """
-import ctypes, os, time
+import asyncio, ctypes, os, time
 from pathlib import Path
 
 from oncekeeper import App
@@ -48,6 +48,16 @@ def hold_lock() -> None:
 async def block_loop() -> None:
     record("held", os.getpid())
     time.sleep(3600)
+
+
+@app.task
+async def leave_a_poller() -> None:
+    async def poll() -> None:
+        await asyncio.to_thread(wait_for_file, "go")
+        record("held", os.getpid())
+        time.sleep(3600)
+
+    KEPT.append(asyncio.create_task(poll()))
 
 
 @app.task
@@ -124,3 +134,29 @@ async def test_a_process_that_one_task_holds_up_gets_no_other_task(tmp_path: Pat
         await eventually_async("another worker has started", lambda: started(it) == 2)
         assert await it.states("t.quick", body()) == [Ended.DONE]
         assert it.pools.at_work().frozen == ()
+
+
+async def test_a_process_that_no_longer_starts_its_tasks_is_replaced(tmp_path: Path, impatient: None) -> None:
+    async with bench(tmp_path / "work", **write_module(tmp_path, "t", APP)) as it:
+        assert await it.states("t.leave_a_poller", body()) == [Ended.DONE]
+        (tmp_path / "go").touch()
+        await eventually_async("what it has left blocks the event loop", lambda: lines(tmp_path / "held"))
+        (end,) = await it.run("t.quick", body(), start=2)
+        assert (end.ended, lines(tmp_path / "quick")) == (Ended.NOT_STARTED, [])
+        assert slot.STARTS_NOTHING in end.error
+        assert (await it.states("t.quick", body()), len(lines(tmp_path / "quick"))) == ([Ended.DONE], 1)
+
+
+async def test_a_process_that_has_never_started_a_task_is_named_until_it_does(
+    tmp_path: Path, impatient: None
+) -> None:
+    async with bench(tmp_path / "work", **write_module(tmp_path, "t", APP)) as it:
+        (pid,) = it.pids()
+        os.kill(pid, signal.SIGSTOP)
+        number = it.submit("t.quick", [body()], start=8)
+        await eventually_async("the node has seen it", lambda: it.pools.at_work().frozen)
+        (frozen,) = it.pools.at_work().frozen
+        assert (frozen.pid, frozen.how, frozen.tasks, frozen.suspects) == (pid, slot.STARTS_NOTHING, {8}, ())
+        os.kill(pid, signal.SIGCONT)
+        assert [end.ended for end in await it.ends(number, 1)] == [Ended.DONE]
+        assert (it.pools.at_work().frozen, lines(tmp_path / "quick")) == ((), [str(pid)])

@@ -429,17 +429,21 @@ def _frozen_name(process: Frozen) -> Hashable:
     return "frozen", process.worker, process.pid
 
 
+def _of_process(process: Frozen) -> Stall:
+    name = f"{process.pid} of worker {process.worker}" if process.worker else str(process.pid)
+    if not process.suspects:
+        task = id_text(next(iter(process.tasks)))
+        return Stall("unresponsive", len(process.tasks), (), (), task, f"It is process {name}")
+    handlers = tuple(sorted({handler for handler, _ in process.suspects}))
+    task = id_text(process.suspects[0][1])
+    which = f"task {task}" if len(process.suspects) == 1 else f"one of {len(process.suspects):,} tasks"
+    detail = f"Process {name} stands still, because {process.how}: {which} of {', '.join(handlers)}"
+    return Stall("frozen", len(process.tasks), handlers, (), task, detail)
+
+
 def _of_run_times(at_work: AtWork) -> Iterator[_Group]:
     for process in at_work.frozen:
-        handlers = tuple(sorted({handler for handler, _ in process.suspects}))
-        task = id_text(process.suspects[0][1])
-        which = f"task {task}" if len(process.suspects) == 1 else f"one of {len(process.suspects):,} tasks"
-        of = f" of worker {process.worker}" if process.worker else ""
-        detail = (
-            f"Process {process.pid}{of} stands still, because {process.how}: {which} of {', '.join(handlers)}"
-        )
-        stall = Stall("frozen", len(process.tasks), handlers, (), task, detail)
-        yield _Group(_frozen_name(process), process.turn_ns, stall)
+        yield _Group(_frozen_name(process), process.turn_ns, _of_process(process))
     for each in at_work.lengthy:
         task = id_text(each.task)
         detail = f"Task {task} has been running for {span_text(each.running_ms)}"

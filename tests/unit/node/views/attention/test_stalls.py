@@ -316,6 +316,16 @@ def test_tasks_in_a_process_that_stands_still_are_shown_unless_it_goes_on(one: W
     assert stall.detail == f"Process 812 stands still, because it blocks: task {cause} of pay"
 
 
+def test_tasks_that_a_process_has_got_and_does_not_start_are_shown(one: Watched) -> None:
+    (task,) = one.world.submit("pay", 1)
+    frozen = Frozen(812, "it starts nothing", 5, frozenset({task}), (), worker="w1")
+    one.at_work = lambda: AtWork(frozenset({"pay"}), frozen=(frozen,))
+    assert one.after() == [("unresponsive", 1)]
+    stall = one.watch.stall_of(task)
+    assert stall is not None
+    assert (stall.task, stall.detail) == (str(task), "It is process 812 of worker w1")
+
+
 def test_a_log_that_cannot_be_read_is_the_only_cause(one: Watched, monkeypatch: pytest.MonkeyPatch) -> None:
     async def away(work: object) -> None:
         raise LogUnusable("connection refused")

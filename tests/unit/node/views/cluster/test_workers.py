@@ -93,7 +93,8 @@ def test_only_a_worker_with_old_tasks_is_asked_and_only_our_tasks_count(node):
         lengthy=(Lengthy("pay", 2, 5000, 10), Lengthy("pay", 91, 5000, 10)),
         frozen=(
             Frozen(4, "held", 1, frozenset({2, 92}), (("send", 92),)),
-            Frozen(5, "", 1, frozenset({1}), ()),
+            Frozen(5, "idle", 1, frozenset({1}), ()),
+            Frozen(6, "idle", 1, frozenset({93}), ()),
         ),
     )
     watch.heard(busy, ToldAtWork(packed(told)))
@@ -102,7 +103,10 @@ def test_only_a_worker_with_old_tasks_is_asked_and_only_our_tasks_count(node):
         {"pay": [1]},
         (Lengthy("pay", 2, 5000, 10),),
         (),
-        (Frozen(4, "held", 1, frozenset({2}), (("send", 92),), "busy/0"),),
+        (
+            Frozen(4, "held", 1, frozenset({2}), (("send", 92),), "busy/0"),
+            Frozen(5, "idle", 1, frozenset({1}), (), "busy/0"),
+        ),
     )
     sent.remove(busy, 1)
     assert watch.added_to(AtWork()) == AtWork()
