@@ -73,12 +73,12 @@ class HandlerInfo(msgspec.Struct, frozen=True, array_like=True):
     stops_repeats: bool = (
         False  # its check strategy rolls back a second attempt that goes on beside the first
     )
-    checks_by_id: bool = False  # whether the template of its ready-made check has the task's id
     has_outbox: bool = False  # whether its application has one, which only workers can read
     queue_orders: tuple[tuple[str, ...], ...] = ()
     """The orders in which workers want to empty their queues. With any order, even an empty one, priorities also
     count between queues. It holds for all handlers, so one of them is enough to tell it."""
     has_undo: bool = False
+    checks_by_id: bool = False  # whether the template of its ready-made check has the task's id
 
     def __post_init__(self) -> None:
         if self.per and parse_rule(self.per) is None:
