@@ -104,9 +104,7 @@ class AttemptRunner:
         self._handler = handler
         self.strict = handler.strict
         self.leaves_open = handler.errors.leaves_open
-        if handler.strict:
-            run = _async_with_teardown(run) if handler.is_async else _with_teardown(run)
-        self._run = run
+        self._run = _with_teardown(handler, run) if handler.strict and not handler.starts_runs else run
         self._check = check
         held = Holding.HELD if handler.on_doubt == "rerun" else Holding.NOTED
         self._holding = held if handler.owns_tasks else Holding.NONE
@@ -342,27 +340,31 @@ class AttemptRunner:
         return (owned.took_effect and not is_wanted) or task.attempt > self._handler.retries
 
 
-def _with_teardown(run: Run) -> Run:
+def _with_teardown(handler: Handler, run: Run) -> Run:
     """A framework's teardown may commit the handler's writes, so it comes before anything says that the task is
     done."""
 
-    def wrapped(task: CurrentTask, arguments: Any) -> Any:
+    def plain(task: CurrentTask, arguments: Any) -> Any:
         value = run(task, arguments)
-        if tear_down := task.__dict__.pop(TEARDOWN, None):
-            tear_down()
-        return value
+        return _torn_down(handler, task, value) if TEARDOWN in task.__dict__ else value
 
-    return wrapped
-
-
-def _async_with_teardown(run: Run) -> Run:
-    async def wrapped(task: CurrentTask, arguments: Any) -> Any:
+    async def awaiting(task: CurrentTask, arguments: Any) -> Any:
         value = await run(task, arguments)
-        if tear_down := task.__dict__.pop(TEARDOWN, None):
-            tear_down()
-        return value
+        return _torn_down(handler, task, value) if TEARDOWN in task.__dict__ else value
 
-    return wrapped
+    return awaiting if handler.is_async else plain
+
+
+def _torn_down(handler: Handler, task: CurrentTask, value: Any) -> Any:
+    """Runs the teardown. Returns a result that is kept as its text, because an object of an ORM may be unreadable
+    without its session."""
+    result = value.value if type(value) is Noted else value
+    if result is not None and handler.keeps_result_of(task):
+        with suppress(Exception, SystemExit):  # the worker notes that the result has no JSON form
+            text = msgspec.Raw(handler.encode_result(result))
+            value = Noted(text, value.note) if type(value) is Noted else text
+    task.__dict__.pop(TEARDOWN)()
+    return value
 
 
 def _run_step(run: Run, task: CurrentTask, arguments: Any) -> Any:

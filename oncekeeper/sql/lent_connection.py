@@ -106,6 +106,8 @@ class LentConnection:
         """SQLite: total_changes() at the begin of the transaction, under "", and at each savepoint, by its name."""
         self._has_sent_write = False
         """Whether the handler has sent a statement that writes, since our last commit or rollback."""
+        self._may_have_written = False
+        """The same for any statement that may write, such as WITH or CALL, but only on the handler's own thread."""
         self._count_anew()
         setattr(lent, _ATTRIBUTE, self)
         lent.commit = self.commit
@@ -234,7 +236,7 @@ class LentConnection:
     def has_uncommitted_writes(self) -> bool:
         """Whether the handler has changed rows in the open transaction. To lock rows, or to update none, is no
         change. False for an async engine, which cannot be asked here."""
-        if not self._has_sent_write or self._engine.dialect.is_async or self.lent is None:
+        if not self._may_have_written or self._engine.dialect.is_async or self.lent is None:
             return False
         try:
             return self.lent.is_valid and drivers.in_transaction(self._driver) and self._can_commit_writes()
@@ -242,6 +244,7 @@ class LentConnection:
             return True
 
     def _count_anew(self) -> None:
+        self._may_have_written = False
         self._has_sent_write = False
         if self._is_sqlite:
             self._changes = {"": drivers.total_changes(self._driver) or 0}
@@ -369,10 +372,10 @@ class LentConnection:
             if run is not None and run.is_strict:
                 raise run.refusal(_AUTOCOMMIT)
             self._insert_loose_marks(runs, is_alone=True)
-        if statements.first_word(statement) in transactions.WRITES:
-            self._has_sent_write = True
-            if run is not None and parties.is_handler:
-                run.written_on.add(self)
+        self._has_sent_write |= statements.first_word(statement) in transactions.WRITES
+        if run is not None and parties.is_handler and not self._may_have_written:
+            self._may_have_written = statements.may_write(statement)
+            run.connections.add(self)
         return statement
 
     def _before_commit_as_sql(self, runs: Sequence[Recording], statement: str) -> None:

@@ -71,8 +71,8 @@ class Recording(MarkedRun):
         """The sessions in which the handler has begun a transaction."""
         self.used_sessions: weakref.WeakSet[Session] = weakref.WeakSet()
         """The sessions that it has read from or added to. Middleware may have begun their transactions."""
-        self.written_on: weakref.WeakSet[_Connection] = weakref.WeakSet()
-        """The connections on which it has sent a statement that writes."""
+        self.connections: weakref.WeakSet[_Connection] = weakref.WeakSet()
+        """The connections on which it has sent a statement."""
         self._put_owned = put_owned
         self._unmarked = unmarked
         self._uncommitted = uncommitted
@@ -109,7 +109,7 @@ class Recording(MarkedRun):
     def _has_uncommitted_writes(self) -> bool:
         sessions = (each for each in (*self.begun_sessions, *self.used_sessions) if each.in_transaction())
         return any(map(_has_unflushed, sessions)) or any(
-            each.has_uncommitted_writes() for each in self.written_on
+            each.has_uncommitted_writes() for each in self.connections
         )
 
     def _close_sessions(self) -> None:
@@ -205,6 +205,7 @@ def _on_session_begin(session: Session, transaction: SessionTransaction) -> None
 
 
 @event.listens_for(Session, "after_begin")
+@event.listens_for(Session, "loaded_as_persistent")
 @event.listens_for(Session, "transient_to_pending")
 def _on_session_use(session: Session, *_: object) -> None:
     if (run := _plain_run_here()) is not None:

@@ -12,7 +12,15 @@ import flask
 import pytest
 import sqlalchemy as sa
 from flask_sqlalchemy import SQLAlchemy
-from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, scoped_session, sessionmaker
+from sqlalchemy.orm import (
+    DeclarativeBase,
+    Mapped,
+    MappedAsDataclass,
+    Session,
+    mapped_column,
+    scoped_session,
+    sessionmaker,
+)
 
 from oncekeeper import App, CurrentTask, InDoubt, checks
 from oncekeeper.chaos.testing import InMemoryCluster
@@ -41,11 +49,13 @@ class Shop:
         with self.engine.begin() as connection:
             connection.execute(sa.insert(Order).values(id=1))
 
-    def commit_in_middleware(self, begins: bool = False) -> None:
+    def commit_in_middleware(self, begins: str = "") -> None:
         @self.app.middleware
         def transaction(task: CurrentTask) -> Iterator[None]:
-            if begins:
+            if begins == "begins":
                 self.session.begin()
+            elif begins == "reads":
+                self.session.execute(sa.text("SELECT 1"))
             try:
                 yield
                 self.session.commit()
@@ -102,6 +112,10 @@ def updates(session: Any) -> None:
     session.execute(sa.update(Order).values(state="paid"))
 
 
+def inserts_after_with(session: Any) -> None:
+    session.execute(sa.text("WITH one AS (SELECT 2 AS id) INSERT INTO orders SELECT id, 'new' FROM one"))
+
+
 def locks(session: Any) -> None:
     session.get(Order, 1, with_for_update=True)
 
@@ -133,10 +147,10 @@ def adds_a_duplicate(session: Any) -> None:
 
 
 @everywhere
-@pytest.mark.parametrize("begins", [False, True], ids=["handler begins", "middleware begins"])
-@pytest.mark.parametrize("work", [adds, flushes, changes, deletes, updates])
+@pytest.mark.parametrize("begins", ["", "begins", "reads"])
+@pytest.mark.parametrize("work", [adds, flushes, changes, deletes, updates, inserts_after_with])
 def test_a_strict_handler_that_leaves_its_commit_to_middleware_is_refused(
-    shop: Shop, work: Callable[[Any], None], begins: bool
+    shop: Shop, work: Callable[[Any], None], begins: str
 ) -> None:
     shop.commit_in_middleware(begins)
     state, story = shop.outcome(work, on_doubt=checks.sql(shop.engine))
@@ -161,9 +175,24 @@ def test_without_strict_the_story_and_the_log_name_the_writes_that_were_not_comm
 
 
 def test_without_strict_middleware_still_commits_the_transaction_that_it_has_begun(shop: Shop) -> None:
-    shop.commit_in_middleware(begins=True)
+    shop.commit_in_middleware(begins="begins")
     state, _ = shop.outcome(flushes, on_doubt=checks.sql(shop.engine), strict=False)
     assert (state, shop.orders()) == ("executed", [(1, "new"), (2, "new")])
+
+
+def test_an_error_of_a_database_in_middleware_leaves_a_task_with_its_mark_executed(shop: Shop) -> None:
+    @shop.app.middleware
+    def audit(task: CurrentTask) -> Iterator[None]:
+        yield
+        if task.handler.endswith("place"):
+            raise sa.exc.OperationalError("INSERT", (), OSError())
+
+    def commits(session: Any) -> None:
+        adds(session)
+        session.commit()
+
+    state, story = shop.outcome(commits, on_doubt=checks.sql(shop.engine))
+    assert (state, shop.shipped, "doubt" in story) == ("executed", [1], False)
 
 
 # --- without a check ------------------------------------------------------------------------------------------
@@ -183,6 +212,23 @@ def test_a_commit_that_fails_in_middleware_puts_a_strict_task_in_doubt(shop: Sho
     state, story = shop.outcome(adds_a_duplicate)
     assert (state, shop.shipped, heard) == ("suspect", [], [InDoubt])
     assert "IntegrityError" in story
+
+
+def test_a_session_that_cannot_be_closed_puts_no_task_in_doubt(
+    shop: Shop, caplog: pytest.LogCaptureFixture
+) -> None:
+    @shop.app.middleware
+    def removes(task: CurrentTask) -> Iterator[None]:
+        yield
+        shop.session.remove()
+
+    def loses_its_connection(session: Any) -> None:
+        session.get(Order, 1)
+        session.connection().connection.dbapi_connection.close()
+
+    assert shop.outcome(loses_its_connection)[0] == "executed"
+    assert "removes failed after the task had ended" in caplog.text
+    shop.session.registry.clear()
 
 
 @pytest.mark.parametrize(
@@ -243,3 +289,30 @@ def test_a_commit_that_fails_in_flasks_teardown_puts_a_strict_task_in_doubt(
         cluster.advance("1m")
         assert (cluster.status(handle), teardowns, db.engine.pool.checkedout()) == (state, [order_id], 0)
         assert len(shop.orders()) == order_id
+
+
+class Dataclasses(MappedAsDataclass, DeclarativeBase):
+    pass
+
+
+class Receipt(Dataclasses):
+    __tablename__ = "receipts"
+    id: Mapped[int] = mapped_column(primary_key=True)
+
+
+def test_a_result_that_needs_its_session_is_kept_in_spite_of_flasks_teardown(tmp_path: Path) -> None:
+    app = App("shop", strict=True)
+    web = flask.Flask("shop")
+    web.config["SQLALCHEMY_DATABASE_URI"] = f"sqlite:///{tmp_path}/shop.db"
+    db = SQLAlchemy(web)
+
+    @app.task(keep_result=True)
+    def pay():
+        db.session.add(receipt := Receipt(2))
+        db.session.commit()
+        return receipt
+
+    with web.app_context(), InMemoryCluster(nodes=1) as cluster:
+        Dataclasses.metadata.create_all(db.engine)
+        assert cluster.submit(pay).result() == {"id": 2}
+        db.engine.dispose()
