@@ -270,13 +270,16 @@ class Slot:
         self.idle_since_ns = self.idle_ns = 0
 
     def _time_idleness(self, now_ns: int, is_running: bool) -> None:
-        # The state bytes count, too, because a program that is not ours may write no cells.
-        if is_running or not self.handed or any(handed.has_unfinished() for handed in self.handed.values()):
+        # A program that is not ours has no pulse, and may write no cells. In our own, a state byte also stays
+        # "started" when a task has ended in doubt.
+        has_pulse = bool(self.journal.pulse[0])
+        is_at_work = (each.storing if has_pulse else each.has_unfinished() for each in self.handed.values())
+        if is_running or not self.handed or any(is_at_work):
             self.end_idleness()
             return
         self.idle_since_ns = self.idle_since_ns or now_ns
         self.idle_ns = now_ns - max(self.idle_since_ns, self.woke_ns)
-        # If it has never run a task, the application's start may be at fault, and the next process would be no
+        # If it has never finished a task, the application's start may be at fault, and the next process would be no
         # better. So it stays, and a person is told.
         if self.idle_ns > MUTE_NS and self.has_run:
             self.ailing = self.ailing or STARTS_NOTHING

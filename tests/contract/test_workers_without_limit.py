@@ -19,7 +19,7 @@ APP = """
 import asyncio, ctypes, os, time
 from pathlib import Path
 
-from oncekeeper import App
+from oncekeeper import App, InDoubt
 from recorder import record, wait_for_file
 
 app = App("t", ttr="none")
@@ -51,13 +51,16 @@ async def block_loop() -> None:
 
 
 @app.task
-async def leave_a_poller() -> None:
+async def leave_a_poller(raises: bool) -> None:
     async def poll() -> None:
-        await asyncio.to_thread(wait_for_file, "go")
+        if not raises:
+            await asyncio.to_thread(wait_for_file, "go")
         record("held", os.getpid())
         time.sleep(3600)
 
     KEPT.append(asyncio.create_task(poll()))
+    if raises:
+        raise InDoubt("no answer")
 
 
 @app.task
@@ -138,13 +141,23 @@ async def test_a_process_that_one_task_holds_up_gets_no_other_task(tmp_path: Pat
 
 async def test_a_process_that_no_longer_starts_its_tasks_is_replaced(tmp_path: Path, impatient: None) -> None:
     async with bench(tmp_path / "work", **write_module(tmp_path, "t", APP)) as it:
-        assert await it.states("t.leave_a_poller", body()) == [Ended.DONE]
+        assert await it.states("t.leave_a_poller", body(raises=False)) == [Ended.DONE]
         (tmp_path / "go").touch()
         await eventually_async("what it has left blocks the event loop", lambda: lines(tmp_path / "held"))
         (end,) = await it.run("t.quick", body(), start=2)
         assert (end.ended, lines(tmp_path / "quick")) == (Ended.NOT_STARTED, [])
         assert slot.STARTS_NOTHING in end.error
         assert (await it.states("t.quick", body()), len(lines(tmp_path / "quick"))) == ([Ended.DONE], 1)
+
+
+async def test_a_process_that_is_blocked_before_it_reports_a_doubt_is_named(
+    tmp_path: Path, impatient: None
+) -> None:
+    async with bench(tmp_path / "work", **write_module(tmp_path, "t", APP)) as it:
+        it.submit("t.leave_a_poller", [body(raises=True)], start=7)
+        await eventually_async("the node has seen it", lambda: it.pools.at_work().frozen)
+        (frozen,) = it.pools.at_work().frozen
+        assert (frozen.how, frozen.tasks) == (slot.STARTS_NOTHING, {7})
 
 
 async def test_a_process_that_has_never_started_a_task_is_named_until_it_does(
