@@ -9,7 +9,8 @@ where it waits for its turn. So:
 2. The task's row in the log's store gets the new time, durably. A task without a row (it is due soon, or was not
    read yet) gets one. A node that finds the task in its queue looks for a row before it starts the task
    (node/coordinator/waiting/row_look_ups.py). If a row's time has changed since before the first step, the
-   reschedule may have stalled and lost its turn. It leaves that row as it is, and begins anew.
+   reschedule may have stalled and lost its turn. It leaves that row as it is, and begins anew. If its
+   hold may have let the task start earlier, it no longer answers that nothing was changed.
 3. Every node with a live session forgets which delayed tasks it has fetched, and confirms it when no claim for them
    is under way. The reschedule waits for a node that does not answer until that node's lease has ended. A node that
    opens a session later reads the new time. The ``barrier`` before this step makes all earlier sessions known here.
@@ -100,8 +101,8 @@ class Untold(msgspec.Struct, frozen=True):
 
 
 class Overdue(msgspec.Struct, frozen=True):
-    """The hold ended before we did, or only some rows were moved. So the task may have started,
-    by its old time or its new one. Asking again is safe."""
+    """The hold ended before we did, only some rows were moved, or we were overtaken under the hold and could not
+    finish. So the task may have started, by its old time or its new one. Asking again is safe."""
 
 
 Refused = NoSuchTask | NotDelayed | TooLate
@@ -230,10 +231,24 @@ class Rescheduler:
 
         Raises OutcomeUnknown or UnknownAppend if the task may be rescheduled. Asking again is safe.
         """
+        was_overtaken = False
         for _ in range(round(TELL_S / TELL_PAUSE_S)):
-            with contextlib.suppress(_NotOurTurn):
-                return await self._in_turn(task_id, due_ms)
+            try:
+                result = await self._in_turn(task_id, due_ms)
+            except _NotOurTurn:
+                pass
+            except _Overtaken:
+                was_overtaken = True
+            except (Unavailable, Unsent, LogUnusable):
+                if was_overtaken:
+                    return Overdue()
+                raise
+            else:
+                is_refused = isinstance(result, Refused) and result != TooLate(Outcome.CANCELLED)
+                return Overdue() if was_overtaken and is_refused else result
             await asyncio.sleep(TELL_PAUSE_S)
+        if was_overtaken:
+            return Overdue()
         raise Unavailable("another reschedule of the task is still at work: ask again")
 
     async def _in_turn(self, task_id: TaskId, due_ms: int) -> Result:
@@ -252,8 +267,8 @@ class Rescheduler:
         awaits_retry = standing.why == "retry" and standing.due_ms > self._ledger.now_ms
         # After overlapping reschedules, a task may be in its line although the ledger has a later time for it. It
         # holds back its value until then anyway, so an earlier time can only help. The hold changes the ledger's
-        # time, so this is read before.
-        is_brought_forward = max(due_ms, self._wall_ms()) < self._ledger.rescheduled_to_ms(task_id)
+        # time, so this is read before. A call that is repeated finds its own time there.
+        is_brought_forward = max(due_ms, self._wall_ms()) <= self._ledger.rescheduled_to_ms(task_id)
 
         def has_permit() -> bool:
             return not is_brought_forward and self._has_unused_permit(task_id)
@@ -313,6 +328,11 @@ class Rescheduler:
     async def _under(
         self, hold: _Hold, keep: Callable[[TaskLog], MovedRows], task_id: TaskId, due_ms: int
     ) -> Result:
+        # The hold lowers a later time in the ledger, and ends the delay of a retry. A retry has a fence.
+        may_start_earlier = (
+            self._ledger.rescheduled_to_ms(task_id) == max(1, due_ms)
+            or self._ledger.describe(task_id).fence > 0
+        )
         kept = await self._with_log(keep)
         if kept.is_overtaken or not kept.stands:
             late = await hold.give_back()
@@ -320,7 +340,7 @@ class Rescheduler:
             if kept.stands:
                 return Overdue()  # some rows have our time, so no answer may say that nothing was changed
             if kept.is_overtaken:
-                raise _NotOurTurn
+                raise _Overtaken if may_start_earlier else _NotOurTurn
             return late if isinstance(late, TooLate) else NotDelayed()
         try:
             await self._barrier(PROPOSE_MS)
@@ -365,6 +385,11 @@ class Rescheduler:
 
 class _NotOurTurn(Exception):
     """Another reschedule of the task is at work, or has come in between. Nothing was changed."""
+
+
+class _Overtaken(Exception):
+    """Somebody else has moved the row. But our hold may have lowered the ledger's time for the task, or ended the
+    delay of its retry, so the task may now start earlier."""
 
 
 class _Hold:

@@ -118,10 +118,11 @@ def move_rows(log: TaskLog, known: FoundCopies, task_id: TaskId, due_ms: int) ->
         if (was_ms := known.due_ms_at(row)) is not None:
             by_time.setdefault(was_ms, []).append(LogPosition(row.partition, row.offset))
     moved = sum(delays.move(some, due_ms, was_ms) for was_ms, some in by_time.items())
-    # A row that was not moved has another time, or is gone.
+    # A row that was not moved has another time, is gone, or has a message that Kafka's store cannot decode.
     left = {(row.partition, row.offset) for row in others} if moved < len(others) else set()
     is_overtaken = bool(left) and any(
-        (row.partition, row.offset) in left and row.due_ms != due_ms for row in delays.find(task_id)
+        (row.partition, row.offset) in left and row.due_ms not in (due_ms, known.due_ms_at(row))
+        for row in delays.find(task_id)
     )
     stands = moved > 0 or (len(others) < len(rows) and (is_overtaken or not others))
     partitions = {row.partition for row in rows} | {place.partition for place in (*places, *known.places)}

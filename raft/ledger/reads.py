@@ -378,6 +378,11 @@ class LedgerReads:
         turns = self._state.steering.turns
         return bool(turns) and any(turn for _, turn in turns.spans(ids))
 
+    def has_due_times(self, ids: Ids) -> bool:
+        """Whether one of these tasks has a ``rescheduled_to_ms``."""
+        due_times = self._state.steering.due_times
+        return bool(due_times) and any(due_ms for _, due_ms in due_times.spans(ids))
+
     def rescheduled_to_ms(self, task_id: TaskId) -> int:
         """Returns the time (wall clock) before which no copy of the waiting task may start; 0: none. A reschedule
         sets it, and so does a person's retry of a task whose due time is still ahead."""

@@ -140,10 +140,11 @@ def statuses(ledger: Ledger, ids: Ids, known: Circumstances, now_ms: int) -> Ite
 
 def _alike(ledger: Ledger, ids: Ids, *, is_postponed: bool) -> Iterable[Ids]:
     """Divides tasks that ``classify`` takes for equal. Each debounced task has a time of its own, and a retry that
-    is due in the ledger may have been postponed in the store. A reschedule gives a task its own time, too."""
+    is due in the ledger may have been postponed in the store. A reschedule or a person's retry may give a task its
+    own time, too."""
     permits = ledger.values.permits
     retried = set(ledger.retried(ids) if is_postponed else ())
-    if not retried and not ledger.has_reschedules(ids) and (not permits or permits.keys().isdisjoint(ids)):
+    if not retried and not ledger.has_due_times(ids) and (not permits or permits.keys().isdisjoint(ids)):
         return [ids]
     kinds = groupby(
         (debounced_until(permits.get(each)), each in retried, ledger.rescheduled_to_ms(each)) for each in ids

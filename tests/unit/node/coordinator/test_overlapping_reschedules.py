@@ -7,13 +7,17 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 
+from oncekeeper.dedup.first_submits import FINGERPRINT_BYTES
 from oncekeeper.dedup.ids import ids_of, keyed_id
 from oncekeeper.log.delay_port import RUN, Deferral, LogPosition
+from oncekeeper.log.port import Unsent
 from oncekeeper.message.envelope import TaskBatch
+from oncekeeper.node.api import Unavailable
 from oncekeeper.node.operations import reschedule
 from oncekeeper.node.operations.reschedule import NotDelayed, Overdue, Rescheduled
+from oncekeeper.node.operations.reschedule_rows import FoundCopies, find_copies, move_rows
 from oncekeeper.node.views.task.state import Circumstances, Reason, ShownState, TaskStatus, statuses
-from oncekeeper.raft.ledger.commands import Claim, Hold
+from oncekeeper.raft.ledger.commands import Cancel, Claim, Hold, Revive
 from oncekeeper.raft.ledger.versions import NEWEST
 from tests.support.coordinated import RescheduleCaller, World, handler
 
@@ -197,9 +201,65 @@ def test_a_reschedule_whose_row_was_moved_begins_anew_unless_it_has_changed_anot
     assert world.wall_ms + 60_000 in [row.due_ms for row in world.log.delays.find(TASK)]
 
 
-@pytest.mark.parametrize("rule", ["customer ordered=customer", "customer concurrency=1"])
-@pytest.mark.parametrize("in_ms", [0, 3_000, 120_000])
-def test_a_task_with_a_permit_can_be_brought_forward_if_only_the_ledger_delays_it(rule, in_ms):
+@pytest.mark.parametrize(
+    "trouble", ["not delayed", "turn is taken", Unavailable("no leader"), Unsent("no log")]
+)
+def test_a_reschedule_that_was_overtaken_under_its_hold_never_says_that_nothing_was_changed(
+    trouble, monkeypatch
+):
+    world = with_delayed_task(1, "")
+    caller = RescheduleCaller(world)
+    assert caller.reschedule(TASK, world.wall_ms + HOUR_MS) == Rescheduled()
+    propose = world.propose
+
+    def with_move(commands):
+        world.propose = propose
+        move_row(world, world.wall_ms + 2 * HOUR_MS)
+        return propose(commands)
+
+    def fail(*_):
+        raise trouble
+
+    async def between_rounds(_):
+        if trouble == "not delayed":
+            monkeypatch.setattr(reschedule, "find_copies", lambda *_: FoundCopies())
+        elif trouble == "turn is taken":
+            propose((Hold(ids_of([TASK]), 5_000, turn=0),))
+        else:
+            monkeypatch.setattr(reschedule, "find_copies", fail)
+
+    monkeypatch.setattr(reschedule, "asyncio", SimpleNamespace(**vars(asyncio) | {"sleep": between_rounds}))
+    world.propose = with_move
+    due_ms = world.wall_ms + 60_000
+    assert (caller.reschedule(TASK, due_ms), world.ledger.rescheduled_to_ms(TASK)) == (Overdue(), due_ms)
+
+
+def test_a_reschedule_that_was_overtaken_does_not_deny_that_it_has_ended_the_delay_of_a_retry(monkeypatch):
+    world = with_delayed_task(1, "")
+    describe = world.ledger.describe
+    propose = world.propose
+
+    def with_move(commands):
+        move_row(world, world.wall_ms + HOUR_MS)
+        monkeypatch.setattr(reschedule, "find_copies", lambda *_: FoundCopies())
+        return propose(commands)
+
+    world.propose = with_move
+    monkeypatch.setattr(
+        type(world.ledger), "describe", lambda _, task_id: msgspec.structs.replace(describe(task_id), fence=1)
+    )
+    assert RescheduleCaller(world).reschedule(TASK, world.wall_ms + 60_000) == Overdue()
+
+
+def test_a_row_that_the_log_leaves_at_its_time_is_not_taken_for_overtaken(monkeypatch):
+    world = with_delayed_task(1, "")
+    # Kafka does so if it cannot decode the message.
+    monkeypatch.setattr(type(world.log.delays), "move", lambda *_: 0)
+    moved = move_rows(world.log, find_copies(world.log, TASK, False), TASK, world.wall_ms)
+    assert (moved.stands, moved.is_overtaken) == (False, False)
+
+
+def with_permit_and_later_time(rule):
     world = started(1, rule)
     world.log.append([msgspec.structs.replace(delayed(world, per=rule), bodies=(b'{"customer":1}',))])
     work_for(world, 1)
@@ -210,6 +270,22 @@ def test_a_task_with_a_permit_can_be_brought_forward_if_only_the_ledger_delays_i
     asyncio.run(caller.tell("n1", frozenset(row.partition for row in world.log.delays.find(TASK))))
     work_for(world, 2)
     assert TASK in world.ledger.values.permits
+    return world, caller, later_ms
+
+
+def test_bringing_a_task_with_a_permit_forward_can_be_repeated_after_a_failure():
+    world, caller, _ = with_permit_and_later_time("customer concurrency=1")
+    due_ms = world.wall_ms + 120_000
+    world.propose((Hold(ids_of([TASK]), 5_000, due_ms),))  # all that the first call has done
+    work_for(world, 7)
+    assert caller.reschedule(TASK, due_ms) == Rescheduled()
+    assert [row.due_ms for row in world.log.delays.find(TASK)] == [due_ms]
+
+
+@pytest.mark.parametrize("rule", ["customer ordered=customer", "customer concurrency=1"])
+@pytest.mark.parametrize("in_ms", [0, 3_000, 120_000])
+def test_a_task_with_a_permit_can_be_brought_forward_if_only_the_ledger_delays_it(rule, in_ms):
+    world, caller, later_ms = with_permit_and_later_time(rule)
     assert caller.reschedule(TASK, later_ms + 1) == NotDelayed()
     due_ms = world.wall_ms + in_ms
     assert caller.reschedule(TASK, due_ms) == Rescheduled()
@@ -229,5 +305,17 @@ def test_a_task_that_only_the_ledger_delays_is_shown_as_delayed():
     world.propose((Hold(first, 0, later_ms),))
     assert list(statuses(world.ledger, ids, Circumstances(), world.wall_ms)) == [
         (first, TaskStatus(ShownState.DELAYED, Reason.DELAY, later_ms)),
+        (ids.part(1, 1), TaskStatus(ShownState.WAITING)),
+    ]
+
+
+def test_a_retried_task_with_a_later_time_does_not_delay_its_neighbour_in_a_view():
+    world = started(1)
+    ids = world.submit("mail", 2)
+    later_ms = world.wall_ms + HOUR_MS
+    world.propose((Cancel(ids),))
+    world.propose((Revive(ids, fingerprints=(b"f" * FINGERPRINT_BYTES,) * 2, due_times_ms=(later_ms, 0)),))
+    assert list(statuses(world.ledger, ids, Circumstances(), world.wall_ms)) == [
+        (ids.part(0, 1), TaskStatus(ShownState.DELAYED, Reason.DELAY, later_ms)),
         (ids.part(1, 1), TaskStatus(ShownState.WAITING)),
     ]
