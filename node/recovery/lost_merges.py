@@ -52,6 +52,8 @@ class LostMerges:
     _passed: list[tuple[Ids, bytes]] = field(factory=list, init=False)  # with the keys of their values
     _gone: dict[bytes, list[TaskId]] = field(factory=dict, init=False)
     """The passed tasks that wait nowhere, by their value."""
+    _ended: set[TaskId] = field(factory=set, init=False)
+    """The same tasks as one set. They have ended in the lost time, although the ledger does not know that yet."""
     _leads: dict[bytes, list[TaskId]] = field(factory=dict, init=False)
     """The tasks of the same values that have not ended."""
     _blocked: set[TaskId] = field(factory=set, init=False)
@@ -80,6 +82,7 @@ class LostMerges:
                 if task_id not in found:
                     key = joined_keys[at * KEY_BYTES : (at + 1) * KEY_BYTES]
                     self._gone.setdefault(key, []).append(task_id)
+                    self._ended.add(task_id)
 
     # --- the dependents that exist ------------------------------------------------------------------------------
 
@@ -133,8 +136,9 @@ class LostMerges:
         lost_leads = self._ledger.values.lost_leads
         for noted in self._unexecuted(lost_leads.of(after)):
             lead = self._ledger.describe(noted).into or noted
-            # Any other lead has ended in the lost time, although the ledger does not know that yet.
-            if lead in leads or any(is_found for _, is_found in self._found.spans(ids_of([lead]))):
+            # A lead that was not found need not have ended: it may not be due yet, or the log may have lost it.
+            has_ended = lead in self._ended or self._ledger.describe(lead).state == "executed"
+            if lead in leads or not has_ended:
                 task_id = next(each for each in after if noted in lost_leads.of(ids_of([each])))
                 return _reason_text(task_id, leads.get(lead, lead))
         return ""

@@ -29,11 +29,13 @@ from oncekeeper.raft.ledger.commands import (
     Cancel,
     Claim,
     Leave,
+    NoteLostMerges,
     Result,
     Revive,
     Rule,
     Verdict,
 )
+from oncekeeper.raft.ledger.lost_leads import LostMerge
 from oncekeeper.raft.ledger.versions import NEWEST
 from tests.support.ledger_driver import run_of
 from tests.unit.node.recovery.test_restored import COPIED_MS, RESTORED_MS, Restored, batch
@@ -339,6 +341,22 @@ def test_a_second_recovery_holds_a_dependent_that_waits_for_a_lost_lead(restored
     awaited = {"waits": FIRST, "may have been replaced": OTHER}.get(lead)
     expected = held_for(run_of(SECOND), SECOND, awaited) if awaited else ("", [])
     assert recovered_dependent(restored) == expected
+
+
+@pytest.mark.parametrize("lead", ["is not due", "is in doubt, and not in the log"])
+def test_so_it_does_if_that_lead_is_not_among_the_tasks_that_are_ready(restored, lead):
+    driver = restored.driver
+    (key,) = value_keys(DEBOUNCED, "h", [b"{}"])
+    execute(restored, SECOND)
+    driver.do(NoteLostMerges((LostMerge(key, run_of(SECOND), run_of(FIRST)),)))
+    if lead == "is not due":
+        passed(restored, task(FIRST, per=DEBOUNCED.text), RESTORED_MS + HOUR_MS)
+    else:
+        session = driver.join("n1")
+        driver.claim(session, run_of(FIRST))
+        driver.do(Leave(session))
+    restored.log.append([task(DEPENDENT, after=run_of(SECOND))])
+    assert recovered_dependent(restored) == held_for(run_of(SECOND), SECOND, FIRST)
 
 
 def test_lost_leads_are_forgotten_before_their_ends_are(restored):
