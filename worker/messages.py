@@ -194,7 +194,9 @@ class Work(msgspec.Struct, frozen=True):
     )
     covers_older: bool = False
     """With CHECK: whether the doubt is about attempts before this claim, which the ledger has lost or forgotten.
-    Then ``fence`` says nothing about their time, and ``claimed_ms`` is not later than any of them."""
+    Then ``fence`` says nothing about their time, and ``claimed_ms`` is the time of the submit or the schedule.
+    That is not later than any of them, unless the task was submitted anew after a restore. So it is with a row of
+    the outbox that has no time of its own, and is moved to the log again."""
 
 
 STEP_REPORTS_SINCE = 8
