@@ -52,7 +52,7 @@ from oncekeeper.node.coordinator.base import messages as m
 from oncekeeper.node.coordinator.base.messages import LedgerReads
 from oncekeeper.node.coordinator.base.older_attempts import may_be_of_recovery
 from oncekeeper.node.coordinator.base.pasts import by_past, divided
-from oncekeeper.node.coordinator.base.restored_steps import ASK_A_PERSON, restored_steps, was_in_backup
+from oncekeeper.node.coordinator.base.restored_steps import ASK_A_PERSON, may_have_other_id, restored_steps
 from oncekeeper.node.coordinator.base.settings import CoordinatorSettings
 from oncekeeper.node.coordinator.base.settlements import make_work, retry_delay_ms
 from oncekeeper.node.coordinator.base.slices import Mailbox, SliceState, TaskSlice, gather_ids, is_keyed
@@ -283,7 +283,7 @@ class Suspects:
                 self._park(doubt, ASK_A_PERSON)
             case "skip":
                 self._rule(doubt, Verdict.EXECUTED, "policy:skip", "the handler must not run twice")
-            case "check" if info is not None and self._may_have_other_id(doubt, suspect, info):
+            case "check" if info is not None and self._may_have_other_id(doubt, info):
                 self._park(doubt, ASK_A_PERSON)
             case "check" if info is not None:
                 self._check(doubt, suspect, info, effects)
@@ -308,13 +308,8 @@ class Suspects:
         parts = restored_steps(self._ledger, doubt.piece, doubt.fence, doubt.attempt, info)
         return any(is_restored for _, is_restored in parts)
 
-    def _may_have_other_id(self, doubt: _Doubt, suspect: Suspect, info: HandlerInfo) -> bool:
-        """Whether the handler's check may know one of these tasks by another id, or another task by this id."""
-        return (
-            (info.stops_repeats or info.checks_by_id)
-            and self._has_restored_step(doubt, info)
-            and not was_in_backup(self._ledger, doubt.piece, suspect.why)
-        )
+    def _may_have_other_id(self, doubt: _Doubt, info: HandlerInfo) -> bool:
+        return may_have_other_id(self._ledger, doubt.piece.keys, doubt.fence, doubt.attempt, info)
 
     def _away_ms(self, doubt: _Doubt, suspect: Suspect, info: HandlerInfo) -> int:
         """Returns for how much longer an outside program that has pulled the task may still run it; 0 or less: it
@@ -348,7 +343,9 @@ class Suspects:
         """Returns since when a check's records must be complete to prove "no effect" (wall clock); 0: unknown. That
         is the time of the claim if our replica knows it, and this is surely the first attempt since the submit or a
         person's retry. Otherwise it is the time of the submit."""
-        submitted_ms = self._submitted_ms.get(doubt.fence, 0)
+        # A recovery claims thousands of tasks under one fence, so a task without a key counts by its own age.
+        own_ms = None if is_keyed(doubt.piece) else doubt.piece.first_submit_ms
+        submitted_ms = own_ms or self._submitted_ms.get(doubt.fence, 0)
         if covers_older:
             # A recovery fires schedules again, so this submit may be later than the attempt.
             return min(submitted_ms, scheduled_ms(doubt.piece.batch) or submitted_ms)

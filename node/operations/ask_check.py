@@ -19,7 +19,7 @@ from oncekeeper.message.firings import scheduled_ms
 from oncekeeper.message.times import wall_ms
 from oncekeeper.node.api import ApiError, NodeApi, Unavailable, fresh
 from oncekeeper.node.coordinator.base.older_attempts import may_be_of_recovery
-from oncekeeper.node.coordinator.base.restored_steps import ASK_A_PERSON
+from oncekeeper.node.coordinator.base.restored_steps import may_have_other_id
 from oncekeeper.node.operations.rule import LOST_AGAIN, NO_SUSPECT, RULED, rule
 from oncekeeper.node.views.search.suspects import messages_of
 from oncekeeper.raft.ledger.commands import Verdict
@@ -120,7 +120,7 @@ def _why_not(node: NodeApi, standing: TaskState, fence: int, batch: TaskBatch | 
         return f"handler={batch.handler!r} is not registered by the application"
     if info.on_doubt != "check":
         return f"{batch.handler} has no check"
-    if standing.held_reason == ASK_A_PERSON:
+    if may_have_other_id(node.ledger, batch.keys, fence, standing.attempt, info):
         return "its check cannot tell, because the step may have had another id before the restore"
     lack = node.lacks_worker(batch.queue, batch.handler)
     return lack and f"its check cannot be asked. {lack}"

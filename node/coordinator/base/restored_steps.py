@@ -13,6 +13,7 @@ id. So its "no" may repeat an effect, and its "yes" may lose one, and a person m
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from itertools import groupby
 from typing import Final
 
@@ -35,16 +36,26 @@ def restored_steps(
 
     The answer depends on ``fence``, the number of the *claim* (the ledger's grant to run them). So it stays the
     same for this claim when a person trusts the runs afterwards."""
-    doubt = ledger.run_doubt
-    # A later attempt comes only after the doubt about the first one was decided. A handler with "rerun" may run
-    # twice.
-    if not doubt.covers(fence) or attempt > 1 or info.on_doubt == "rerun":
+    if not _is_doubted(ledger, fence, attempt, info):
         return [(piece.count, False)]
-    found = groupby(is_of_older_run(key, doubt.before_ms) for key in piece.keys)
+    found = groupby(is_of_older_run(key, ledger.run_doubt.before_ms) for key in piece.keys)
     return [(len(list(same)), is_older) for is_older, same in found] or [(piece.count, False)]
 
 
-def was_in_backup(ledger: LedgerReads, piece: TaskSlice, why: str) -> bool:
-    """Whether these steps in doubt are older than the restore, and so have had their ids all the time. ``why``: as
-    in ``Suspect``. A node has reported the doubt about later steps by itself, unless it was lost just then."""
-    return why != "doubt" and piece.batch.submitted_ms < ledger.run_doubt.before_ms
+def may_have_other_id(
+    ledger: LedgerReads, keys: Sequence[str], fence: int, attempt: int, info: HandlerInfo
+) -> bool:
+    """Whether the handler's check may know one of these tasks by another id, or another task by this id.
+
+    That includes the steps that were in the backup: they may have been made after an earlier restore."""
+    return (
+        (info.stops_repeats or info.checks_by_id)
+        and _is_doubted(ledger, fence, attempt, info)
+        and any(is_of_older_run(key, ledger.run_doubt.before_ms) for key in keys)
+    )
+
+
+def _is_doubted(ledger: LedgerReads, fence: int, attempt: int, info: HandlerInfo) -> bool:
+    # A later attempt comes only after the doubt about the first one was decided. A handler with "rerun" may run
+    # twice.
+    return ledger.run_doubt.covers(fence) and attempt <= 1 and info.on_doubt != "rerun"

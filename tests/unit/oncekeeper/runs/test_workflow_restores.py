@@ -16,6 +16,7 @@ from oncekeeper.node.cluster.restored import RestoreNote
 from oncekeeper.node.operations.ask_check import ask_check
 from oncekeeper.node.operations.trust_runs import trust_runs
 from oncekeeper.node.recovery.recovery import Recovery
+from oncekeeper.node.recovery.task_recovery import WAS_PARKED
 from oncekeeper.node.views.runs.troubled_runs import troubled_runs
 from oncekeeper.raft.ledger.commands import DoubtRuns
 from oncekeeper.worker.handlers import task_fields
@@ -240,25 +241,72 @@ def test_a_step_is_not_left_out_for_the_mark_of_one_that_had_its_id(cluster, bac
     assert books.written() == ["charge", "last"]
 
 
-@pytest.mark.parametrize("has_run", [True, False])
-def test_a_step_with_marks_that_is_in_the_backup_keeps_its_id_and_needs_no_person(
-    cluster, back_up, books, has_run
-):
-    @books.app.workflow
-    def flow() -> None:
-        books.book("charge")
+def test_a_step_with_marks_that_was_made_between_two_restores_waits_for_a_person(cluster, back_up, books):
+    @books.app.workflow(schedule="0 * * * *")
+    def hourly() -> None:
+        books.book("bill")
 
+    cluster.use(books.app)
     cluster.pause("books")
-    run = flow.submit()
-    cluster.advance(5)
     restore = back_up()
-    if has_run:
-        cluster.resume("books")
-        run.result()
-    restore()
     cluster.resume("books")
-    run.result()
-    assert books.written() == ["charge"]
+    cluster.advance("31m")
+    restore()
+    cluster.advance(30)
+    back_up()()
+    cluster.resume("books")
+    cluster.advance(30)
+    assert (books.written(), len(cluster.in_doubt())) == (["bill"], 1)
+
+
+def test_a_check_by_id_is_not_asked_again_about_a_step_that_a_second_recovery_holds(cluster, back_up, books):
+    @books.app.workflow(schedule="0 * * * *")
+    def hourly() -> None:
+        books.book("bill")
+
+    cluster.use(books.app)
+    cluster.pause("books")
+    restore = back_up()
+    cluster.resume("books")
+    cluster.advance("31m")
+    restore()
+    ledger = cluster._world.ledger
+    older = ledger.snapshot()
+    cluster.resume("books")
+    task_id = parse_id(held(cluster))
+    ledger.restore(older)
+    back_up()()
+    standing = ledger.describe(task_id)
+    assert standing.held_reason == WAS_PARKED
+    said = asyncio.run(ask_check(WorldAsNode(cluster._world), {task_id: standing.fence}, "ann"))
+    assert "may have had another id" in said[task_id]
+
+
+def test_an_old_task_does_not_age_the_others_that_a_recovery_claims_with_it(cluster, back_up, monkeypatch):
+    app = App("mail")
+    told = []
+
+    def make_task(work, at):
+        told.append(work.claimed_ms)
+        return task_fields(work, at)
+
+    @app.task(on_doubt="check", queue="mail")
+    def send() -> None:
+        pass
+
+    send.check(lambda: True)
+    cluster.use(app)
+    cluster.pause("mail")
+    submits_ms = []
+    for _ in range(3):
+        submits_ms.append(cluster._world.wall_ms)
+        send.submit()
+        cluster.advance(60)
+    monkeypatch.setattr(memory_node, "task_fields", make_task)
+    back_up()()
+    cluster.resume("mail")
+    cluster.advance(30)
+    assert sorted(told) == submits_ms
 
 
 def test_the_check_of_a_firing_that_is_caught_up_on_is_told_how_old_its_attempt_may_be(
