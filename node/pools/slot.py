@@ -266,6 +266,10 @@ class Slot:
             if told == UNTOLD
         )
 
+    @property
+    def is_unresponsive(self) -> bool:
+        return self.idle_ns > MUTE_NS
+
     def end_idleness(self) -> None:
         self.idle_since_ns = self.idle_ns = 0
 
@@ -280,8 +284,8 @@ class Slot:
         self.idle_since_ns = self.idle_since_ns or now_ns
         self.idle_ns = now_ns - max(self.idle_since_ns, self.woke_ns)
         # If it has never finished a task, the application's start may be at fault, and the next process would be no
-        # better. So it stays, and a person is told.
-        if self.idle_ns > MUTE_NS and self.has_run:
+        # better. So it stays, and a person is told, unless a deploy has brought other code.
+        if self.is_unresponsive and (self.has_run or self.is_spare):
             self.ailing = self.ailing or STARTS_NOTHING
 
     @property

@@ -244,9 +244,9 @@ class WorkerSupervisor:
         while alive := [(slot, slot.process) for slot in self.all if slot.process is not None]:
             now = self._loop.time()
             for slot, process in alive:
-                if slot.handed:
+                if slot.handed and not slot.is_unresponsive:
                     busy_at[slot] = now
-                # ``grace_s`` is meant for running tasks. A process that hangs without a task gets only EXIT_S.
+                # ``grace_s`` is meant for running tasks. A process that hangs without one gets only EXIT_S.
                 if now >= min(deadline, busy_at[slot] + EXIT_S):
                     process.kill(self._settings.why_stopped)
             await asyncio.sleep(0.01)

@@ -68,8 +68,8 @@ CAUSES: Final = {
     ),
     "unresponsive": Advice(
         "A worker process has got tasks, and starts none of them",
-        "Kill it; its tasks then go to another one. If that does no better, look for a thread or coroutine that "
-        "the application starts, and that blocks the event loop or holds the interpreter lock.",
+        "End it with `kill -9`; its tasks then go to another one. If that does no better, look for a thread or "
+        "coroutine that the application starts, and that blocks the event loop or holds the interpreter lock.",
     ),
     "overdue": Advice(
         "Tasks have exceeded their time limit, and do not end",

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import signal
 from pathlib import Path
@@ -13,7 +14,7 @@ from oncekeeper.node.pools import slot
 from oncekeeper.node.pools.events import WorkerStarted
 from oncekeeper.worker.messages import Ended
 from tests.support.recorder import lines, write_module
-from tests.support.worker_pool import Bench, bench, body, is_running
+from tests.support.worker_pool import DEADLINE_S, Bench, bench, body, is_running
 
 APP = """
 import asyncio, ctypes, os, time
@@ -173,3 +174,23 @@ async def test_a_process_that_has_never_started_a_task_is_named_until_it_does(
         os.kill(pid, signal.SIGCONT)
         assert [end.ended for end in await it.ends(number, 1)] == [Ended.DONE]
         assert (it.pools.at_work().frozen, lines(tmp_path / "quick")) == ((), [str(pid)])
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("how", ["deploy", "stop"])
+async def test_a_deploy_or_a_stop_does_not_wait_for_a_process_that_starts_nothing(
+    tmp_path: Path, impatient: None, how: str
+) -> None:
+    async with bench(tmp_path / "work", **write_module(tmp_path, "t", APP)) as it:
+        (pid,) = it.pids()
+        os.kill(pid, signal.SIGSTOP)
+        number = it.submit("t.quick", [body()])
+        await eventually_async("the node has seen it", lambda: it.pools.at_work().frozen)
+        if how == "deploy":
+            (code := tmp_path / "code").mkdir()
+            write_module(code, "t", APP)
+            await it.pools.change(str(code))
+        else:
+            await asyncio.wait_for(it.pools.stop(grace_s=3600), DEADLINE_S)
+        assert [end.ended for end in await it.ends(number, 1)] == [Ended.NOT_STARTED]
+        assert (is_running(pid), lines(tmp_path / "quick")) == (False, [])
