@@ -37,6 +37,14 @@ PutOwned = Callable[[sa.Connection, list[Submit]], list[Submit]]
 
 
 UNCOMMITTED = "has returned with writes that it has not committed"
+_WITHOUT_COMMIT = (
+    "commit them in the handler, or roll them back: a commit in middleware or a teardown would lack the "
+    "task's mark"
+)
+_AFTER_COMMIT = (
+    "its earlier commit stands, and a retry will not add them: put the effect into one transaction, or submit the "
+    "rest as a task"
+)
 
 
 class _Connection(Protocol):
@@ -97,10 +105,8 @@ class Recording(MarkedRun):
                 "transaction for its mark, also if the driver has autocommit: use `with engine.begin()`"
             )
         if has_uncommitted and self.is_strict:
-            raise self.refusal(
-                f"the handler {UNCOMMITTED}; commit them in the handler, or roll them back: a commit in middleware "
-                "or a teardown would lack the task's mark"
-            )
+            advice = _AFTER_COMMIT if self.has_committed else _WITHOUT_COMMIT
+            raise self.refusal(f"the handler {UNCOMMITTED}; {advice}")
         if error is None and self.has_no_mark:
             self.note = self._unmarked(self.task)
         if has_uncommitted:

@@ -165,6 +165,18 @@ def test_a_transaction_without_changes_may_stay_open(shop: Shop, work: Callable[
     assert (state, shop.orders()) == ("executed", [(1, "new")])
 
 
+def test_writes_that_are_left_after_the_commit_are_refused_and_the_commit_stands(shop: Shop) -> None:
+    def commits_and_changes(session: Any) -> None:
+        adds(session)
+        session.commit()
+        changes(session)
+
+    shop.commit_in_middleware()
+    state, story = shop.outcome(commits_and_changes, on_doubt=checks.sql(shop.engine))
+    assert (state, shop.orders()) == ("dead", [(1, "new"), (2, "new")])
+    assert "its earlier commit stands" in story
+
+
 def test_without_strict_the_story_and_the_log_name_the_writes_that_were_not_committed(
     shop: Shop, caplog: pytest.LogCaptureFixture
 ) -> None:
