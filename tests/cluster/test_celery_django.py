@@ -143,7 +143,9 @@ def test_a_project_that_follows_the_page_survives_the_death_of_a_process(
         for command in commands:
             if "mysite worker" in command or "mysite beat" in command:
                 started = subprocess.Popen(["sh", "-c", f"exec {command}"], stdout=log, stderr=log, **how)
-                undo.callback(undo.enter_context(started).terminate)
+                undo.enter_context(started)
+                # At SIGTERM, beat saves its rows. If it was in a query, it waits for its own connection for ever.
+                undo.callback(started.kill if "mysite beat" in command else started.terminate)
                 eventually("the worker is ready", lambda: " ready." in (tmp_path / "log").read_text())
             elif not command.startswith("pip "):
                 run_program(["sh", "-c", command], **how)
