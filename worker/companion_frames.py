@@ -29,6 +29,10 @@ class Capacity(_Frame, frozen=True):
     prefetch: int  # how many tasks the pool gets at once
 
 
+class RateLimited(_Frame, frozen=True):
+    """Tasks wait for Celery's ``rate_limit``. It is sent each second, because the worker may hang meanwhile."""
+
+
 class TaskEnded(_Frame, frozen=True):
     """The pool will do nothing more for this ticket. A process that still has it must be killed."""
 
@@ -77,5 +81,5 @@ class CannotServe(_Frame, frozen=True):
     why: str
 
 
-ToCompanion = Serve | Capacity | TaskEnded | Stop
+ToCompanion = Serve | Capacity | RateLimited | TaskEnded | Stop
 FromCompanion = Enlisted | TaskHanded | LineToLog | QueuesRefused | CannotServe

@@ -271,6 +271,8 @@ class WorkerCompanion(asyncio.Protocol):
                     self.desk.capacity = frame
                     if self._present is not None:
                         self._present.agent.tell_rooms()
+                case f.RateLimited():
+                    self.desk.hangs.went_on()
                 case Stop():
                     self._end(is_lost=False)
                 case _:

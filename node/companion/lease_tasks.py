@@ -158,4 +158,4 @@ class LeaseTasks:
         return None  # Celery's tasks tell theirs to the result backend
 
     def at_work(self) -> AtWork:
-        return AtWork(frozenset(task.work.handler for task in self.tasks))
+        return self._desk.hangs.at_work(self.tasks)

@@ -16,6 +16,8 @@ from typing import Protocol
 import msgspec
 from msgspec.structs import replace
 
+from oncekeeper.host.systems import boot_ns
+from oncekeeper.node.companion.hangs import Hangs
 from oncekeeper.node.pools.slot import GRACE_OVER, part_by_state
 from oncekeeper.worker.companion_frames import Capacity, FromCompanion, TaskEnded, TaskHanded
 from oncekeeper.worker.failures import STATE_BYTES
@@ -61,6 +63,7 @@ class TicketDesk:
     def __init__(self, journal: Journal, worker: int, send: Callable[[FromCompanion], None]) -> None:
         self.journal = journal
         self.capacity = Capacity(1, 1)
+        self.hangs = Hangs(worker)
         self._table = TicketTable(journal.path)
         self._worker = worker
         self._send = send
@@ -131,6 +134,7 @@ class TicketDesk:
 
     def take(self, told: TaskEnded) -> None:
         if (task := self._handed.get(told.ticket)) is not None and not task.is_ending:
+            self.hangs.ended(task.work, told)
             if task.ticket is not None and told.part is None and not self._table.is_valid(task.ticket):
                 self.kill(task, GRACE_OVER)
             else:
@@ -140,11 +144,15 @@ class TicketDesk:
         """Never returns."""
         while True:
             await asyncio.sleep(LOOK_S)
-            for task in list(self._handed.values()):
-                if (holder := self._holder(task)) is not None:
-                    task.dead_looks += not holder.is_alive()
-                    if task.dead_looks >= DEAD_LOOKS:
-                        self.kill(task, "its process has died", Culprit.ITSELF)
+            self.look(boot_ns())
+
+    def look(self, now_ns: int) -> None:
+        holders = {task: holder for task in self._handed.values() if (holder := self._holder(task))}
+        self.hangs.saw(holders, bool(self._handed) and not holders, now_ns)
+        for task, holder in holders.items():
+            task.dead_looks += not holder.is_alive()
+            if task.dead_looks >= DEAD_LOOKS:
+                self.kill(task, "its process has died", Culprit.ITSELF)
 
     async def recall_held_up(self) -> None:
         """Never returns."""

@@ -8,6 +8,8 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Iterable, Iterator
 
+from msgspec.structs import replace
+
 from oncekeeper.dedup.ids import TaskId, id_text
 from oncekeeper.node.pools.events import Lengthy, OftenStopped
 from oncekeeper.node.pools.slot import Handed, Slot
@@ -64,10 +66,12 @@ class RunTimes:
         """Yields the tasks without a limit that have been running for far longer than usual."""
         for slot in slots:
             for handed, position, started_ns in slot.without_limit():
-                handler = handed.work.handler
-                running_us = (now_ns - started_ns) // 1000
-                longest_us = self._longest_us.get(handler)
-                if running_us > (FIRST_US if longest_us is None else TIMES_LONGER * longest_us):
-                    (task_id,) = handed.work.ids.part(position, 1)
-                    progress = handed.progress.get(id_text(task_id))
-                    yield Lengthy(handler, task_id, running_us // 1000, longest_us, progress)
+                (task_id,) = handed.work.ids.part(position, 1)
+                if found := self.if_lengthy(handed.work.handler, task_id, (now_ns - started_ns) // 1000):
+                    yield replace(found, progress=handed.progress.get(id_text(task_id)))
+
+    def if_lengthy(self, handler: str, task_id: TaskId, running_us: int) -> Lengthy | None:
+        longest_us = self._longest_us.get(handler)
+        if running_us > (FIRST_US if longest_us is None else TIMES_LONGER * longest_us):
+            return Lengthy(handler, task_id, running_us // 1000, longest_us)
+        return None

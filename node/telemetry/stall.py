@@ -69,7 +69,8 @@ CAUSES: Final = {
     "unresponsive": Advice(
         "A worker process has got tasks, and starts none of them",
         "End it with `kill -9`; its tasks then go to another one. If that does no better, look for a thread or "
-        "coroutine that the application starts, and that blocks the event loop or holds the interpreter lock.",
+        "coroutine that the application starts, and that blocks the event loop or holds the interpreter lock. "
+        "In `celery worker`, look for a receiver of a signal that blocks.",
     ),
     "overdue": Advice(
         "Tasks have exceeded their time limit, and do not end",

@@ -10,9 +10,11 @@ from oncekeeper.dedup.ids import Ids
 from oncekeeper.host.systems import boot_ns
 from oncekeeper.node.companion.lease_tasks import LeaseTasks
 from oncekeeper.node.companion.ticket_desk import TicketDesk
+from oncekeeper.node.pools.events import AtWork
+from oncekeeper.worker.companion_frames import TaskEnded
 from oncekeeper.worker.lineage import Lineage
-from oncekeeper.worker.messages import Ended, Mode, Work
-from oncekeeper.worker.tickets import NEVER, TaskTicket, TicketTable
+from oncekeeper.worker.messages import Ended, Mode, Part, Work
+from oncekeeper.worker.tickets import NEVER, CodeStage, TaskTicket, TicketTable
 from oncekeeper.worker.work_journal import DATA_AT, Journal, State
 
 TICKET = TaskTicket(1, 0, DATA_AT)
@@ -66,3 +68,30 @@ async def test_celerys_worker_cannot_start_a_withheld_task_and_a_started_one_goe
         assert table.is_valid(started)
     await asyncio.sleep(0)
     assert [(part.at, part.ended) for each in reports for part in each.parts] == [(1, Ended.NOT_STARTED)]
+
+
+async def test_celerys_worker_tells_of_tasks_that_it_does_not_start_or_end(tmp_path: Path):
+    handed = []
+    desk = TicketDesk(Journal(tmp_path / "journal", 1, "boot"), 77, handed.append)
+    tasks = LeaseTasks({}, "", desk, lambda _: None, lambda: None, lambda: None)
+    tasks.set_lease(boot_ns() + 600 * 10**9)
+    tasks.submit(Work(1, Mode.RUN, "celery.add", Ids(((1, 2),)), 5, 1, 0, (b"{}",) * 2))
+    tasks.submit(Work(2, Mode.RUN, "celery.mail", Ids(((3, 1),)), 5, 1, 10_000, (b"{}",)))
+    quick, unlimited, limited = (each.ticket for each in handed)
+
+    def at(second: int):
+        desk.look(second * 10**9)
+        return desk.hangs.at_work(tasks.tasks)
+
+    assert (at(1).frozen, at(6).frozen) == ((), ())
+    desk.hangs.went_on()  # as for a rate limit
+    assert (at(7).frozen, at(12).frozen) == ((), ())
+    assert [(each.pid, each.tasks) for each in at(13).frozen] == [(77, {1, 2, 3})]
+    desk.take(TaskEnded(quick.number, Part(0, 1, Ended.DONE), started_ms=1, busy_us=2 * 10**6))
+    assert at(14).frozen == ()
+    with closing(TicketTable(desk.journal.path)) as table:
+        assert (table.enter(unlimited, PROCESS), table.enter(limited, OTHER)) == (True, True)
+        assert at(20) == at(26) == AtWork(frozenset({"celery.add", "celery.mail"}))
+        assert ([each.task for each in at(27).lengthy], at(30).overdue) == ([2], {})
+        table.reach(limited, CodeStage.RETURNED)  # it may hang in a hook
+        assert at(31).overdue == {"celery.mail": [3]}

@@ -201,6 +201,8 @@ class TaskFeed:
         if (capacity := f.Capacity(min(slots + limited, prefetch), prefetch)) != self._capacity:
             self._capacity = capacity
             self._link.send(capacity)
+        if limited:
+            self._link.send(f.RateLimited())
         # Celery drops the requests that wait if its consumer restarts, or a rate limit changes.
         for each in list(self._delivered.values()):
             if not each.is_in_pool and not each.is_valid:
