@@ -237,7 +237,8 @@ def _dead_of(api: Api, cause: str) -> list[str]:
 _STOPPED = {
     "cancelled": "is cancelled: it will not run",
     "suspect": "is stopped. It is in doubt whether it took effect: see `oncekeeper why`",
-    "running": "is being stopped, and ends when the other tasks of its worker have ended. It will not run again",
+    "running": "will not run again, but still runs. It is stopped when the other tasks of its worker have ended. "
+    "In `celery worker`, only the pool prefork can stop it",
 }
 
 

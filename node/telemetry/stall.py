@@ -28,6 +28,11 @@ class Advice(NamedTuple):
     remedy: str
 
 
+_NOT_IN_PREFORK = (
+    " A `celery worker` with another pool than prefork cannot stop a task: end the worker with `kill -9`. "
+    "`oncekeeper why ID` names it."
+)
+
 CAUSES: Final = {
     "log": Advice("The task log cannot be reached", "Tasks wait until it is back."),
     "missing": Advice(
@@ -74,11 +79,12 @@ CAUSES: Final = {
     ),
     "overdue": Advice(
         "Tasks have exceeded their time limit, and do not end",
-        "They count against concurrency limits until their worker has ended.",
+        "They count against concurrency limits until their worker has ended." + _NOT_IN_PREFORK,
     ),
     "lengthy": Advice(
         "Tasks without a time limit run far longer than usual",
-        "If one hangs, stop it with `oncekeeper task cancel ID --running`, and give its handler a `time_limit`.",
+        "If one hangs, stop it with `oncekeeper task cancel ID --running`, and give its handler a `time_limit`."
+        + _NOT_IN_PREFORK,
     ),
     "ttr": Advice(
         "Tasks are stopped at their time limit again and again",

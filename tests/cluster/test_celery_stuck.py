@@ -30,6 +30,7 @@ def test_a_task_that_hangs_is_reported_with_a_time_limit_or_without(tmp_path: Pa
         results = [shop.wait.delay("free"), shop.wait.apply_async(("limited",), time_limit=1)]
         eventually("both are reported", lambda: set(stuck(shop)) == {"lengthy", "overdue"})
         assert all("At least 1 task of celery.wait." in text for text in stuck(shop).values())
+        assert all("`kill -9`" in text for text in stuck(shop).values())
         shop.set("go free")
         shop.set("go limited")
         assert [each.get(60) for each in results] == ["gone", "gone"]

@@ -190,7 +190,11 @@ class StallWatch:
             return None
         if task_id in self._missing.ids:
             return self._stuck_groups.get("missing")
-        for process in self._at_work().frozen:
+        at_work = self._at_work()
+        for handler, ids in at_work.overdue.items():
+            if task_id in ids and (stall := self._stuck_groups.get(("overdue", handler))):
+                return stall
+        for process in at_work.frozen:
             if task_id in process.tasks and (stall := self._stuck_groups.get(_frozen_name(process))):
                 return stall
         piece = next((piece for piece in self._coordinator.in_hand() if piece.holds(task_id)), None)
@@ -448,7 +452,9 @@ def _of_run_times(at_work: AtWork) -> Iterator[_Group]:
         task = id_text(each.task)
         detail = f"Task {task} has been running for {span_text(each.running_ms)}"
         if each.longest_us is not None:
-            detail += f"; the longest one before it on its node took {span_text(each.longest_us / 1000)}"
+            detail += (
+                f"; the longest one before it on its node or worker took {span_text(each.longest_us / 1000)}"
+            )
         # The progress is the sample, because a task that reports more of it does not hang.
         yield _Group(("lengthy", task), each.progress, Stall("lengthy", 1, (each.handler,), (), task, detail))
     for often in at_work.often_stopped:

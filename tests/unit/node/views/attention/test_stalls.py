@@ -284,6 +284,10 @@ def test_tasks_that_no_worker_takes_or_that_outrun_their_time_are_stuck(one: Wat
     assert one.after() == [("worker", 1)]
     one.at_work = lambda: AtWork(overdue={"pay": [task]})
     assert one.after() == [("overdue", 1)]
+    (second,) = one.world.submit("pay", 1)
+    one.at_work = lambda: AtWork(overdue={"pay": [task, second]})
+    assert one.after() == [("overdue", 2)]
+    assert one.watch.stall_of(second).cause == "overdue"
 
 
 def test_a_task_that_runs_far_longer_than_usual_is_shown_unless_it_reports_progress(one: Watched) -> None:
