@@ -17,7 +17,7 @@ from oncekeeper.worker.companion_frames import TaskEnded
 from oncekeeper.worker.messages import Ended, Mode, Work
 
 
-class WatchedTask(Protocol):
+class TaskAtCelery(Protocol):
     work: Work  # of this task alone
 
 
@@ -28,12 +28,12 @@ class Hangs:
         self._worker = worker
         self._run_times = RunTimes()
         self._looked_ns = 0
-        self._running: dict[WatchedTask, int] = {}
+        self._running: dict[TaskAtCelery, int] = {}
         """The tasks that were in a process of the pool at the last look, each with the first such look."""
         self._idle_since_ns: int | None = None
         """Since this look the worker has had tasks, and none was in a process of its pool. None: it is not so."""
 
-    def saw(self, running: Iterable[WatchedTask], is_idle: bool, now_ns: int) -> None:
+    def saw(self, running: Iterable[TaskAtCelery], is_idle: bool, now_ns: int) -> None:
         self._looked_ns = now_ns
         self._running = {task: self._running.get(task, now_ns) for task in running}
         self._idle_since_ns = (self._idle_since_ns or now_ns) if is_idle else None
@@ -47,7 +47,7 @@ class Hangs:
         if work.mode is Mode.RUN and told.started_ms and told.part and told.part.ended is Ended.DONE:
             self._run_times.succeeded(work.handler, told.busy_us)
 
-    def at_work(self, tasks: Collection[WatchedTask]) -> AtWork:
+    def at_work(self, tasks: Collection[TaskAtCelery]) -> AtWork:
         """``tasks``: those of one lease."""
         overdue: dict[str, list[TaskId]] = {}
         lengthy = []
