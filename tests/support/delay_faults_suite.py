@@ -29,8 +29,7 @@ def test_a_clock_that_jumps_an_hour_ahead_starts_its_own_nodes_tasks_and_jumping
 ) -> None:
     due_ms = wall_ms() + FAR_MS
     far = [*stage.submit(240, due_ms), *stage.submit(60, due_ms, "enqueue")]
-    stage.wait_kept(len(far))
-    kept = stage.kept_of()
+    kept = stage.wait_kept(len(far))
     ahead = max(kept, key=lambda node: kept[node])
     stage.bend({ahead: HOUR_MS})
     eventually(f"all of {ahead} have begun", lambda: stage.count(far) >= kept[ahead])
@@ -120,9 +119,8 @@ def test_what_falls_due_while_its_owner_is_cut_off_is_run_by_the_others_and_once
     nodes = stage.cluster.nodes
     due_ms = wall_ms() + FAR_MS
     ids = stage.submit(DUE_TASKS, due_ms)
-    stage.wait_kept(DUE_TASKS)
+    kept = stage.wait_kept(DUE_TASKS)
     leader = stage.cluster.leader()
-    kept = stage.kept_of()
     cut = leader if role == "leader" else max((n for n in nodes if n != leader), key=lambda n: kept[n])
     assert kept[cut] > 0
     fault = stage.cut_off(cut)
@@ -198,10 +196,9 @@ def test_the_owner_is_stopped_while_its_tasks_are_moved_and_goes_by_their_new_ti
     old_ms = wall_ms() + FAR_MS
     new_ms = old_ms + 60_000
     ids = [stage.submit_one(old_ms) for _ in range(12)]
-    stage.wait_kept(12)
+    kept = stage.wait_kept(12)
     # So near that they are in the wheel of their owner.
     stage.fall_due(old_ms, in_ms=30_000)
-    kept = stage.kept_of()
     owner = max(kept, key=lambda node: kept[node])
     asked = next(node for node in kept if node != owner)
     stage.cluster.pause(owner)

@@ -13,7 +13,6 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
 
 import msgspec
 
@@ -135,33 +134,25 @@ class Stage:
         self.cluster.acknowledged(ids, "stamp")
         self.dues |= dict.fromkeys(ids, wait)
 
-    def wait_kept(self, tasks: int) -> None:
-        """Until so many wait in the store, and nothing is on its way there."""
+    def wait_kept(self, tasks: int) -> dict[str, int]:
+        """Waits until so many tasks wait in the store, nothing is on its way there, and no partition is about to
+        move. Returns how many wait for each node.
 
-        def kept() -> bool:
+        A node takes work before it has its share of the partitions. On Kafka that comes seconds later."""
+
+        def kept() -> dict[str, int] | None:
             status = self.cluster.status()
             if status is None or status["tasks"]["delayed"] != tasks:
-                return False
-            return all(row["committed"] == row["end"] for row in status["partitions"])
+                return None
+            rows = status["partitions"]
+            if any(row["committed"] != row["end"] or not row["owner"] for row in rows):
+                return None
+            shares = {node: [row for row in rows if row["owner"] == node] for node in self.cluster.nodes}
+            if max(map(len, shares.values())) - min(map(len, shares.values())) > 1:
+                return None
+            return {node: sum(row["delayed"] for row in share) for node, share in shares.items()}
 
-        eventually(f"{tasks} are kept", kept)
-
-    def kept_of(self) -> dict[str, int]:
-        """How many wait in the store for each node."""
-
-        def owned() -> list[dict[str, Any]] | None:
-            """A partition has no owner here if its node answers too late."""
-            rows = self.cluster.api().get("/v1/status")["partitions"]
-            return rows if all(row["owner"] for row in rows) else None
-
-        found = dict.fromkeys(self.cluster.nodes, 0)
-        for row in eventually("each partition has an owner", owned):
-            found[row["owner"]] += row["delayed"]
-        return found
-
-    def owners(self, *nodes: str) -> dict[int, str | None]:
-        status = self.cluster.api(*nodes).get("/v1/status")
-        return {row["partition"]: row["owner"] for row in status["partitions"]}
+        return eventually(f"{tasks} are kept, and the nodes share the partitions evenly", kept)
 
     def post(self, node: str, path: str, body: object) -> Reply:
         """This one node's answer."""
