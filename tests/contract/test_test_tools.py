@@ -13,7 +13,7 @@ from tests.nightly.parts import NIGHTLY, ROOT, all_parts, of_tests
 from tests.nightly.runner import Runner, run_parts, state_of
 from tests.nightly.sample import TESTS_OF_A_SAMPLE
 from tests.nightly.search import rounds, search
-from tests.nightly.searches import all_searches
+from tests.nightly.searches import PYTEST, all_searches
 from tests.support.searches import each_once
 
 
@@ -47,6 +47,21 @@ def test_nightly_goes_on_after_a_failure_and_later_runs_only_what_has_not_passed
     (tmp_path / "mended").touch()
     assert run_parts(parts, tmp_path / "results", tmp_path, jobs=2) == []
     assert (tmp_path / "ran").read_text().split() == ["first", "second", "third", "second"]
+
+
+def test_the_files_of_a_failed_part_outlive_later_runs_of_pytest(tmp_path):
+    (tmp_path / "test_a.py").write_text(
+        "def test_it(tmp_path):\n    (tmp_path / 'node.log').touch()\n    assert False\n"
+    )
+    variables = f"PYTHONPATH={ROOT} PYTEST_DISABLE_PLUGIN_AUTOLOAD=1 PYTEST_DEBUG_TEMPROOT={tmp_path}"
+    runner = Runner(tmp_path / "results", tmp_path, jobs=1)
+
+    assert not runner.passes("first", f"{variables} {PYTEST}")
+    (log,) = tmp_path.rglob("node.log")
+    assert not runner.passes("later", f"{variables} python -m pytest -o tmp_path_retention_count=1")
+
+    assert log.exists()
+    assert f"are now in {log.parents[1]}" in runner.output_of("first")
 
 
 def test_a_part_that_needs_the_machine_ends_before_the_others_start(tmp_path):

@@ -13,8 +13,7 @@ from tests.support.programs import ROOT
 SEEDS_OF_A_ROUND = 100_000
 """The first seeds of two rounds lie so far apart, because some searches skip seeds."""
 
-PYTEST = "python -m pytest -q -o tmp_path_retention_policy=failed -o tmp_path_retention_count=100"
-"""By default pytest keeps the folders of its last three runs, so the next parts would delete a failure's logs."""
+PYTEST = "python -m pytest -q -o tmp_path_retention_policy=failed -p tests.nightly.failed_folders"
 SIMULATE = "oncekeeper simulate --jobs 1 --quiet"
 _SIMULATIONS = {
     "any": "--seeds 100",
