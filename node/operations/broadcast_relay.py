@@ -29,6 +29,7 @@ TOPIC_BYTES_MAX: Final = 16 << 20
 ORIGINS_MAX: Final = 64
 _OVERHEAD_BYTES: Final = 400  # counted for each broadcast, so that empty ones fill a topic, too
 _AGAIN_S: Final = 0.5
+_LOOK_S: Final = 1.0  # while broadcasts are kept: how often to look for expired ones, and for new nodes
 _COPY_MS: Final = 5000
 
 
@@ -58,18 +59,13 @@ class BroadcastRelay:
         self._listeners: defaultdict[Topic, set[asyncio.Event]] = defaultdict(set)
         self._copied: dict[str, int] = {}
         self._copiers: dict[str, asyncio.Task[None]] = {}
-        self._expiry: asyncio.TimerHandle | None = None
+        self._timer: asyncio.TimerHandle | None = None
         self._is_closed = False
 
     def publish(self, messages: Iterable[Broadcast]) -> None:
         self._check_open()
         self.add(self._origin, (BroadcastCopy(next(self._numbers), 0, each) for each in messages))
-        for gone in self._copiers.keys() - self._node.peers.keys():  # a container's name never returns
-            self._copiers.pop(gone).cancel()
-            self._copied.pop(gone, None)
-        for peer in self._node.peers:
-            if peer not in self._copiers or self._copiers[peer].done():
-                self._copiers[peer] = asyncio.create_task(self._copy_to(peer))
+        self._copy_to_all()
 
     def add(self, origin: str, copies: Iterable[BroadcastCopy]) -> None:
         latest = self._latest.pop(origin, 0)
@@ -88,6 +84,7 @@ class BroadcastRelay:
         if len(self._latest) > ORIGINS_MAX:
             del self._latest[next(iter(self._latest))]
         self._trim()
+        self._look_again_soon()
 
     async def listen(
         self, topics: Collection[Topic], to: str, after: Cursor | None, age_s_max: float, wait_s: float
@@ -119,6 +116,7 @@ class BroadcastRelay:
         self._is_closed = True
         for woken in set().union(*self._listeners.values()):
             woken.set()
+        self._copy_to_all()
         with suppress(TimeoutError):
             await asyncio.wait_for(asyncio.gather(*self._copiers.values()), _AGAIN_S)
 
@@ -141,6 +139,14 @@ class BroadcastRelay:
     def _after(self, topics: Iterable[Topic], cursor: Cursor) -> Iterable[_Kept]:
         lines = (each for topic in topics for each in self._kept[topic].items())
         return heapq.merge(*(_newer(line, cursor.get(origin, 0)) for origin, line in lines))
+
+    def _copy_to_all(self) -> None:
+        for gone in self._copiers.keys() - self._node.peers.keys():  # a container's name never returns
+            self._copiers.pop(gone).cancel()
+            self._copied.pop(gone, None)
+        for peer in self._node.peers:
+            if peer not in self._copiers or self._copiers[peer].done():
+                self._copiers[peer] = asyncio.create_task(self._copy_to(peer))
 
     async def _copy_to(self, peer: str) -> None:
         """Ends when the peer has all of this node's broadcasts, or when they have expired."""
@@ -171,10 +177,17 @@ class BroadcastRelay:
                 self._bytes[topic] -= len(lines[oldest.origin].popleft().message.data) + _OVERHEAD_BYTES
                 if not lines[oldest.origin]:
                     del lines[oldest.origin]
-        if self._expiry is not None:
-            self._expiry.cancel()
-        if self._bytes.total():
-            self._expiry = asyncio.get_running_loop().call_later(1, self._trim)
+
+    def _look_again_soon(self) -> None:
+        if self._timer is None and self._bytes.total():
+            self._timer = asyncio.get_running_loop().call_later(_LOOK_S, self._look)
+
+    def _look(self) -> None:
+        self._timer = None
+        if not self._is_closed:
+            self._trim()
+            self._copy_to_all()  # a node may have joined since the last broadcast
+            self._look_again_soon()
 
 
 def _newer(line: deque[_Kept], number: int) -> list[_Kept]:

@@ -47,10 +47,11 @@ class Nodes:
         self._peers = PeerClient(self._addresses, TOKEN)
         self._servers: dict[str, server.HttpServer] = {}
         self._to_close: list[Any] = []
+        self.known_by: dict[str, dict[str, None]] = {}
         for name in (names := ("a", "b", "old")):
             (folder / name).mkdir()
             node: Any = CoordinatingNode(folder / name)
-            node.peers = dict.fromkeys({*names} - {name})
+            node.peers = self.known_by[name] = dict.fromkeys({*names} - {name})
             node.ask_peer = self._peers.ask
             if name == "old":
                 monkeypatch.setattr(
@@ -119,6 +120,19 @@ def test_a_listener_gets_each_broadcast_once_and_in_order_when_its_node_goes(nod
     nodes.stop("a")
     publish(sender, [tagged(1799), Broadcast("events", b"no parcel"), tagged(1800)])
     assert heard + tags_until(reader, "1800") == [str(n) for n in range(1801)]
+
+
+@pytest.mark.parametrize("origin_stops", [False, True])
+def test_a_node_that_joins_gets_the_earlier_broadcasts_without_a_further_one(
+    nodes: Nodes, origin_stops: bool
+):
+    """On PostgreSQL alone, a Celery worker replaces its node whenever its queues change."""
+    del nodes.known_by["a"]["b"]
+    publish(nodes.client("a"), [tagged("reply", "replies", address_of("mine"))])
+    nodes.known_by["a"]["b"] = None
+    if origin_stops:
+        nodes.stop("a")
+    assert tags_until(BroadcastReader(nodes.client("b"), ["replies"], "mine"), "reply") == ["reply"]
 
 
 def test_a_new_listener_gets_no_earlier_command(nodes: Nodes):
