@@ -92,21 +92,24 @@ class BusyNode(FakeNode):
     # --- workers ------------------------------------------------------------------------------------------------
 
     def _start(self) -> None:
-        world = self.world
         while self._waiting:
-            work, at, task_id = self._waiting.popleft()
-            if work.mode is Mode.CHECK:
-                self._report(work, at, Ended.TRUE if world.effects[task_id] else Ended.FALSE, 0)
-                continue
-            task = world.tasks[task_id]
-            assert len(self.running) < self.threads, f"{self.name} has claimed a task that it cannot start"
-            assert (task.is_running, task.ended_ms) == (False, 0), f"{task} starts twice"
-            assert task.after is None or world.effects[task.after], f"{task} starts before the task before it"
-            assert world.now_ms >= task.retry_ms, f"{task} is retried early, at {world.now_ms}"
-            task.is_running = True
-            task.starts.append((world.now_ms, self.name))
-            self.running.add(task_id)
-            self.later(task.run_ms, self._end, work, at, task_id)
+            self._start_next()
+
+    def _start_next(self) -> None:
+        world = self.world
+        work, at, task_id = self._waiting.popleft()
+        if work.mode is Mode.CHECK:
+            self._report(work, at, Ended.TRUE if world.effects[task_id] else Ended.FALSE, 0)
+            return
+        task = world.tasks[task_id]
+        assert len(self.running) < self.threads, f"{self.name} has claimed a task that it cannot start"
+        assert (task.is_running, task.ended_ms) == (False, 0), f"{task} starts twice"
+        assert task.after is None or world.effects[task.after], f"{task} starts before the task before it"
+        assert world.now_ms >= task.retry_ms, f"{task} is retried early, at {world.now_ms}"
+        task.is_running = True
+        task.starts.append((world.now_ms, self.name))
+        self.running.add(task_id)
+        self.later(task.run_ms, self._end, work, at, task_id)
 
     def _end(self, work, at: int, task_id: TaskId) -> None:
         world = self.world

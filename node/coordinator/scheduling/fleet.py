@@ -25,6 +25,7 @@ from __future__ import annotations
 
 from collections import Counter, OrderedDict, defaultdict
 from collections.abc import Mapping
+from enum import Enum, auto
 from typing import Final
 
 import msgspec
@@ -50,6 +51,14 @@ WORKERS_A_LOOK: Final = 64
 """How many workers get tasks of one lane in one look. A claim for thousands of workers would keep every node busy
 for longer than it may go without a heartbeat. And all nodes would take the same slots before they hear that the
 others are hungry."""
+
+
+class RemoteSlots(Enum):
+    """Which slots of remote workers a node may take for some tasks."""
+
+    NONE = auto()
+    SHARE = auto()  # free ones, but no more than its share while other nodes are hungry
+    FREE = auto()  # all that are free
 
 
 class _Group(msgspec.Struct, eq=False):
@@ -217,7 +226,12 @@ class Fleet:
         return self._now_ms + HUNGRY_LOOK_MS if self._hungry else None
 
     def seat(
-        self, piece: TaskSlice, lane: str, parts: int, reserved: Mapping[str, int]
+        self,
+        piece: TaskSlice,
+        lane: str,
+        parts: int,
+        reserved: Mapping[str, int],
+        remote: RemoteSlots = RemoteSlots.SHARE,
     ) -> tuple[Seat, int] | None:
         """Returns a seat for the first tasks of the piece, and how many get it; None if no worker has room,
         or this look has reached WORKERS_A_LOOK. ``parts``: of a slot, for each task.
@@ -234,7 +248,7 @@ class Fleet:
                 continue
             if group.takes[handler] in unfit:
                 continue
-            rivals = self._rivals(group, lane)
+            rivals = [self._node] if remote is RemoteSlots.FREE else self._rivals(group, lane)
             kept = sum(slots for other, slots in reserved.items() if other != queue and group.serves(other))
             if parts < SLOT:
                 self._prefer_near(group, lane)

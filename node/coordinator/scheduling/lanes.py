@@ -37,7 +37,7 @@ from oncekeeper.node.coordinator.base.settings import CoordinatorSettings
 from oncekeeper.node.coordinator.base.slices import GUEST, Seat, TaskSlice
 from oncekeeper.node.coordinator.scheduling.cancelled_search import CancelledSearch
 from oncekeeper.node.coordinator.scheduling.fair_queues import FairQueues, Stream, StreamCounts
-from oncekeeper.node.coordinator.scheduling.fleet import Fleet, parts_of
+from oncekeeper.node.coordinator.scheduling.fleet import Fleet, RemoteSlots, parts_of
 from oncekeeper.node.coordinator.scheduling.lane import Lane, LaneHandlerStats
 from oncekeeper.node.coordinator.scheduling.learned_classes import IO, LONG, SHORT, UNKNOWN, LearnedClasses
 from oncekeeper.node.coordinator.scheduling.limit_gate import LimitGate
@@ -277,10 +277,16 @@ class Lanes:
                 return
 
     def _room(
-        self, lane: Lane, handler: str, first: TaskSlice, gate: LimitGate, now_ms: int, only_own: bool = False
+        self,
+        lane: Lane,
+        handler: str,
+        first: TaskSlice,
+        gate: LimitGate,
+        now_ms: int,
+        remote: RemoteSlots = RemoteSlots.SHARE,
     ) -> tuple[Seat | None, int]:
         """Returns who runs ``first`` and the tasks behind it (None: this node's own pool), and how many of them may
-        be claimed. ``only_own``: remote workers are not considered."""
+        be claimed."""
         assert first.sort_key is not None
         queue = first.batch.queue
         is_guest = first.epoch == GUEST
@@ -295,10 +301,10 @@ class Lanes:
             room = 0 if takes in unfit else min(room, count)
         if room > 0:
             return None, min(room, allows(queue, handler, lane.number, first.sort_key))
-        if self._fleet.workers and lane.name != UNKNOWN_KIND and not only_own:
+        if self._fleet.workers and lane.name != UNKNOWN_KIND and remote is not RemoteSlots.NONE:
             if (allowed := allows(queue, handler, lane.number, first.sort_key)) <= 0:
                 return None, 0
-            if found := self._fleet.seat(first, lane.name, self._parts(lane, handler), gate.reserved):
+            if found := self._fleet.seat(first, lane.name, self._parts(lane, handler), gate.reserved, remote):
                 return found[0], min(found[1], allowed)
             self._fleet.lacks_room(lane.name, queue)
         if not is_guest and self.for_guests(handler) is lane:
@@ -310,14 +316,28 @@ class Lanes:
         info = self.handlers.get(handler)
         return None if info is None or info.kind == "pulled" else self._lane_of(handler)
 
-    def seat_guest(self, piece: TaskSlice, gate: LimitGate, now_ms: int, is_urgent: bool) -> TaskSlice | None:
-        """Returns as many of another node's tasks as may be claimed now, with their seat; None if none may.
+    def seat_offered(
+        self, piece: TaskSlice, gate: LimitGate, now_ms: int, is_urgent: bool
+    ) -> TaskSlice | None:
+        """Returns as many of the tasks that another node offers as there is room for, with their seat; None if
+        there is none.
 
         If each node reaches the remote workers of all others (``has_links``), the lending node finds idle ones by
         itself. Then guests go to a remote worker only if they are more urgent than this node's own tasks
         (``is_urgent``)."""
-        only_own = self._settings.has_links and not is_urgent
-        seat, room = self._room(self.of(piece), piece.batch.handler, piece, gate, now_ms, only_own)
+        remote = RemoteSlots.NONE if self._settings.has_links and not is_urgent else RemoteSlots.SHARE
+        return self._seated(piece, gate, now_ms, remote)
+
+    def seat_guest(self, piece: TaskSlice, gate: LimitGate, now_ms: int) -> TaskSlice | None:
+        """The same for tasks that this node has borrowed. It has kept slots for them, and these stay theirs even if
+        its share of a remote worker has moved to another node meanwhile. That node cannot see the borrowed tasks,
+        and would give the slots to less urgent ones."""
+        return self._seated(piece, gate, now_ms, RemoteSlots.FREE)
+
+    def _seated(
+        self, piece: TaskSlice, gate: LimitGate, now_ms: int, remote: RemoteSlots
+    ) -> TaskSlice | None:
+        seat, room = self._room(self.of(piece), piece.batch.handler, piece, gate, now_ms, remote)
         if room <= 0:
             return None
         seated = piece.part(0, min(room, piece.count))

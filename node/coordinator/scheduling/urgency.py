@@ -57,6 +57,12 @@ def ready_ms_of(sort_key: SortKey) -> int:
     return sort_key[0] + level_of(sort_key) * LEVEL_MS
 
 
+def least_waited_ms(level: int) -> int:
+    """Nodes tell each other a task's urgency as ``waited_ms``: the present time less the time of its key. Returns a
+    value that all tasks of this level exceed, and none of a lower level."""
+    return level * LEVEL_MS - LEVEL_MS // 2
+
+
 def at_level(sort_key: SortKey, level: int) -> SortKey:
     """Returns the sort key of a task that is ready since the same time, and has this level."""
     return ready_ms_of(sort_key) - level * LEVEL_MS, sort_key[1]

@@ -22,7 +22,7 @@ asks for all of them.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from typing import Final
 
@@ -46,7 +46,7 @@ from oncekeeper.node.coordinator.base.slices import GUEST, SliceState, TaskSlice
 from oncekeeper.node.coordinator.scheduling.lane import Lane
 from oncekeeper.node.coordinator.scheduling.lanes import Lanes
 from oncekeeper.node.coordinator.scheduling.limit_gate import ANSWER_TIME_FACTOR, LimitGate
-from oncekeeper.node.coordinator.scheduling.urgency import ready_ms_of
+from oncekeeper.node.coordinator.scheduling.urgency import least_waited_ms, level_of, ready_ms_of
 from oncekeeper.node.coordinator.sharing.heard_offers import HeardOffers
 from oncekeeper.raft.ledger.limit_queue import SortKey
 
@@ -149,7 +149,7 @@ class Borrower:
                 asking = self._asking_for(owner, kind)
                 if (count := _unasked(offer, asking)) <= 0:
                     continue
-                slots = self._lanes.seat_guest(
+                slots = self._lanes.seat_offered(
                     _stand_in(offer, count, now_ms), self._gate, now_ms, least_ms is not None
                 )
                 if slots is None:
@@ -158,6 +158,8 @@ class Borrower:
                 if asking is not None:
                     asking.slots.append(slots)
                     continue
+                offers = (other for each in lanes if lanes[each] is lanes[kind] for _, other in kinds[each])
+                least_ms = _not_below_next(lanes[kind], offer, offers, least_ms, now_ms)
                 wish = Wish(owner, *kind, code, slots.count, least_ms)
                 ticket = next(self._numbers)
                 self._asking[ticket] = _Asking(wish, session, now_ms, [slots])
@@ -225,7 +227,7 @@ class Borrower:
         for rest, until_ms in guests:
             lane = self._lane_for(rest.batch.queue, rest.batch.handler, paused) if now_ms < until_ms else None
             while lane is not None:
-                if (piece := self._lanes.seat_guest(rest, self._gate, now_ms, is_urgent=True)) is None:
+                if (piece := self._lanes.seat_guest(rest, self._gate, now_ms)) is None:
                     # There is no room now, but keep the guest: the room for short tasks changes from moment to
                     # moment. If this node forgot the guest, nobody would run it until its owner takes it back.
                     self._guests.append((rest, until_ms))
@@ -250,6 +252,23 @@ def _sort_key_of(offer: Offer, now_ms: int) -> SortKey:
     """Returns what orders the offer among this node's waiting tasks, the lowest first: since when it is ready (made
     earlier by a priority), and a number that breaks ties."""
     return now_ms - offer.waited_ms, 0
+
+
+def _not_below_next(
+    lane: Lane, offer: Offer, offers: Iterable[Offer], least_ms: int | None, now_ms: int
+) -> int | None:
+    """Returns the least ``waited_ms`` that a wish for this offer asks for: ``least_ms`` (None: any), or more if the
+    next most urgent of the lane's ``offers`` has a higher level.
+
+    The offered task may have left since the last heartbeat. Its owner would then lend its next one, which may be
+    less urgent than those of a third node. This way it lends nothing, and answers with what it offers now."""
+    own = level_of(_sort_key_of(offer, now_ms))
+    needed = [] if least_ms is None else [least_ms]
+    for other in offers:
+        level = lane.waiting.level_to_match(offer.queue, other.queue, _sort_key_of(other, now_ms))
+        if other is not offer and level is not None and level <= own:
+            needed.append(least_waited_ms(level))
+    return max(needed, default=None)
 
 
 def _guest(lent: LentTasks, now_ms: int) -> TaskSlice:

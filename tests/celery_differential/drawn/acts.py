@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from bisect import bisect
 
 from celery import chain
@@ -62,6 +63,7 @@ def priorities(on: Stage, worker: int, sent: list) -> None:
         steps[task] = bisect(on.case["priority_steps"], priority or 0)
     queues = [on.queue(kind, worker) for kind in ("own", "second")]
     on.until("all wait", lambda: sum(map(on.length, queues)) == len(sent))
+    time.sleep(1)  # nothing shows when the nodes have read them, and have offered them to each other
     on.release(held[0])
     on.see("order of the steps", [steps[each] for each in on.begun(list(steps))])
     on.release(*held)
