@@ -4,8 +4,8 @@ import random
 
 import pytest
 
-from oncekeeper.node.coordinator.scheduling.fair_queues import FairQueues
 from oncekeeper.node.coordinator.scheduling.lanes import Lanes
+from oncekeeper.node.coordinator.sharing.offered_levels import OfferedLevels
 from tests.support.busy_cluster import slow_handler
 from tests.support.coordinated import PARTITIONS
 from tests.support.seeds import nightly, seed_that_finds
@@ -45,7 +45,7 @@ def test_the_most_urgent_task_of_all_nodes_gets_the_next_free_slot(seed):
     ("part", "name", "instead", "known"),
     [
         (Lanes, "seat_guest", lambda self, *arguments: self.seat_offered(*arguments, is_urgent=True), 90),
-        (FairQueues, "level_to_match", lambda *_: None, 102),
+        (OfferedLevels, "least_ms", lambda self, offer, own_ms: own_ms, 102),
     ],
     ids=[
         "a borrowed task loses its slot with the node's share",

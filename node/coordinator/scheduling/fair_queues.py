@@ -246,13 +246,6 @@ class FairQueues:
             start = queue.start if queue.tasks else max(queue.start, start)
         return -between_queues(level_of(sort_key)) if self._order.is_strict else 0, start
 
-    def level_to_match(self, name: str, rival: str, sort_key: SortKey) -> int | None:
-        """Returns the least level with which a task of the queue ``name`` is as urgent as one of the queue
-        ``rival`` that has this sort key. None: levels do not count between these queues."""
-        if name == rival:
-            return level_of(sort_key)
-        return 2 * between_queues(level_of(sort_key)) if self._order.is_strict else None
-
     def give_away(self, stream: Stream, count: int) -> TaskSlice:
         """Takes up to ``count`` tasks of the stream's first piece, without charging their queue. That is right for
         tasks that another node borrows, because they use no slot of this pool."""

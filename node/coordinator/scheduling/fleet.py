@@ -13,7 +13,8 @@ other how many slots they use, and for which queues they find no room: for those
   leaves it alone for REST_MS.
 - While several nodes are hungry, each takes only its share of a worker's slots. Otherwise the node whose task has
   just ended would always be first, and the tasks of the other partitions would wait. The shares rotate with the
-  ledger's clock, so that a worker with one slot serves all nodes, too.
+  ledger's clock, so that a worker with one slot serves all nodes, too. Only tasks that the node has just borrowed
+  from another one may exceed its share (``Lanes.seat_guest``).
 
 A handler's tasks become *short* below an average of 50 ms, and *long* above 100 ms; in between they stay what they
 were (learned_classes.py). They also count as long if they are declared so, not measured yet, or stuck, or must run
@@ -25,7 +26,6 @@ from __future__ import annotations
 
 from collections import Counter, OrderedDict, defaultdict
 from collections.abc import Mapping
-from enum import Enum, auto
 from typing import Final
 
 import msgspec
@@ -51,14 +51,6 @@ WORKERS_A_LOOK: Final = 64
 """How many workers get tasks of one lane in one look. A claim for thousands of workers would keep every node busy
 for longer than it may go without a heartbeat. And all nodes would take the same slots before they hear that the
 others are hungry."""
-
-
-class RemoteSlots(Enum):
-    """Which slots of remote workers a node may take for some tasks."""
-
-    NONE = auto()
-    SHARE = auto()  # free ones, but no more than its share while other nodes are hungry
-    FREE = auto()  # all that are free
 
 
 class _Group(msgspec.Struct, eq=False):
@@ -231,12 +223,13 @@ class Fleet:
         lane: str,
         parts: int,
         reserved: Mapping[str, int],
-        remote: RemoteSlots = RemoteSlots.SHARE,
+        beyond_share: bool = False,
     ) -> tuple[Seat, int] | None:
         """Returns a seat for the first tasks of the piece, and how many get it; None if no worker has room,
         or this look has reached WORKERS_A_LOOK. ``parts``: of a slot, for each task.
 
-        ``reserved``: for each queue, the slots that long tasks of other queues must not take."""
+        ``reserved``: for each queue, the slots that long tasks of other queues must not take. ``beyond_share``:
+        the tasks may also take free slots of other nodes' shares."""
         if len(self._seated[lane]) >= WORKERS_A_LOOK:
             return None
         queue = piece.batch.queue
@@ -248,7 +241,7 @@ class Fleet:
                 continue
             if group.takes[handler] in unfit:
                 continue
-            rivals = [self._node] if remote is RemoteSlots.FREE else self._rivals(group, lane)
+            rivals = [self._node] if beyond_share else self._rivals(group, lane)
             kept = sum(slots for other, slots in reserved.items() if other != queue and group.serves(other))
             if parts < SLOT:
                 self._prefer_near(group, lane)

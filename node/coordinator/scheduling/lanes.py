@@ -28,6 +28,7 @@ from __future__ import annotations
 import itertools
 from collections import Counter
 from collections.abc import Callable, Container, Iterator, Mapping
+from enum import Enum, auto
 
 from oncekeeper.dedup.value_rules import ValueRule, parse_rule, rule_in_force
 from oncekeeper.node.coordinator.base.fleet_messages import RemoteWorker
@@ -37,7 +38,7 @@ from oncekeeper.node.coordinator.base.settings import CoordinatorSettings
 from oncekeeper.node.coordinator.base.slices import GUEST, Seat, TaskSlice
 from oncekeeper.node.coordinator.scheduling.cancelled_search import CancelledSearch
 from oncekeeper.node.coordinator.scheduling.fair_queues import FairQueues, Stream, StreamCounts
-from oncekeeper.node.coordinator.scheduling.fleet import Fleet, RemoteSlots, parts_of
+from oncekeeper.node.coordinator.scheduling.fleet import Fleet, parts_of
 from oncekeeper.node.coordinator.scheduling.lane import Lane, LaneHandlerStats
 from oncekeeper.node.coordinator.scheduling.learned_classes import IO, LONG, SHORT, UNKNOWN, LearnedClasses
 from oncekeeper.node.coordinator.scheduling.limit_gate import LimitGate
@@ -58,6 +59,14 @@ UNKNOWN_KIND = "?"
 first. The ledger records a dead letter only for a claimed task, so they wait for a claim like all others."""
 UNKNOWN_SLOTS = 64  # how many slots that lane counts with, which bounds its claims
 LEARNED_LOOK_MS = 50  # how often ``learn`` reads the handlers' classes from the ledger
+
+
+class RemoteSlots(Enum):
+    """Which slots of remote workers a node may take for some tasks."""
+
+    NONE = auto()
+    SHARE = auto()  # free ones, but no more than its share while other nodes lack room, too
+    FREE = auto()  # those of its share first, and then any that are free
 
 
 class Lanes:
@@ -157,6 +166,11 @@ class Lanes:
             self._lanes[UNKNOWN_KIND].claimed(queue, UNKNOWN_KIND, -count)
             self._lane_of(name).claimed(queue, name, count)
         return waiting
+
+    @property
+    def is_strict(self) -> bool:
+        """Whether priorities count between queues, as Celery's workers may ask."""
+        return self._order.is_strict
 
     def info(self, piece: TaskSlice) -> HandlerInfo | None:
         return self.handlers.get(piece.batch.handler)
@@ -304,7 +318,11 @@ class Lanes:
         if self._fleet.workers and lane.name != UNKNOWN_KIND and remote is not RemoteSlots.NONE:
             if (allowed := allows(queue, handler, lane.number, first.sort_key)) <= 0:
                 return None, 0
-            if found := self._fleet.seat(first, lane.name, self._parts(lane, handler), gate.reserved, remote):
+            parts = self._parts(lane, handler)
+            found = self._fleet.seat(first, lane.name, parts, gate.reserved)
+            if found is None and remote is RemoteSlots.FREE:
+                found = self._fleet.seat(first, lane.name, parts, gate.reserved, beyond_share=True)
+            if found is not None:
                 return found[0], min(found[1], allowed)
             self._fleet.lacks_room(lane.name, queue)
         if not is_guest and self.for_guests(handler) is lane:
@@ -329,9 +347,9 @@ class Lanes:
         return self._seated(piece, gate, now_ms, remote)
 
     def seat_guest(self, piece: TaskSlice, gate: LimitGate, now_ms: int) -> TaskSlice | None:
-        """The same for tasks that this node has borrowed. It has kept slots for them, and these stay theirs even if
-        its share of a remote worker has moved to another node meanwhile. That node cannot see the borrowed tasks,
-        and would give the slots to less urgent ones."""
+        """The same for tasks that this node has borrowed. It had room for them when it asked, but its share of a
+        remote worker may have moved to another node since. Then they take a free slot all the same, because that
+        node cannot see them, and would give the slot to a less urgent task."""
         return self._seated(piece, gate, now_ms, RemoteSlots.FREE)
 
     def _seated(

@@ -22,7 +22,7 @@ asks for all of them.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Final
 
@@ -46,8 +46,9 @@ from oncekeeper.node.coordinator.base.slices import GUEST, SliceState, TaskSlice
 from oncekeeper.node.coordinator.scheduling.lane import Lane
 from oncekeeper.node.coordinator.scheduling.lanes import Lanes
 from oncekeeper.node.coordinator.scheduling.limit_gate import ANSWER_TIME_FACTOR, LimitGate
-from oncekeeper.node.coordinator.scheduling.urgency import least_waited_ms, level_of, ready_ms_of
+from oncekeeper.node.coordinator.scheduling.urgency import ready_ms_of
 from oncekeeper.node.coordinator.sharing.heard_offers import HeardOffers
+from oncekeeper.node.coordinator.sharing.offered_levels import OfferedLevels
 from oncekeeper.raft.ledger.limit_queue import SortKey
 
 _NEVER: Final = 2**62  # a ``waited_ms`` that no offer reaches
@@ -131,6 +132,7 @@ class Borrower:
             self._looked_ms = now_ms
         kinds = self.heard.by_kind(session, now_ms)
         lanes = {kind: lane for kind in kinds if (lane := self._lane_for(*kind, paused)) is not None}
+        levels = None  # most calls make no wish, and do not need them
         places = {}
         for kind, lane in lanes.items():
             sort_key = _sort_key_of(kinds[kind][0][1], now_ms)
@@ -158,9 +160,10 @@ class Borrower:
                 if asking is not None:
                     asking.slots.append(slots)
                     continue
-                offers = (other for each in lanes if lanes[each] is lanes[kind] for _, other in kinds[each])
-                least_ms = _not_below_next(lanes[kind], offer, offers, least_ms, now_ms)
-                wish = Wish(owner, *kind, code, slots.count, least_ms)
+                if levels is None:
+                    offers = (other for each in lanes for _, other in kinds[each])
+                    levels = OfferedLevels(offers, self._lanes.is_strict)
+                wish = Wish(owner, *kind, code, slots.count, levels.least_ms(offer, least_ms))
                 ticket = next(self._numbers)
                 self._asking[ticket] = _Asking(wish, session, now_ms, [slots])
                 yield m.Borrow(ticket, self._ledger.sessions[owner].node, wish)
@@ -252,23 +255,6 @@ def _sort_key_of(offer: Offer, now_ms: int) -> SortKey:
     """Returns what orders the offer among this node's waiting tasks, the lowest first: since when it is ready (made
     earlier by a priority), and a number that breaks ties."""
     return now_ms - offer.waited_ms, 0
-
-
-def _not_below_next(
-    lane: Lane, offer: Offer, offers: Iterable[Offer], least_ms: int | None, now_ms: int
-) -> int | None:
-    """Returns the least ``waited_ms`` that a wish for this offer asks for: ``least_ms`` (None: any), or more if the
-    next most urgent of the lane's ``offers`` has a higher level.
-
-    The offered task may have left since the last heartbeat. Its owner would then lend its next one, which may be
-    less urgent than those of a third node. This way it lends nothing, and answers with what it offers now."""
-    own = level_of(_sort_key_of(offer, now_ms))
-    needed = [] if least_ms is None else [least_ms]
-    for other in offers:
-        level = lane.waiting.level_to_match(offer.queue, other.queue, _sort_key_of(other, now_ms))
-        if other is not offer and level is not None and level <= own:
-            needed.append(least_waited_ms(level))
-    return max(needed, default=None)
 
 
 def _guest(lent: LentTasks, now_ms: int) -> TaskSlice:

@@ -1,0 +1,46 @@
+"""How urgent the tasks must be that a node asks another one to lend (pure).
+
+Nodes *offer* the tasks for which they have no room, and each offer says how urgent its first task is. That task
+may have left since. If its owner then lent the next one, that could pass more urgent tasks of a third node. So a
+request names the *level* of urgency (node/coordinator/scheduling/urgency.py) of the next best offer. An owner that
+has nothing so urgent lends nothing, and answers with what it offers now.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections import defaultdict
+from collections.abc import Iterable
+
+from oncekeeper.node.coordinator.base.loans import Offer
+from oncekeeper.node.coordinator.scheduling.urgency import between_queues, least_waited_ms, level_of
+
+
+class OfferedLevels:
+    def __init__(self, offers: Iterable[Offer], is_strict: bool) -> None:
+        """``is_strict``: whether levels count between queues, as Celery's workers may ask."""
+        self._in_queue: defaultdict[str, list[int]] = defaultdict(list)
+        """The level of each offer, by queue, in rising order."""
+        self._in_all: list[int] = []
+        """The same for all queues together, without the bit that counts only within a queue. Empty unless levels
+        count between queues."""
+        for offer in sorted(offers, key=lambda each: each.waited_ms):
+            level = _level_of(offer)
+            self._in_queue[offer.queue].append(level)
+            if is_strict:
+                self._in_all.append(2 * between_queues(level))
+
+    def least_ms(self, offer: Offer, own_ms: int | None) -> int | None:
+        """Returns the least urgency to ask for with one of these offers, counted as in ``Offer.waited_ms``; None:
+        any. ``own_ms``: what is needed to go ahead of the asking node's own tasks; None: nothing."""
+        needed = [] if own_ms is None else [own_ms]
+        for levels in (self._in_queue[offer.queue], self._in_all):
+            # The last of these stands for the offer itself.
+            count = bisect_right(levels, _level_of(offer))
+            if count > 1:
+                needed.append(least_waited_ms(levels[count - 2]))
+        return max(needed, default=None)
+
+
+def _level_of(offer: Offer) -> int:
+    return level_of((-offer.waited_ms, 0))
