@@ -52,6 +52,9 @@ from oncekeeper.node.coordinator.working import Working
 
 
 class TaskHolder(Protocol):
+    """A part that keeps tasks in memory. ``Coordinator`` goes through these parts to find a task, to count tasks
+    for status reports, and to add up the bytes for ``bodies``."""
+
     def pieces(self) -> Iterable[TaskSlice]:
         """Returns the slices that this part has in memory."""
 
@@ -75,7 +78,8 @@ class CoordinatorState:
         have put an earlier claim in doubt while the node had no lease, so the node starts no task under such a
         claim. 0 before the first lease."""
         self.draining = False
-        """Whether the node is about to stop, and so claims nothing more."""
+        """Whether the node is about to stop, and so claims nothing more. If the ledger still grants a claim, the
+        node gives it back without starting the task."""
         self.paused: frozenset[str] = frozenset()
         """The queues that are paused, or that no live node serves."""
         self.effects: list[m.Effect] = []
@@ -94,7 +98,8 @@ class CoordinatorState:
         self.gate = LimitGate(ledger)
         """How much the limits of rate and concurrency, of queues and handlers, let this node claim."""
         self.bodies = BodyRoom(settings.bodies_bytes_max)
-        """Bounds the memory of large tasks."""
+        """Bounds the memory of tasks with large arguments: of batches with over 1 KiB per task on average. When
+        there is no room, further such tasks usually stay on disk, and are read again later."""
         self.copies = SecondCopies(ledger, self.partitions, self.numbers)
         """Some logs store every submit of an idempotency key. This finds the later submits of a task that still
         waits for its first claim."""
@@ -104,7 +109,8 @@ class CoordinatorState:
         """Decides which waiting tasks stay in memory."""
         self.later_submits = LaterSubmits(ledger)
         """Does the job of ``copies`` from the first claim on: keeps a later submit of an id from running in place
-        of the first. Every log needs it, because another producer may name a number that is in use as its id."""
+        of the first. Even a log that refuses a second submit of a key needs it. A task without a key may have a
+        number as its id, and a producer other than Oncekeeper's client may choose one that another task has."""
         self.confirmations = Confirmations(self.numbers)
         """Our replica may lag, and show a task as dead although a person has retried it. So before the node acts on
         such a state, for example by skipping the task, the task waits here until the replica has all that the
@@ -131,7 +137,8 @@ class CoordinatorState:
         )
         """For each value of ``per``: the line of its tasks that wait for a permit."""
         self.line_overflows = ValueOverflows(settings.values, self.partitions, self.lines, self.delays)
-        """Moves the ends of very long lines to the store."""
+        """If very many tasks of one value come, whole batches of them wait at the end of its line. This moves them
+        to the store, which frees memory and lets the partition's committed offset pass them."""
         self.line_cache = ValueCache(settings.values, ledger, self.bodies, self.lines)
         """Decides which lines stay in memory, and whether each asks for a permit or loads tasks from the store."""
         self.line_loads = ValueLoads(
@@ -139,9 +146,11 @@ class CoordinatorState:
         )
         """Loads lines from the store."""
         self.permit_watch = ValueHolders(settings.values, ledger, self.lanes, self.lines, self.delays)
-        """A task that has a permit should be on its way to a worker. But after a change of the partition's owner or
-        of a debounce, it may still sit in its line or in the store, and keep its whole value waiting. This fetches
-        it from there, so that it can run. It also gives permits their handler's new rule after a deploy."""
+        """A task that has a permit should be on its way to a worker. But it may still sit in its line, if the
+        partition's former owner asked for the permit. Or it may sit in the store with too late a due time, for
+        example because a deploy has shortened its ``debounce``. It would keep its whole value waiting, so this
+        fetches it. A permit also carries its handler's *rule*: the settings of ``per``, such as a limit. If a
+        deploy changes the rule's numbers, this updates the permits of the tasks that are not running."""
         self.admissions = Admissions(settings.values, ledger, self.lines, self.line_cache)
         """Asks the ledger for permits."""
         self.forwarding = Forwarder(settings.served, self.numbers, self.fleet.serves)

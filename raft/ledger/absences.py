@@ -4,12 +4,16 @@
          <--------heard again-------
 
 A *holder* is the registration of a node (*session*) or of a remote worker (*lease*) in the *ledger*, the replicated
-record of tasks. It holds the *claims* to run tasks, and must be renewed before its ``expires_ms``, by the ledger's
-own clock. The leader usually finds a silent node earlier, and proposes ``Lapse``. An absent holder gets no claims
-and owns no partitions. But its tasks may still run, for a time that each claim carries: its *grace*, counted from
-``expires_ms``. After that time, or when the holder is closed, the claim becomes a *suspect*: its task is *in
-doubt*, because it may or may not have taken effect. A silent holder that has no claim with grace left is closed at
-once, without being absent. Before version 7 of the ledger's rules no claim has a grace, so nobody is ever absent.
+record of tasks. It holds the *claims* to run tasks, and must be renewed before its ``expires_ms``. That is in
+*ledger time*, which is no wall clock: it begins at 0, and moves in steps as a node reports how much time has passed
+(sessions.py). The leader usually finds a silent node earlier, and proposes ``Lapse``, which does not change
+``expires_ms``.
+
+An absent holder gets no claims and owns no partitions. But its tasks may still run, for a time that each claim
+carries: its *grace*, counted from ``expires_ms``. After that time, or when the holder is closed, the claim becomes
+a *suspect*: its task is *in doubt*, because it may or may not have taken effect. A silent holder that has no claim
+with grace left is closed at once, without being absent. Before version 7 of the ledger's rules no claim has a
+grace, so nobody is ever absent.
 """
 
 from __future__ import annotations
@@ -97,12 +101,16 @@ def close(state: LedgerState, holder: Holder, why: str) -> None:
         suspect_claim(state, holder, ids, claim, why)
     if left := state.open.pop(holder.session).count:
         raise LedgerCorrupt(f"session {holder.session} was closed with {left} claims that no map holds")
+    # This may have been the last remote worker with its *code* (its list of handlers). Such a code is usually
+    # forgotten only if another covers its queues, so that a cluster without workers still knows their handlers. The
+    # only code always stays.
     if isinstance(holder, WorkerLease) and len(state.codes) > 1:
-        forget_codes(state)  # the lists of handlers that no remote worker declares any more
+        forget_codes(state)
 
 
 def _unlist(state: LedgerState, holder: Holder) -> None:
-    """Removes the holder from the tables of live sessions or leases."""
+    """Removes the holder from the tables of live sessions or leases. Of a session, it also forgets the last
+    heartbeat (``heard``), and what the node's wall clock showed then (``clocks``)."""
     if isinstance(holder, Session):
         del state.sessions[holder.session], state.session_of[holder.node]
         state.heard.pop(holder.session, None)

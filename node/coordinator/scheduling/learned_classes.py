@@ -81,7 +81,8 @@ class TaskTimes:
         self.computed = Average()
         """The processor time of a task. Workers measure it only for a sample of the tasks."""
         self.memory_bytes = -1
-        """The most memory that one task has needed; -1: not measured. It is only shown to people."""
+        """The most by which one task has made its worker's process grow; -1: not measured. If tasks run side by
+        side, each counts with an equal share of the growth (worker/room.py). It is only shown to people."""
 
     def length(self, before: str) -> str:
         """Returns SHORT, LONG or UNKNOWN, by the measured times. ``before``: the present class, which stays if the
@@ -132,7 +133,9 @@ class LearnedClasses:
         the handler, this node's own measurements do."""
         info = self.handlers.get(handler)
         if info is None:
-            return SHORT  # no worker knows it, so its tasks are not run
+            # No worker knows it, so its tasks are claimed only to become dead letters. They never start, so they
+            # need not be kept from the last slots.
+            return SHORT
         if info.length == LONG:
             return LONG
         known = self.known.get(handler)
@@ -195,7 +198,8 @@ class LearnedClasses:
 
     def corrections(self, now_ms: int) -> list[PutClass]:
         """Returns the classes to propose, for handlers whose class in the ledger differs from this node's
-        finding."""
+        finding. A handler with ``kind="pulled"`` needs no class: programs outside of the cluster fetch and run its
+        tasks, so they take no slot of a pool."""
         found = []
         for handler, times in self._times.items():
             info = self.handlers.get(handler)

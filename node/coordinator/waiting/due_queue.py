@@ -348,6 +348,9 @@ class DueQueue:
 
         Tasks that were moved or deleted in the store meanwhile are missing in ``found``, and are no longer busy. If
         that hit only some tasks of a row, ``found`` has the rest in parts, each as a row of its own.
+
+        The answer to an EnqueueDue comes here, too. Then ``found`` has only the entries that could not be decoded,
+        and so were not appended. The other tasks are no longer busy.
         """
         there = {whole.partition for whole, _ in _runs(fetch.rows) if self._busy.remove(whole)}
         ours = [

@@ -2,7 +2,8 @@
 
 The tasks of a *value*, such as one customer, may have to start in order although they stand in several partitions.
 Those of one partition are a *line*, and the first is its *head*. The *index* (stray_index.py) lists them all, with
-their due times. A head waits for an earlier task that is due, and passes one that is not.
+their due times. A head waits for an earlier task that is due, and passes one that is not. Within a partition,
+*earlier* goes by the offset; between partitions, by the time of the submit on the submitter's wall clock.
 
 A node hears that tasks were rescheduled, but not which. Building a new index would hold up all lines that need it.
 So a line gets a *check* instead. The next *searches*, the reads that fill the index, look up the delayed tasks
@@ -70,8 +71,11 @@ class StrayTimes:
             self._open[line] = _Check(head, index.reschedules)
 
     def rescheduled(self, index: StrayIndex) -> None:
-        """Repeats the checks that have ended. Their lines may be queueing behind a backlog. If each were checked
-        only at the front of that queue, it would lose its place after every reschedule."""
+        """Repeats the checks that have ended.
+
+        Lines take turns to ask the ledger for the *permit* to run their head (``ValueLines.ready``), and that queue
+        may be long. A line that still needs a check when its turn comes must queue again. So if it were checked
+        only then, it would lose its place after every reschedule."""
         for line, head in self._checked.items():
             self._begin(index, line, head)
         self._checked.clear()
