@@ -59,3 +59,31 @@ def test_the_oracle_finds_a_planted_bug(monkeypatch, part, name, instead, known)
 
     monkeypatch.setattr(part, name, instead)
     seed_that_finds(is_wrong, range(400), known)
+
+
+@pytest.mark.parametrize("seed", [4, 46, *nightly((), range(47, 200))])
+def test_two_nodes_do_not_both_take_the_slot_that_a_third_has_freed(seed):
+    """The worker would refuse one of their tasks, which would then miss its turn. If two slots become free at once,
+    their tasks may start in either order, so starts within 50 ms count as equal."""
+    draw = random.Random(seed)
+    world = SharedWorkerWorld(seed, {"work": slow_handler("work")})
+    for number in range(3):
+        world.add(f"n{number}", 0, draw.choice((1, 3, 10)))
+    world.connect_worker(2)
+    world.run(1500 + draw.randrange(3000))
+    for run_ms, wait_ms in ((1800, 100), (1850, 200)):
+        world.put("work", [run_ms], draw.randrange(PARTITIONS))
+        world.run(wait_ms)
+    tasks = [
+        (priority, world.tasks[world.put("work", [300], draw.randrange(PARTITIONS), priority=priority)[0]])
+        for priority in draw.sample((60, 20, 5, 0, 0, -10), 6)
+    ]
+    world.run_to_the_end()
+    starts = [(priority, task.starts[0][0]) for priority, task in tasks]
+    passed = [
+        (high, low)
+        for high, late_ms in starts
+        for low, at_ms in starts
+        if low < high and at_ms + 50 < late_ms
+    ]
+    assert passed == []

@@ -77,6 +77,11 @@ def parts_of(run_us: float, is_short: bool) -> int:
     return max(1, min(SHORT_PARTS_MAX, int(SLOT * run_us / AHEAD_US))) if is_short else SLOT
 
 
+def _share(slots: int, nodes: int, place: int) -> int:
+    """Returns how many of a worker's slots one of so many nodes gets. ``place``: its place among them, from 0."""
+    return slots // nodes + (place < slots % nodes)
+
+
 class Fleet:
     def __init__(self, ledger: LedgerReads, node: str) -> None:
         self._ledger = ledger
@@ -284,15 +289,20 @@ class Fleet:
         """Returns how many parts of the worker's slots this node may still take. ``rivals``: the nodes that share
         them. ``kept``: the slots that other queues have reserved, which long tasks must not take."""
         slots = worker.rooms[lane]
-        share, larger = divmod(slots, len(rivals))
-        if larger:
-            place = rivals.index(self._node) + worker.lease + self._ledger.now_ms // ROTATE_MS
-            share += place % len(rivals) < larger
+        first = -(worker.lease + self._ledger.now_ms // ROTATE_MS) % len(rivals)
+        before = (rivals[first:] + rivals[:first])[: (rivals.index(self._node) - first) % len(rivals)]
+        share = _share(slots, len(rivals), len(before))
         long = (worker.lease, lane, True)
         short = (worker.lease, lane, False)
         ours = SLOT * share - self._own.get(long, 0)
         if is_long:
-            return min(ours, SLOT * max(1, slots - kept) - self._used[long])
+            # A node may still use slots from a time when its share was larger. Then the free slots are too few for
+            # all shares, and they go to the nodes in their order, so that no two take the same one.
+            theirs = sum(
+                max(0, SLOT * _share(slots, len(rivals), place) - self._others[node].parts.get(long, 0))
+                for place, node in enumerate(before)
+            )
+            return min(ours, min(SLOT * max(1, slots - kept), SLOT * slots - theirs) - self._used[long])
         return min(ours - self._own.get(short, 0), SLOT * slots - self._used[long] - self._used[short])
 
     def rest(self, seat: Seat, now_ms: int, is_held_up: bool) -> None:
