@@ -81,7 +81,8 @@ class CoordinatorState:
         """Whether the node is about to stop, and so claims nothing more. If the ledger still grants a claim, the
         node gives it back without starting the task."""
         self.paused: frozenset[str] = frozenset()
-        """The queues that are paused, or that no live node serves."""
+        """The queues whose tasks this node does not claim now. Somebody has paused them. Or this node has read
+        tasks of them that neither it nor any owner of a partition serves."""
         self.effects: list[m.Effect] = []
         """The actions that were decided since the last event, and that the node has yet to get and perform."""
         self.numbers = itertools.count(1)
@@ -125,7 +126,8 @@ class CoordinatorState:
         self.delays = Delays(self.partitions, due, self.dependents, self.store_writer, self.look_ups)
         """Gets tasks back from the store when they are due."""
         self.strays = Strays(ledger, self.partitions, self.numbers, self.dependents.flows)
-        """Keeps the order of a value whose tasks stand in several partitions."""
+        """If a value's tasks must start in order, submitters put them all into one partition. But one that lacks
+        the handler's present ``per``, such as older code, may use any. This keeps the order across partitions."""
         self.lines = ValueLines(
             settings.values,
             ledger,
@@ -135,7 +137,8 @@ class CoordinatorState:
             self.lanes.rule_of,
             self.strays,
         )
-        """For each value of ``per``: the line of its tasks that wait for a permit."""
+        """The tasks that wait for a permit. A value has a line in each partition that has such tasks of it. These
+        are the lines of this node's partitions."""
         self.line_overflows = ValueOverflows(settings.values, self.partitions, self.lines, self.delays)
         """If very many tasks of one value come, whole batches of them wait at the end of its line. This moves them
         to the store, which frees memory and lets the partition's committed offset pass them."""
@@ -148,9 +151,10 @@ class CoordinatorState:
         self.permit_watch = ValueHolders(settings.values, ledger, self.lanes, self.lines, self.delays)
         """A task that has a permit should be on its way to a worker. But it may still sit in its line, if the
         partition's former owner asked for the permit. Or it may sit in the store with too late a due time, for
-        example because a deploy has shortened its ``debounce``. It would keep its whole value waiting, so this
-        fetches it. A permit also carries its handler's *rule*: the settings of ``per``, such as a limit. If a
-        deploy changes the rule's numbers, this updates the permits of the tasks that are not running."""
+        example because a deploy has shortened its ``debounce`` (only a value's newest task runs, once none has come
+        for that long). It would keep its whole value waiting, so this fetches it. A permit also carries its
+        handler's *rule*: the settings of ``per``, such as a limit. If a deploy changes the rule's numbers or
+        ``if_dead``, this updates the permits of the tasks that are not running."""
         self.admissions = Admissions(settings.values, ledger, self.lines, self.line_cache)
         """Asks the ledger for permits."""
         self.forwarding = Forwarder(settings.served, self.numbers, self.fleet.serves)
@@ -169,8 +173,9 @@ class CoordinatorState:
         """The tasks that were handed to workers to run, and not reported on yet."""
         self.orphans: Mailbox[TaskSlice] = Mailbox()
         """Tasks of our partitions whose claim a remote worker holds. The node that made the claim may be gone, or
-        may have stopped waiting for the report. So this node asks the worker how they end. Once it has asked, they
-        are in ``working`` instead."""
+        may have stopped waiting for the report. So the next poll takes them out, asks the worker how they end, and
+        puts them into ``working``. If it cannot ask, as when the worker is out of reach, they wait in
+        ``partitions`` and are looked at again."""
         self.stops = Stops(ledger)
         """Claimed tasks that must not start any more, because somebody has cancelled them or their further
         attempts."""

@@ -92,7 +92,8 @@ def abandon(state: LedgerState, command: Abandon) -> Done | Gone:
 
 def close(state: LedgerState, holder: Holder, why: str) -> None:
     """Closes a holder. Its open claims become suspects at once, whatever their grace. ``why``: it has signed off
-    ("left"), was silent ("lapsed"), or has registered anew ("replaced")."""
+    ("left"), was silent ("lapsed"), or has registered anew ("replaced"). An absent holder that a person abandons
+    counts as "lapsed", and so does an absent remote worker that registers anew."""
     if state.absent.pop(holder.session, None) is None:
         _unlist(state, holder)
     closed = SessionClosed if isinstance(holder, Session) else LeaseClosed
@@ -101,16 +102,19 @@ def close(state: LedgerState, holder: Holder, why: str) -> None:
         suspect_claim(state, holder, ids, claim, why)
     if left := state.open.pop(holder.session).count:
         raise LedgerCorrupt(f"session {holder.session} was closed with {left} claims that no map holds")
-    # This may have been the last remote worker with its *code* (its list of handlers). Such a code is usually
-    # forgotten only if another covers its queues, so that a cluster without workers still knows their handlers. The
-    # only code always stays.
+    # This may have been the last remote worker with its *code* (its list of handlers). A cluster without workers
+    # must still know the handlers. So such a code is forgotten only if one other code may declare handlers for all
+    # the queues for which it may, or while the ledger has more than CODES_MAX codes. The only code always stays.
     if isinstance(holder, WorkerLease) and len(state.codes) > 1:
         forget_codes(state)
 
 
 def _unlist(state: LedgerState, holder: Holder) -> None:
-    """Removes the holder from the tables of live sessions or leases. Of a session, it also forgets the last
-    heartbeat (``heard``), and what the node's wall clock showed then (``clocks``)."""
+    """Removes the holder from the tables of live sessions or leases.
+
+    Two more tables are only for live sessions. ``heard`` has the last ``Heartbeat`` command itself, which tells
+    other nodes, for example, which queues the node serves and which versions of the ledger it knows. ``clocks`` has
+    the node's wall clock (ms) at that heartbeat, by which the leader notices a clock that has jumped."""
     if isinstance(holder, Session):
         del state.sessions[holder.session], state.session_of[holder.node]
         state.heard.pop(holder.session, None)

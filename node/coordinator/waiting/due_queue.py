@@ -9,6 +9,8 @@ consecutive tasks of one partition that have the same due time.
 An *epoch* is a number that changes whenever this node gets a partition anew. Some rows wait for a paused queue, for
 room in memory, for other tasks, or for their turn among the tasks of one *value*: what a handler's option ``per``
 names, such as one customer. They have a very large number in place of a time, and are due when the caller says so.
+``waits_for`` decodes that number; a wait for room has that of a paused queue. But if memory has no room for tasks
+whose row is due already, the row stays as it is, and the caller has it fetched ``again`` later.
 
 The *wheel* is a timer. It holds rows, not messages: those that are due within ``horizon_ms``, and at most about
 twice ``rows_max`` for each partition. The rows of a partition are loaded in due order, a *page* with each LoadDue.
@@ -362,7 +364,7 @@ class DueQueue:
 
     def put_off(self, rows: Sequence[WaitRow]) -> None:
         """These rows of a FetchDue were not fetched, because the answer was large enough. The next fetch begins
-        with them."""
+        with them. They must stay busy, so leave them out of the FetchDue that is given to ``fetched``."""
         self._due[RUN].extendleft(part for row in rows[::-1] for part in self._busy.parts(row, True)[::-1])
 
     def settled(self, row: WaitRow, offset: int, count: int) -> None:

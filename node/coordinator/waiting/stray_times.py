@@ -59,7 +59,8 @@ class StrayTimes:
         return self._open
 
     def check(self, index: StrayIndex, key: bytes, head: FirstOfValue) -> bool:
-        """Returns whether the head may rely on the times in the index. If not, it gets a check."""
+        """Returns whether the head may rely on the times in the index. If a reschedule may have changed one before
+        the head, the line gets a check. The head may then rely on them only if it is in ``_checked`` already."""
         line = head.partition, key
         if not index.unsure_before(key, head, index.reschedules):
             return True
