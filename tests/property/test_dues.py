@@ -202,6 +202,21 @@ def test_what_is_delayed_fires_once_and_never_early(first: int) -> None:
     play_all(range(first, first + 20))
 
 
+def test_a_page_from_before_a_pause_does_not_move_the_cursor_past_rows_that_the_pause_has_dropped() -> None:
+    queue = DueQueue(SETTINGS, START_MS)
+    row = WaitRow(START_MS + 90, 0, 0, 1, RUN)
+    queue.assign({0: 1})
+    (first,) = queue.poll(START_MS, 10)
+    queue.loaded(first, [row])
+    (second,) = queue.poll(START_MS + 60, 10)
+    queue.assign({})
+    queue.assign({0: 1})
+    queue.loaded(second, [])
+    for load in queue.poll(START_MS + 60, 10):
+        queue.loaded(load, [row] if load.after is None else [])
+    assert queue.poll(START_MS + 90, 10) == [FetchDue((row,))]
+
+
 def test_tasks_in_hand_are_not_fetched_again_when_the_rest_of_their_row_is_loaded() -> None:
     it = DueQueue(dues.DueSettings(), 1_000)
     row = WaitRow(1_000, 0, 0, 10)

@@ -74,7 +74,7 @@ class _Loaded(msgspec.Struct):
     """Which rows of one partition this node has loaded from the store."""
 
     epoch: int
-    """The partition's epoch when loading began. A page that was asked for in another epoch is ignored."""
+    """The partition's epoch when loading began."""
     after: WaitRow | None = None
     """The cursor: all rows up to this one are loaded. None: no page has come yet."""
     may_have_more: bool = True
@@ -83,6 +83,9 @@ class _Loaded(msgspec.Struct):
     page: PageLoad = PageLoad.NONE
     """Whether the next page is being loaded. OUTDATED: it is, but ``reload`` was called since, so it will be
     ignored."""
+    load: LoadDue | None = None
+    """The last request for a page. The answer to any other is ignored: it is from another epoch, or from before a
+    pause that has dropped the loaded rows."""
     rows: set[WaitRow] = msgspec.field(default_factory=set)
     """The loaded rows that wait in the timing wheel."""
     late: list[WaitRow] = msgspec.field(default_factory=list)
@@ -202,7 +205,7 @@ class DueQueue:
         for row in known.rows:
             self._wheel.cancel(row)
         # A page that is being loaded now may have been read before the change, so it will be ignored.
-        self._known[partition] = _Loaded(known.epoch, page=known.page.after_change())
+        self._known[partition] = _Loaded(known.epoch, page=known.page.after_change(), load=known.load)
         return len(known.rows)
 
     # --- loading --------------------------------------------------------------------------------------------
@@ -217,11 +220,12 @@ class DueQueue:
                 continue
             known.page = PageLoad.UNDER_WAY
             until_ms = max(cursor_ms, wall_ms + s.horizon_ms)
-            yield LoadDue(number, known.epoch, until_ms, known.after, s.rows_max - len(known.rows))
+            known.load = LoadDue(number, known.epoch, until_ms, known.after, s.rows_max - len(known.rows))
+            yield known.load
 
     def loaded(self, load: LoadDue, rows: Sequence[WaitRow]) -> None:
         known = self._known.get(load.partition)
-        if known is None or known.epoch != load.epoch:
+        if known is None or known.load is not load:
             return
         is_outdated = known.page is PageLoad.OUTDATED
         known.page = PageLoad.NONE
