@@ -29,9 +29,11 @@ SCENES = {
     "kills": ("-c 1", IN_A_PROCESS),
     "control": ("-c 2 -Q control,control.mail -l INFO -f log --pidfile worker.pid", CONTROL),
     "limits": (
-        "-c 1 --max-tasks-per-child 3 --max-memory-per-child 250000 --time-limit 5",
+        # Checks, dead letters and prefetched tasks that went back count as tasks of a child, too. So the children
+        # of the later cases must stay well below the limit, or timing would decide how many there are.
+        "-c 1 --max-tasks-per-child 8 --max-memory-per-child 250000 --time-limit 5",
         {
-            "most tasks": changes_its_child("pid", "pid", "pid", "pid"),
+            "most tasks": changes_its_child(*["pid"] * 9),
             "most memory": changes_its_child("grow", "pid"),
             "time limit": ends("hang in C"),
         },
