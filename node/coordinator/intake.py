@@ -11,9 +11,10 @@ have *rows*; ``piece.row`` is set for tasks that came from there. A partition's 
 its next owner would begin to read, so it passes only tasks that have ended, are skipped as repeated submits, or are
 on disk elsewhere. A *lane* has the tasks that wait for one pool of workers. A *dependent* waits for other tasks
 (``after``). With ``per``, a task needs a *permit* for its *value*, such as one customer, and waits for it in the
-value's *line*. A *suspect* is a task in doubt: it may or may not have taken effect. A *Confirm* waits until our
-replica is up to date; ``piece.is_sure`` is set after it. A *ticket* is the number by which an answer names its
-request.
+value's *line*. The *rule* of ``per`` may keep the *order* of each value's tasks. To *reschedule* a task is to
+change its due time, which writes a row and leaves its message in the log as it is. A *suspect* is a task in doubt:
+it may or may not have taken effect. A *Confirm* waits until our replica is up to date; ``piece.is_sure`` is set
+after it. A *ticket* is the number by which an answer names its request.
 """
 
 from __future__ import annotations
@@ -77,10 +78,11 @@ class Intake:
         self._copies = state.copies
         """Finds second submits of a task that has not been claimed yet, in logs that store every submit."""
         self._later_submits = state.later_submits
-        """Once an id was claimed, compares its later submits with the first, usually by a checksum in the ledger.
-        An equal task goes on, and the ledger lets only one run. One with other options is skipped. One with other
-        arguments becomes a dead letter, unless its submitter accepts such conflicts. This is needed in any log,
-        because a producer other than Oncekeeper's client may have chosen an id that is taken."""
+        """Once an id was claimed, compares its later submits with the first, by a checksum in the ledger or else by
+        a search of the log. An equal task goes on, and the ledger lets only one run. One with other options is
+        skipped. One with other arguments becomes a dead letter, unless its submitter accepts such conflicts. This
+        is needed in any log, because a producer other than Oncekeeper's client may have chosen an id that is
+        taken."""
         self._gate = state.gate  # is told which limits of rate and concurrency the handlers declare
         self._backlog = state.backlog  # decides which ready tasks stay in memory
         self._confirmations = state.confirmations  # the pieces that wait for a Confirm
@@ -197,8 +199,8 @@ class Intake:
                 self.route(part, span)
 
     def route(self, piece: TaskSlice, span: Span) -> None:
-        """Sends the piece to where it waits. ``span``: what the ledger says of all its tasks. With EARLY,
-        its ``detail`` is how many milliseconds they must still wait."""
+        """Sends the piece to where it waits. ``span``: what the ledger says of all its tasks. NEW: they may
+        be claimed, for a first or a later attempt. EARLY: only after ``span.detail`` milliseconds."""
         if piece.epoch != GUEST:
             for part in self._of_first_submits(piece, span):
                 self._route_first(part, span)
@@ -264,7 +266,7 @@ class Intake:
                 else:
                     self.line_up.add(piece)
             case Outcome.EXECUTED | Outcome.DEAD | Outcome.CANCELLED | Outcome.MERGED:
-                # A dead task was stored for a person before it was settled, so the position may pass it.
+                # The ledger calls a task dead only after its message was saved for a person, so none is lost.
                 self.settled(piece)
                 if piece.is_sure:
                     self._lines.ended(piece)
@@ -275,8 +277,9 @@ class Intake:
                     self._store_writer.ended(piece)
             case Outcome.SUSPECT:
                 for part in self._suspects_with_turn(piece):
-                    # Only a first submit tells the tasks' age, and only to the partition's owner. This node may
-                    # lose the partition soon, so it looks now.
+                    # The tasks may be so old that the ledger has forgotten an earlier run. Only a first submit
+                    # tells their age, and only to the partition's owner. This node may lose the partition soon, so
+                    # it looks now.
                     knows_age = part.first_submit_ms is not None and self._partitions.is_ours(part)
                     is_old = self._partitions.may_have_run(part)
                     self._suspects.add(part, span.fence, self._state.now_ms, is_old or not knows_age, is_old)
@@ -339,7 +342,8 @@ class Intake:
     def _is_held(self, piece: TaskSlice) -> bool:
         """Whether the ledger refuses the tasks only because of a *hold*, which a reschedule sets while it works.
         Unlike a retry's delay, a hold is no reason to go to the store, however long it is. The reschedule takes a
-        row as proof that a task is still delayed, and would then move one that is in its queue already."""
+        row as proof that a task is still delayed. If a task that is in its queue already got a row, the reschedule
+        would wrongly delay it."""
         if not piece.is_delayed and all(map(self._is_rescheduled_far, piece.ids)):
             # The task has joined its queue, but the ledger has a much later time for it, as after two reschedules
             # that overlapped. So it is delayed again, and needs a row by which people can see and move it.
@@ -351,9 +355,9 @@ class Intake:
 
     def _is_for_store(self, piece: TaskSlice, span: Span) -> bool:
         if span.outcome is Outcome.EARLY and is_far_retry(span.detail) and not self._is_held(piece):
-            # The ledger wants a long wait, which is usually a retry's. But an ordered task without a permit has not
-            # run, so there a reschedule has set the time. If the task were stored with that later time, the tasks
-            # behind it would overtake it.
+            # The ledger wants a wait of over a minute, for a retry or after a reschedule. An ordered task without a
+            # permit has not run, so a reschedule has set its time. If the task were stored with that later time,
+            # the tasks behind it would overtake it.
             return not has_order(piece.batch) or any(self._ledger.values.of(piece.ids))
         if (
             piece.row is not None
@@ -369,8 +373,9 @@ class Intake:
         """Whether the tasks must keep an order, and are appended to the log again when they are due (ENQUEUE).
 
         Only the store appends that copy, so they go there even if their delay is short. If their submitter lacked
-        the rule, their value may have tasks in several partitions. The nodes order these by a list that has only
-        the copy (waiting/strays.py). Without it, such a task could overtake an earlier one of its value."""
+        the rule, their value may have tasks in several partitions. The nodes order these by a list that has the
+        copy, but not the first message (waiting/strays.py). A task that ran without the copy could overtake an
+        earlier one of its value."""
         rule = self._lanes.rule_of(piece) if piece.batch.then == ENQUEUE else None
         return rule is not None and rule.keeps_order
 
@@ -469,6 +474,8 @@ class Intake:
                     self.route(part, span)
 
     def _confirmed_suspects(self, piece: TaskSlice) -> None:
+        """Lets the position pass the suspects that wait for a person, with their message saved elsewhere
+        (*parked*). Sorts the others again."""
         at = 0
         for count, suspect in self._ledger.suspicions(piece.ids):
             part = piece.part(at, count)

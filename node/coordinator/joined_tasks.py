@@ -1,14 +1,15 @@
 """Joins tasks that were submitted one by one into slices, so that they cost as little as a batch (pure).
 
-A *slice* or *piece* is a group of tasks that the node handles as one. Each single submit is a row of the log, with
-its own options (its *header*). Rows of one read are joined if they differ only in id, idempotency key, arguments
-(*body*), trace (``traceparent``), and in when and by whom they were submitted. A task's id is a number, or 16
-bytes: the hash of its key, or random. The *ledger* (the cluster's replicated record of tasks) needs more room for a
-slice that has more ranges of consecutive numbers. So a joined slice has its tasks in the order of their numbers,
-which each program counts up. Tasks with other ids stay in the order of the log.
+A *slice* or *piece* is a group of tasks that the node handles as one. Each single submit is an entry of the log,
+with its own options (its *header*). Entries of one read may be joined if they differ only in id, idempotency key,
+arguments (*body*), trace (``traceparent``), and in when and by whom they were submitted. A task's id is a number,
+or 16 bytes: the hash of its key, or random. The *ledger* (the cluster's replicated record of tasks) needs more room
+for a slice that has more ranges of consecutive numbers. So a joined slice has its tasks in the order of their
+numbers, which each program counts up. Tasks with other ids stay in the order of the log.
 
-The *store* is a table of waiting tasks beside the log. Rows of one fetch from there are joined in the
-same way, if they have only waited for a paused queue or for room in memory. ``join_admitted`` has rules of its own.
+The *store* is a table of waiting tasks beside the log; ``piece.row`` is set for tasks that came from there. Rows of
+one fetch are joined in the same way, if they have only waited for a paused queue or for room in memory.
+``join_admitted`` has rules of its own.
 
 Joining must not change what users see:
 
@@ -44,10 +45,11 @@ TASK_BYTES_MAX = 8 << 10
 """Larger tasks are not joined, because a slice keeps all bodies in memory until its last task has ended."""
 HEAVY_BYTES_MAX = 1 << 20
 """The limit for the sum of a joined slice's bodies of over 1 KiB; JOINED_TASKS_MAX bounds smaller ones alike. It
-equals the limit of a log row with several tasks, because one message to a worker may carry all bodies."""
+equals the limit of a log entry with several tasks, because one message to a worker may carry all bodies."""
 
 _options_of = attrgetter("queue", "handler", "ttr_ms", "then", "attempt", "tracestate", "priority", "per")
-"""The options that all tasks of a slice must have in common."""
+"""The options that all tasks of a slice must have in common. ``ttr_ms`` is the time limit. ``then`` says what a
+delayed task does when it is due: run, or go to the end of its queue."""
 
 
 class _Group(msgspec.Struct):
@@ -104,6 +106,7 @@ def join(
             # task. The node reads that from one row for the whole slice.
             source = (piece.partition, row.due_ms)
             stored_ms = batch.submitted_ms
+        # The tasks must also agree in their kind of id, in being heavy, and in having a trace at all.
         alike = _options_of(batch), not ids.keys, not piece.weight, not batch.traceparent, source
         group = groups.get(alike)
         if (

@@ -5,18 +5,21 @@ batch) through these steps, and the piece waits at the first one that it cannot 
 
 1. A *dependent* waits for other tasks (``after``).
 2. With ``per``, a task needs the ledger's *permit* for its *value*, such as one customer, and waits for it in the
-   value's *line*. With ``debounce``, it then waits a while, in which a newer task may replace it.
+   value's *line*. The settings of ``per`` are its *rule*. With ``debounce``, the task then waits a while, in which
+   a newer task may replace it.
 3. The tasks wait if their queue is paused, or if only another node can run them.
 4. They go into a *lane*, which has the tasks that wait for one pool of workers, as far as there is room in memory.
 
 Long waits are spent in the *store*, a table of waiting tasks beside the log; ``piece.row`` is set for tasks that
 came from there. A *Confirm* waits until our replica of the ledger is up to date; ``piece.is_sure`` is set after it.
-After a wait, intake.py usually looks at the piece anew; one that has just got its permit may go straight to step 3.
-``add`` drops a *guest* (a task that another node has lent), because its owner has it, too. A node that does not
-serve a task's queue *forwards* it: it appends a copy to a partition whose owner does. A *proposal* is the commands
-that a node sends to the ledger together.
+After a wait, intake.py looks the piece up in the ledger anew. But one that has just got its permit goes straight to
+step 3 (``add_free``), unless it has ``unique`` or ``debounce``, or ``may_have_run``. ``add`` drops a *guest* (a
+task that another node has lent), because its owner has it, too. A node that does not serve a task's queue
+*forwards* it: it appends a copy to a partition whose owner does. A *proposal* is the commands that a node sends to
+the ledger together.
 
-``may_have_run`` says that tasks with an idempotency key are so old that the ledger may have forgotten their run.
+``may_have_run`` says that tasks are so old that the ledger may have forgotten their run. It forgets only tasks with
+an idempotency key or a random id.
 """
 
 from __future__ import annotations
@@ -39,7 +42,7 @@ RETRY_LOOK_MS = 20_000
 change that limit. Nothing else would fetch it early: its row looks like one that a person has rescheduled."""
 UNCONFIRMED_MAX = 4_096
 """Tasks that may have been forwarded wait for a Confirm only while fewer tasks than this wait for the next one.
-Reading goes on meanwhile, so a flood could fill the memory."""
+Further ones enter their lines at once: reading goes on meanwhile, so a flood could fill the memory."""
 
 
 def _make_ready(piece: TaskSlice) -> None:
@@ -135,7 +138,7 @@ class LineUp:
             return
         if wait_ms := self._ledger.values.wait_ms(permit):
             # A limit of the value holds the task back. Look at it less often the longer it has waited, so that in
-            # the end it waits in the store. In memory, ``Intake.freed`` usually ends the wait sooner.
+            # the end it waits in the store. A wait in memory ends early when the limit has room again.
             wait_ms = max(wait_ms, min((self._ledger.now_ms - permit.since_ms) // 10, RATE_LOOK_MS_MAX))
         if not debounce_ms and self._lines.may_replace(permit):
             # The debounce is over, but newer tasks wait in the line to replace this one. Give them a moment.
@@ -159,7 +162,9 @@ class LineUp:
                 # only up to ``debounce_max`` after the first submit. If each queued as of now, it would begin at
                 # the end, and under steady submits none would ever get a busy worker.
                 piece.ready_ms = due_ms
-                if piece.sort_key is None:  # the new key must not revive what an attempt has ended
+                # A task that others overtake earns credit (``overtaking``) towards a higher urgency (``lift``). An
+                # attempt voids both by clearing ``sort_key``, and the new key must not make them count again.
+                if piece.sort_key is None:
                     piece.lift = None
                     piece.overtaking = None
                 piece.sort_key = self._gate.own_ms(due_ms), -piece.offset
@@ -186,6 +191,7 @@ class LineUp:
         for another node that has their handler."""
         handler = piece.batch.handler
         queue = piece.batch.queue
+        # A paused queue with partitions of its own, as on Kafka, is just not read, so its tasks may stay in a lane.
         is_paused = queue in self._state.paused and queue not in self._partitions.unread_queues
         is_for_others = bool(handler) and self._is_for_others(piece)
         if handler and not is_for_others:

@@ -101,6 +101,7 @@ class Reading:
         self._join_and_sort(admitted)
         # Some ordered tasks may not have entered their lines yet. Keep their places, so that none is overtaken.
         self._lines.list_absent(read)
+        # If many tasks of this read have entered lines, which is slow, the next read is smaller.
         self._partitions.had_rules(event.partition, self._lines.entered - entered)
 
     def _join_and_sort(self, pieces: list[TaskSlice]) -> None:
@@ -167,11 +168,11 @@ class Reading:
             for part in self._delays.take_in_hand(row):
                 piece = whole.part(part.offset - row.offset, part.count)
                 if row.reason is WaitsFor.TIME:
-                    # This task has a permit, but was not in memory, so the load has looked for it by id.
-                    # node/coordinator/waiting/value_holders.py asks for that only when the task's debounce, if any,
-                    # is over. The row's time may still lie in the future, if a node has computed it from an older
-                    # ``per`` or a wrong clock. So make it due now, or its line would wait, too. A row that waits
-                    # for the time of a retry does not get here (``LoadLines.holders``).
+                    # This task has a permit, but was not in memory, so the load has looked for it by id
+                    # (``holders``). Its *debounce* (a wait in which a newer task may replace it), if any, is over.
+                    # The row's time may still lie in the future, if a node has computed it from an older ``per`` or
+                    # a wrong clock. So make it due now, or its line would wait, too. The load leaves out a row that
+                    # waits for the time of a retry.
                     self._store_writer.hand_on(piece, min(row.due_ms, self._state.wall_ms))
                 else:
                     self._bodies.add(piece)
@@ -192,9 +193,9 @@ class Reading:
         times in memory may be wrong."""
         for piece in self._lanes.take_out(lambda piece: piece.is_delayed and piece.partition in partitions):
             self._delays.again(piece)
-        # While a reschedule works, the ledger refuses the tasks concerned, so these have been set to wait. It has
-        # finished with the store now, and may have left them as they were. So sort them again at once. If the
-        # ledger still refuses them, they wait again.
+        # While a reschedule works, the ledger refuses the tasks concerned, so these have been set to wait. The
+        # reschedule has finished with the store now, and may have left their times as they were. So sort them again
+        # at once. If the ledger still refuses them, they wait again.
         for piece in self._partitions.take_early(partitions):
             self._intake.back(piece)
         self._delays.changed(partitions)

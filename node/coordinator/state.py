@@ -1,5 +1,5 @@
-"""What the five main parts of the coordinator (listed in coordinator.py) share: the clocks, the session, and the
-places where tasks wait (pure).
+"""What the five duties of the coordinator (to read, sort, claim, dispatch and lend tasks) share: the clocks, the
+session, and the places where tasks wait (pure).
 
 The *ledger* (the cluster's replicated record of tasks) grants the *claim* to run a task, and a *settlement* tells
 it how the attempt has ended. The *session* is this node's registration in the ledger, and its *lease* the time for
@@ -60,8 +60,8 @@ class TaskHolder(Protocol):
 
 
 class CoordinatorState:
-    """The parts are never replaced. ``Coordinator`` sets the clocks, ``session``, ``leased_at`` and ``draining``,
-    and puts a new list into ``effects`` after an event. ``Intake`` sets ``paused``."""
+    """``Coordinator`` sets the clocks, ``session``, ``leased_at`` and ``draining``, and puts a new list into
+    ``effects`` after an event. ``Intake`` sets ``paused``. The other attributes are never replaced."""
 
     def __init__(self, ledger: LedgerReads, settings: CoordinatorSettings) -> None:
         self.ledger = ledger
@@ -100,7 +100,8 @@ class CoordinatorState:
         """How much the limits of rate and concurrency, of queues and handlers, let this node claim."""
         self.bodies = BodyRoom(settings.bodies_bytes_max)
         """Bounds the memory of tasks with large arguments: of batches with over 1 KiB per task on average. When
-        there is no room, further such tasks usually stay on disk, and are read again later."""
+        there is no room, further such tasks stay on disk, and are read again later. Delayed ones and those with
+        ``per`` are taken from the log all the same."""
         self.copies = SecondCopies(ledger, self.partitions, self.numbers)
         """Some logs store every submit of an idempotency key. This finds the later submits of a task that still
         waits for its first claim."""
@@ -168,7 +169,8 @@ class CoordinatorState:
         whether other code, such as another node's newer version, may be able to run it. If so, the task waits. If
         not, it becomes a dead letter."""
         self.claimed_ids = ClaimedIds()
-        """The ids that this node has claimed or is claiming."""
+        """The ids that this node is claiming or has claimed, until the claim is refused or settled. So a task that
+        is in the log twice is claimed only once."""
         self.working = Working(self.numbers)
         """The tasks that were handed to workers to run, and not reported on yet."""
         self.orphans: Mailbox[TaskSlice] = Mailbox()

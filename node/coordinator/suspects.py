@@ -8,17 +8,17 @@ is some neighbouring tasks of one batch. A partition's *position* is the offset 
 to read. Evidence is gathered in this order:
 
 1. *The crash report* (*testimony*): workers note the start and end of each task in a file, their *journal*. The
-   lost node starts again, reads these, and tells the ledger "never started" or "finished", which closes the
-   suspect, or "started". This node waits ``testimony_wait_ms`` for that, or less if the report has come. The task
-   is not running any more: a node that is cut off kills its tasks before they are put in doubt, and a restarted one
-   reads a journal only when the old worker's lock on it is gone. (A frozen machine is the exception:
+   lost node starts again, reads these, and tells the ledger "never started", "finished" or "failed", which closes
+   the suspect, or "started". This node waits ``testimony_wait_ms`` for that, or less if the report has come. The
+   task is not running any more: a node that is cut off kills its tasks before they are put in doubt, and a
+   restarted one reads a journal only when the old worker's lock on it is gone. (A frozen machine is the exception:
    raft/ledger/late_reports.py.) But an outside program that has *pulled* the task runs on without its node. So such
    a task waits until the program's time to run it is over.
 2. *The handler's policy*: ``rerun`` and ``skip`` rule at once; ``check`` runs the user's check in a worker.
    A task that somebody cancelled while it ran does not count as executed by ``skip``: it is cancelled.
    If a workflow began before a restore from a backup, its further tasks may be in doubt
-   (``_has_restored_step``). ``skip`` would leave out all of them, so a person decides. So it is with
-   a check that knows only ids, because such a task may have had another one.
+   (``_has_restored_step``). ``skip`` would leave out all of them, so a person decides. A person also
+   decides in place of a check that finds effects by the task's id: before the restore, the id may have differed.
    A log entry that cannot be decoded has no handler and never ran, so it is ruled "not executed".
    A check that cannot tell is asked again, until the task has been in doubt for ``check_wait_ms``: the service
    that it asks may be down, or restarting.
@@ -115,8 +115,8 @@ class _Ruling:
     """How long the next attempt waits."""
     may_repeat: bool = False
     """A frozen machine may wake, and finish the lost attempt after the ruling "not executed". The ledger then warns
-    people of a second effect, unless this is True: the handler may run twice ("rerun"), or its check strategy rolls
-    a second effect back (``stops_repeats``)."""
+    people of a second effect, unless this is True: the handler may run twice ("rerun"), or it uses a ready-made
+    check that also rolls a second effect back (``stops_repeats``)."""
 
 
 LOOK_MS = 50  # how soon to look again while testimony is awaited, or after a check could not start
@@ -175,8 +175,8 @@ class Suspects:
     """A message for people about each piece whose check has just failed to tell for the first time."""
 
     def add(self, piece: TaskSlice, fence: int, now_ms: int, may_be_old: bool, is_old: bool) -> None:
-        """``is_old``: the tasks are known to be older than the ledger's memory of keys. ``may_be_old``: that, or
-        their age is unknown."""
+        """``fence``: the claim that was lost. ``is_old``: the tasks are known to be so old that the ledger may have
+        forgotten an earlier run. ``may_be_old``: that, or their age is unknown."""
         piece.enter(SliceState.IN_DOUBT)
         if not (self._undecided or self._rulings):
             self._submitted_ms.clear()
@@ -342,7 +342,8 @@ class Suspects:
     def _claimed_ms(self, doubt: _Doubt, info: HandlerInfo, covers_older: bool) -> int:
         """Returns since when a check's records must be complete to prove "no effect" (wall clock); 0: unknown. That
         is the time of the claim if our replica knows it, and this is surely the first attempt since the submit or a
-        person's retry. Otherwise it is the time of the submit."""
+        person's retry. Otherwise it is the time of the submit. ``covers_older``: the doubt is about attempts before
+        this claim, which the ledger has forgotten, or lost in a *recovery* (a restore from a backup)."""
         # A recovery claims thousands of tasks under one fence, so a task without a key counts by its own age.
         own_ms = None if is_keyed(doubt.piece) else doubt.piece.first_submit_ms
         submitted_ms = own_ms or self._submitted_ms.get(doubt.fence, 0)

@@ -39,7 +39,7 @@ class _Running(msgspec.Struct):
     handed_ms: int
     """The same by the monotonic clock."""
     remaining: int
-    """How many of the tasks were not reported on yet."""
+    """How many of the tasks are still followed. At 0, the Work is not out any more."""
     is_overtaken: bool = False
     """Whether ``Working.stuck`` has found this Work unfinished after a later one of its handler had come back. If
     it is still out at the next call, it is stuck."""
