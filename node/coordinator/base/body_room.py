@@ -7,12 +7,13 @@ batch.
 
 A *stream* is the tasks of one queue, handler and priority; delayed tasks form streams of their own. As with the
 number of tasks (node/coordinator/backlog.py), a stream has room while it has fewer bytes than are still unused. Its
-further tasks usually stay on disk, in the log or in the log's *store* of waiting tasks, and the node goes on to the
-tasks of other streams behind them.
+further tasks stay on disk, in the log or in the log's *store* of waiting tasks, and the node goes on to the tasks
+of other streams behind them. Only tasks that cannot wait there are taken all the same, such as delayed ones that
+are read from the log.
 
 Tasks are added when they come, but not subtracted when they go: tasks leave in many ways, and if the code missed
-one, the sum would grow until the node stops for ever. Instead the node counts again what it has, when the sum is
-high enough to hold a stream back.
+one, the sum would grow until the node stops for ever. Instead the node adds up anew what it has (a *count*), when
+the sum is high enough to hold a stream back.
 """
 
 from __future__ import annotations

@@ -93,7 +93,7 @@ class FlowWalk:
         """``_parents``, and all tasks that were found from them so far. A task may submit the idempotency key of
         its own ancestor, which makes a cycle. So each task is added only once."""
         self._inner = _IdSet(NO_IDS)
-        """Those of them that wait for this flow themselves, or for a task that does."""
+        """The tasks in ``_seen`` that wait for this flow themselves, or for a task that does."""
         self._open: list[Ids] = []
         """A stack of the tasks whose end was not seen yet, except inner ones."""
         self._inner_open: list[Ids] = []
@@ -103,7 +103,7 @@ class FlowWalk:
         self._failed: list[Ids] = []
         """The other tasks that were dead or cancelled at the last look."""
         self._unlisted: TaskId | None = None
-        """As in FlowState."""
+        """As in FlowState. Once there is such a task, this never becomes None again."""
         self._tasks = 0
         """How many tasks are in ``_seen``."""
         self._executed = 0
@@ -254,7 +254,8 @@ def before_in(ledger: LedgerReads, state: FlowState, if_fails: str, dependents: 
 
 
 def _hindrances(state: FlowState, dependents: Ids) -> tuple[TaskId | None, Ids]:
-    """Returns a task that has not ended, and the failed ones, as far as they count for these dependents."""
+    """Returns a task that has not ended, and the failed ones, as far as they count for these dependents. Inner
+    tasks count only once all others have ended or failed, and only if one of the dependents is no inner task."""
     if state.unended is None and _IdSet(_union((state.inner, state.inner_failed))).others(dependents):
         return last_of(state.inner), _union((state.failed, state.inner_failed))
     return state.unended, state.failed

@@ -19,8 +19,8 @@ RANGES_MAX = 20_000
 """How many ranges are noted for one partition. Beyond that, a stream's last range grows instead, and then also
 covers tasks of other streams."""
 ROWS_MAX = 200_000
-"""With so many rows noted (some 300 bytes each), the node stops sending tasks to the store for lack of room. They
-stay in memory or in the log."""
+"""With so many rows noted in all partitions (some 300 bytes each), the node leaves no more tasks in the store.
+Those that find no room stay in memory all the same, or in the log."""
 
 
 @dataclass(slots=True)
@@ -34,7 +34,7 @@ class LeftStream:
     are moved to the store. Otherwise the partition's next owner could read later tasks again when the cluster has
     forgotten that they have run."""
     tasks: int = 0
-    """How many tasks were left."""
+    """How many tasks were left, and are not back in memory yet."""
     ranges: deque[tuple[int, int]] = field(default_factory=deque)
     """Ranges of offsets (first, last + 1) that contain all of these tasks. A read can skip what lies between."""
 

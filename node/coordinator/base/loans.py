@@ -49,7 +49,7 @@ class Offer(msgspec.Struct, frozen=True, array_like=True):
     code: str
     """What ``code_of`` returns on the offering node. Only a node with the same text may borrow the tasks."""
     count: int
-    """How many such tasks wait."""
+    """How many such tasks wait in that node's memory."""
     waited_ms: int
     """How urgent the first of them is; higher is more urgent. For an ordinary task that is how long it has waited.
     Priority, for example, adds or subtracts far more than any wait (node/coordinator/scheduling/urgency.py). It is
@@ -86,7 +86,7 @@ class LentTasks(msgspec.Struct, frozen=True):
     partition: int
     offset: int
     """With ``partition``: where the first of them stands in the log."""
-    batch: TaskBatch
+    batch: TaskBatch  # has only the lent tasks
     row: WaitRow | None
     """Their row in the *store*, a table of waiting tasks beside the log. None: they came from the log."""
     ready_ms: int

@@ -15,7 +15,7 @@ These fields and words mean the same wherever they occur:
 
     ticket   a number that the coordinator gives to an effect. The event that answers the effect repeats it
     epoch    changes whenever this node gets ``partition`` anew. An answer for an earlier epoch is ignored
-    number   names a Work: some tasks that were handed to a worker together
+    number   as a field, names a Work: some tasks that were handed to a worker together
     lane     a pool of workers, such as "io" or "cpu"
     store    a table of waiting tasks beside the log, in which tasks have *rows*
     position of a partition: the offset at which its next owner would begin to read
@@ -115,7 +115,7 @@ class HandlersKnown(msgspec.Struct, frozen=True):
     remote: frozenset[str] = frozenset()
     """Those of the handlers that only remote workers have."""
     without_spare: frozenset[str] = frozenset()
-    """A pool usually keeps its last slots for short tasks. These are the lanes that do not."""
+    """A pool usually keeps its last slots for short tasks. These are the lanes of ``slots`` that do not."""
 
 
 class Offered(msgspec.Struct, frozen=True):
@@ -154,7 +154,7 @@ class WasRead(msgspec.Struct, frozen=True):
     partition: int
     epoch: int
     items: tuple[Item, ...]
-    """The batches of tasks that were read, and any gaps and entries that cannot be decoded."""
+    """The batches of tasks that were read, entries that cannot be decoded, and gaps (offsets without a task)."""
     next_offset: int
     exhausted: bool
 
@@ -225,8 +225,8 @@ class ArgumentsFound(msgspec.Struct, frozen=True):
     """The answer to FindArguments."""
 
     checksums: Mapping[TaskId, set[bytes]]
-    """For each number that was found: the checksums of handler and arguments of the tasks that it was given to
-    (``unbound_arguments`` in oncekeeper/log/unbound_numbers.py)."""
+    """For each id that was asked for: the checksums of handler and arguments of the tasks that may have run under
+    it. An id is left out if the log has no such task any more."""
 
 
 class FlowsWalked(msgspec.Struct, frozen=True):
@@ -327,7 +327,7 @@ class Park(msgspec.Struct, frozen=True):
 
     ticket: int
     tasks: tuple[ParkedTask, ...]
-    handler: str
+    handler: str  # of all the tasks; "": a log entry could not be decoded, or its submit was refused
     has_attempt: bool
     """True for dead letters: their claim is still open, and a later ``Remember`` reports their attempt. False for
     tasks in doubt, for which none follows, so the node logs and counts them now."""

@@ -1,7 +1,9 @@
 """Recognises the claims of a recovery (pure).
 
-A recovery from a backup claims the tasks that may have run since, and signs off, so that they are in doubt. The
-fence of such a claim is new, but the attempts for which it stands may be as old as the tasks.
+A *claim* is the grant of the *ledger* (the cluster's replicated record of tasks) to run a task, and its *fence* is
+a number that grows with time. A recovery from a backup claims the tasks that may have run since, and then *signs
+off*: it ends its registration in the ledger, and reports no results. So the tasks are *in doubt*: they may or may
+not have run. The fence of such a claim is new, but the attempts for which it stands may be as old as the tasks.
 """
 
 from __future__ import annotations
@@ -11,9 +13,12 @@ from oncekeeper.node.coordinator.base.messages import LedgerReads
 
 
 def may_be_of_recovery(ledger: LedgerReads, why: str, fence: int) -> bool:
-    """``why``: how the claim was lost, as in ``Suspect``. A recovery's claim has no time. A node that stops signs
-    off, too, and looks the same once this replica has forgotten the time of its claim. A crashed one does not.
-    From FIRSTS_SINCE on, the ledger knows a fence after which no recovery has claimed anything."""
+    """Whether a recovery may have made the lost claim with this fence. ``why``: how it was lost; "left" means that
+    its holder has signed off, which a crashed node never does.
+
+    This replica remembers when recent claims were asked for, but a recovery's claim has no such time. A node that
+    stops signs off, too, so its claim also gives True once its time is forgotten. From the ledger's version
+    FIRSTS_SINCE on, no recovery has claimed anything after the fence ``unknown_until``."""
     if ledger.version >= FIRSTS_SINCE and fence > ledger.firsts.unknown_until:
         return False
     return why == "left" and not ledger.claimed_not_before_ms(fence)
