@@ -73,8 +73,8 @@ class FirstOfValue(NamedTuple):
 
     submitted_ms: int  # as in ``_Neighbours``
     serial: int
-    """From the task's id. It orders the tasks that one program has submitted in the same millisecond. For tasks
-    with an idempotency key, that order is arbitrary."""
+    """From the task's id. It sorts the tasks that one program has submitted in the same millisecond. For a task
+    with an idempotency key, it is arbitrary."""
     partition: int
     offset: int
     id: TaskId
@@ -97,8 +97,8 @@ class _Value(msgspec.Struct, gc=False):
 def needs_permit(ledger: LedgerReads, task_id: TaskId) -> bool:
     """Whether the task is still waiting for its first turn.
 
-    "unallocated": this replica has not seen a client reserve the id. "held": the task was kept from starting
-    while somebody moved its due time."""
+    "unallocated": this replica has not seen a client reserve the id. "held": somebody has rescheduled the task
+    before its first run, or is doing so now."""
     if task_id in ledger.values.permits:
         return False
     known = ledger.describe(task_id)
@@ -138,8 +138,8 @@ class StrayIndex:
         self._ledger = ledger
         self._flows = flows  # knows what the walks of flows have found
         self.strays = Counter[str]()
-        """For each order: how many of its ``_Neighbours`` are strays. While it has any, an index is needed."""
-        self.tasks = 0  # how many it has, also those that have had their turn and are not forgotten yet
+        """For each order: how many of its ``_Neighbours`` are strays. While there are any, the index is needed."""
+        self.tasks = 0  # all in the index, also those that have had their turn and are not forgotten yet
         self._newly_added = 0
         """Tasks that were added since the last ``tidy``. To keep up, the next one adds this to TIDY_KEPT_MAX."""
         self.reschedules = 0
@@ -212,7 +212,7 @@ class StrayIndex:
 
     def stored_ms(self, key: bytes, partition: int, offset: int) -> int:
         """Returns when the log stored this task, whose message has no time of its submit; 0 if the index lacks it.
-        Each such task has an entry of its own."""
+        Each such task is alone in its ``_Neighbours``."""
         value = self._values.get(key, _Value())
         entries = chain(value.ready.get(partition, ()), value.dependents, (tasks for _, tasks in value.timed))
         for tasks in entries:
@@ -235,9 +235,11 @@ class StrayIndex:
         if (flow := flow_of(batch)) is None:
             return look_before(self._ledger, batch).awaited is not None
         before = self._flows.before(flow, batch.ids)
+        # None: only a walk can tell. Until then the tasks count as waiting.
         return before is None or before.awaited is not None
 
     def _have_ended(self, tasks: _Neighbours) -> bool:
+        """Whether none of them waits for its first turn any more. They may still be running."""
         return not any(needs_permit(self._ledger, each) for each in tasks.ids)
 
     def _forget(self, tasks: _Neighbours) -> None:

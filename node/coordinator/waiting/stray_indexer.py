@@ -39,7 +39,7 @@ class StrayIndexer:
     search, and after the index was dropped because it is outdated or no longer needed."""
     _ends: Mapping[int, int] = field(factory=dict, init=False)
     """For each partition, also those of other nodes: the offset up to which searches have read it for this index.
-    Without an entry, the next one begins at the committed offset, below which all waiting tasks are in the
+    Without an entry, the next search begins at the committed offset, below which all waiting tasks are in the
     store."""
     _has_store = False  # whether a search for this index has also read the store
     _has_met_stray = False  # whether a search for this index has met a stray, so that searches fill it
@@ -86,7 +86,8 @@ class StrayIndexer:
         return () if self.index is None else self.index.strays
 
     def index_for(self, partition: int, offset: int, needs_store: bool) -> StrayIndex | None:
-        """Returns the index if a search has covered this task. ``needs_store``: the store may have strays."""
+        """Returns the index if a search has covered this task, and the index is not outdated. ``needs_store``: the
+        store may have strays, so a search must have read it, too."""
         is_covered = self._covered.get(partition, 0) > offset and (self._has_store or not needs_store)
         return self.index if is_covered and not self.is_outdated else None
 
@@ -116,6 +117,8 @@ class StrayIndexer:
             yield step
 
     def searched(self, event: StraysSearched) -> None:
+        """Takes the answer to a step. ``event.rest`` is the next step; without ``cursors``, the search is over.
+        ``event.rows`` has the store's rows at the places of ``_look_ups``."""
         if event.rest.reports_tasks and not self._has_met_stray:  # the first stray: the search starts over
             self._has_met_stray = True
             self._has_store = False

@@ -32,8 +32,8 @@ class StrayNotes:
     _ledger: LedgerReads
 
     commands: Mailbox[NoteStrays] = field(factory=Mailbox, init=False)
-    """Commands for the node's next message to the ledger. They say until when an order may have strays. If they are
-    lost, they are made again."""
+    """Commands for the node's next message to the ledger. Each says for how many milliseconds from now an order
+    may have strays. If they are lost, they are made again."""
     _met_ms: dict[str, int] = field(factory=dict, init=False)
     """For each order whose strays this node has met within half of NOTED_MS: when it met the last one (monotonic
     clock). The node keeps renewing the notes of these orders."""

@@ -8,8 +8,8 @@ their due times. A head waits for an earlier task that is due, and passes one th
 A node hears that tasks were rescheduled, but not which. Building a new index would hold up all lines that need it.
 So a line gets a *check* instead. The next *searches*, the reads that fill the index, look up the delayed tasks
 before its head in the table of waiting tasks, and correct the index. After a check has ended, the head may rely on
-these times, even if another reschedule came meanwhile. A stream of reschedules would otherwise hold it back for
-ever.
+these times, even if another reschedule came during the check. A stream of reschedules would otherwise hold it back
+for ever.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ class _Check(NamedTuple):
 class StrayTimes:
     """The checks for one index. Each call must be given that same ``index``."""
 
-    _ledger: LedgerReads  # the cluster's record of tasks, which tells whether a head still waits
+    _ledger: LedgerReads  # the cluster's record of tasks, which tells whether a head still waits to start
 
     _open: OrderedDict[_Line, _Check] = field(factory=OrderedDict, init=False)
     """The checks that have not ended. The next search serves the first ones."""

@@ -55,9 +55,9 @@ KEEP_INDEX_MS = 2_000
 Otherwise the node might spend most of its time on new indexes."""
 SLOW_SEARCH_MS = 10_000
 """A search that has run so long may outlast the ledger's notes of strays, so the node renews them. Short searches
-must not do that: the notes cause them, so they would never stop."""
-LOOK_MS = 50  # how often the lines that wait for an earlier task are checked
-LOOK_VALUES = 256  # lines or values in one such check, during which the event loop does nothing else
+must not do that: the notes cause searches, so the searching would never stop."""
+LOOK_MS = 50  # how often the node checks the lines that wait for an earlier task, and tidies the index
+LOOK_VALUES = 256  # lines in one check, or values in one tidying; the event loop does nothing else meanwhile
 
 # The bounds of ``Strays._renew_ms``. After such a wait the awaited task's entry in the index may be outdated, for
 # example because the task was appended to another partition, whose owner serves its queue.
@@ -76,8 +76,8 @@ class _HeldLine(NamedTuple):
     head: FirstOfValue  # the line's first task
     awaited: TaskId  # the earlier task for which it waits
     since_ms: int
-    """When this wait began, or their value was last seen *in use*: with a permit, or a start that still counts for
-    its rate (monotonic clock)."""
+    """When this wait began, or the line's value was last seen *in use*: with a permit, or a start that still counts
+    for its rate (monotonic clock)."""
 
 
 @define(eq=False, slots=False)
@@ -101,8 +101,8 @@ class Strays:
     _search_began_ms = 0
     """When the latest search began (monotonic clock)."""
     _awaiting_task: OrderedDict[tuple[int, bytes], _HeldLine] = field(factory=OrderedDict, init=False)
-    """The lines that wait for an earlier task of their value, usually in another partition. Here and below, a line
-    is named by its partition and the key of its value."""
+    """The lines that wait for an earlier task of their value. That task is in another partition, or in their
+    own if the line does not list it. Here and below, a line is named by its partition and the key of its value."""
     _awaiting_search: dict[int, dict[bytes, None]] = field(factory=dict, init=False)
     """The lines that wait for a search, because an earlier stray may be unknown. For example, no search that began
     after their first task was read has ended yet, or the index is outdated. For each partition, this is an ordered
@@ -165,7 +165,7 @@ class Strays:
             self._noted.meet(order.name, self._now_ms)
 
     def was_read(self, pieces: Iterable[TaskSlice]) -> None:
-        """Notes strays with a delay or ``after`` as soon as they are read, and starts a search.
+        """Notes strays that wait for a time or for other tasks (``after``) when they are read, and starts a search.
 
         Such a task enters its line only when its wait is over. Other nodes must be searching by then, or their
         lines would overtake it. Pieces with a ``row`` come from the store, so they were noted when they were read
@@ -369,6 +369,7 @@ class Strays:
                 self._indexer.want(partition, 0)
 
     def _look_at_held(self, wake: _Wake) -> None:
+        """Wakes the lines whose awaited task needs no permit any more, or that have waited for ``_renew_ms``."""
         for _ in range(min(LOOK_VALUES, len(self._awaiting_task))):
             line, held = self._awaiting_task.popitem(last=False)
             if not needs_permit(self._ledger, held.awaited):
@@ -388,8 +389,8 @@ class Strays:
 def _earlier(head: FirstOfValue, firsts: Mapping[int, FirstOfValue], has_waited: bool) -> TaskId | None:
     """Returns the task for which ``head``, the first one of a line, must wait; None if it may go on.
 
-    ``firsts``: each partition's first ready task of the value, by the index. ``has_waited``: the head had a delay
-    or ``after``."""
+    ``firsts``: for each partition, the value's first task that by the index waits only for its permit.
+    ``has_waited``: the head was submitted to wait for a time or for other tasks."""
     own = firsts.get(head.partition)
     if own is not None and own.offset <= head.offset:
         # If the index has an earlier task in the head's own partition, wait for that one. The line may not know it:
