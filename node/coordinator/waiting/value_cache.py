@@ -63,8 +63,12 @@ class ValueCache:
     one line, ``ready_max`` for the lines of one group that wait to ask, and ``idle_ms``."""
     _ledger: LedgerReads
     _bodies: BodyRoom
-    """Counts the bytes of the heavy tasks in memory."""
-    _lines: ValueLines  # all lines in memory, with the lists of those that have changed, and that wait to ask
+    """Counts the bytes of the heavy tasks in memory (``total``). ``free`` is what is left of their bound, so
+    ``free < total`` means that more than half is used."""
+    _lines: ValueLines
+    """All lines in memory. ``ready`` has by group those that wait to ask. A line is ASKING from then until the
+    ledger's answer, and OPEN while it neither asks nor leaves. ``line.tasks`` has its offsets, and ``line.count``
+    says of how many it has the message. ``known_to == ALL``: the store has no further task of the line."""
 
     _idle_check_ms = 0
     """When to look for idle lines again (monotonic clock)."""
@@ -172,11 +176,13 @@ class ValueCache:
             lines.pop(line.key, None)
         if line.known_to != ALL:
             hash_range = self.hash_range(line.partition, line.short_hash)
+            # If the value has a permit or a recent start, the ledger reports its end, which brings the line back.
             if self._ledger.values.is_in_use(line.key):
                 owned.blocked.add(line.key)
             # Ask for the sweep only now that the line is in the store. An earlier one could have missed it.
             if line.state is LineState.LEAVING_FOR_SWEEP:
                 hash_range.is_due = True
+            # A sweep reads only the first rows of such a hash, so it must bring this line back by its key.
             if line.short_hash in hash_range.long_hashes:
                 hash_range.long_hashes[line.short_hash][line.key] = None
 
@@ -227,7 +233,8 @@ class ValueCache:
 
     def _stays_for_search(self, line: ValueLine) -> bool:
         """Whether the line only waits until all partitions were searched for earlier tasks (strays.py). Such lines
-        all go on at once, and loading each from the store would take far longer than the search."""
+        all go on at once, and loading each from the store would take far longer than the search. False if its
+        first task is heavy, and memory is short."""
         is_waiting = line.key in self._lines.strays.awaiting_search(line.partition)
         return is_waiting and not self._lacks_bytes(_first(line))
 

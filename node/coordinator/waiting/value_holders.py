@@ -64,6 +64,7 @@ class ValueHolders:
     """The same for the round before. An entry that this round does not take over is forgotten."""
 
     def next_look_ms(self) -> int | None:
+        """Returns when the running round's next step is due. None between rounds, which set no timer."""
         return self._look_ms if self._rest else None
 
     def poll(self, now_ms: int, wall_ms: int) -> None:
@@ -99,6 +100,7 @@ class ValueHolders:
         ]
 
     def _new_rule(self, permit: Permit) -> ValueRule | None:
+        """Returns the handler's rule if the permit must get it. Ledgers before IN_TURNS_SINCE cannot change one."""
         info = self._lanes.handlers.get(permit.handler)
         if info is None or permit.is_running or self._ledger.version < IN_TURNS_SINCE:
             return None
@@ -138,6 +140,7 @@ class ValueHolders:
         elif owned.partition != permit.partition or not self._store.is_in_hand(
             permit.partition, permit.offset
         ):
+            # The next loads from the store look for ``missing_holders``, each with the latest due time to accept.
             # The holder's row may have a due time. With ``unique`` or ``debounce``, a node is taken to have set it.
             # It may be wrong, so fetch the row whatever it says (ALL). But a person may have rescheduled a retry or
             # an ordinary task. So such a row is fetched only if its time is not after the end of the permit's

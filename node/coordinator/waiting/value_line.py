@@ -46,12 +46,13 @@ class LineState(Enum):
     ASKING = auto()
     """It is queued to ask the ledger for a permit, or has asked and has no answer yet."""
     LEAVING = auto()
-    """Its tasks are moving to the store. The first cannot be decrypted; or it cannot get a permit now, and memory
-    is short or the line is idle (``active_ms``). Then the line is forgotten, until its value has a free permit, or
-    a periodic search through the store (a *sweep*) finds it."""
+    """Its tasks are moving to the store. Either its next row there cannot be decrypted. Or its first task cannot
+    get a permit now, while memory is short or the line is idle (``active_ms``). Then the line is forgotten, until
+    its value has a free permit, or a periodic search through the store (a *sweep*) finds it."""
     LEAVING_FOR_SWEEP = auto()
-    """The same, but its first task might get a permit. It leaves because memory is short, too many lines wait to
-    ask, or it is idle. No freed permit will bring it back, so the store must be swept soon."""
+    """The same, but its first task might get a permit. The line leaves because memory is short, too many lines wait
+    to ask, it is idle, or it is queued under a paused queue that its next task may not be in. No freed permit will
+    bring it back, so the store must be swept soon."""
 
 
 # These are read for each task, and Python finds a global faster than a member of an enum.
@@ -209,7 +210,7 @@ class ValueLine(msgspec.Struct, eq=False, gc=False):
         return True
 
     def list_overflow(self, most: int) -> InLine:
-        """Takes up to ``most`` tasks from the front of the overflow, and returns them. They are listed as absent,
+        """Takes up to ``most`` tasks from the overflow's first batch, and returns them. They are listed as absent,
         unless a load has brought them already."""
         first = self.overflow.pop(0)
         if (piece := first.piece).count > most:
@@ -263,10 +264,12 @@ class ValueLine(msgspec.Struct, eq=False, gc=False):
 def _kind_of(entry: InLine) -> object:
     """Returns what tasks must have in common to ask together.
 
-    Tasks with an idempotency key and tasks without one ask in two commands, in any order. With a debounce, each
-    task replaces the one that asked before it, so there the two kinds must not ask together.
+    An id is a number, or 16 bytes (``is_keyed``: the hash of an idempotency key, or random). The two kinds ask in
+    two commands, in any order. With a debounce, each task replaces the one that asked before it, so there they must
+    not ask together.
 
-    Each queue has its own room for permits. With ``unique`` only the first task takes one, whatever follows."""
+    Each queue has its own bound on permits, so tasks of different queues ask apart. With ``unique`` they need not,
+    because only the first task takes a permit."""
     rule = entry.rule
     batch = entry.piece.batch
     return rule, batch.handler, bool(rule.unique) or batch.queue, rule.debounce_ms and is_keyed(entry.piece)

@@ -68,7 +68,8 @@ LineGroup = tuple[int, str, str, bool]
 queue of their next task, and whether that task needs a permit of its own. One that will be merged into another task
 does not. Each queue has its own groups, so that a paused one holds back no other."""
 
-# About what a task in an overflow takes in memory beside its body: without an idempotency key, and with one.
+# About what a task in an overflow takes in memory beside its body: if its id is a number, and if it is 16 bytes
+# (the hash of an idempotency key, or random).
 TASK_BYTES = 64
 KEYED_TASK_BYTES = 256
 
@@ -85,8 +86,9 @@ class OwnedLines(msgspec.Struct, eq=False):
     lines: dict[bytes, ValueLine] = {}
     """The lines in memory, by the key of their value."""
     blocked: set[bytes] = set()
-    """The keys of the lines that were moved to the store while their value had no free permit, or may have had
-    none. When the ledger says that such a value has a free permit, its line is loaded again at once."""
+    """The keys of the lines that were moved to the store while their value had a permit, or a start that still
+    counted for its rate. When the ledger says that such a value may have a free permit, its line is loaded again
+    at once. A key is removed when its line is back in memory."""
     hash_ranges: dict[int, HashRange] = {}
     """The ranges in which the store may have lines that are not in memory, by their first hash. Sweeps go through
     these."""
@@ -98,9 +100,9 @@ class OwnedLines(msgspec.Struct, eq=False):
     loading: dict[int, ValueLine] | None = None
     """The lines of the load that is under way, by their short hash. None: no load is under way."""
     missed: dict[bytes, int] = {}
-    """A load may miss tasks that are written to the store at the same time, or that are only in the unread part of
-    the log. For each value with such tasks: their lowest offset. The line must not trust the load that is under way
-    from that offset on."""
+    """By key: the offset from which a line must not trust the load that is under way. It is the lowest of the tasks
+    that went to the store during the load, which may have missed them, or that the load has found beyond what this
+    node has read of the log. Emptied when the load's answer has been handled."""
     writing: dict[TaskSlice, bytes] = {}
     """The pieces that are on their way to the store, each with the key of its value."""
     incomplete: dict[bytes, ValueLine] = {}
@@ -413,6 +415,7 @@ class ValueLines:
             self.open(owned, key)
 
     def wake_all(self, partitions: Iterable[int]) -> None:
+        """Wakes the lines of these partitions that are in memory, and asks for sweeps to find the others."""
         for owned in filter(None, map(self.owned.get, partitions)):
             for hash_range in owned.hash_ranges.values():
                 hash_range.is_due = True

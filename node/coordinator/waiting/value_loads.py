@@ -66,7 +66,9 @@ class ValueLoads:
     also decides when reading the log pauses (``is_behind``, ``awaits_search``)."""
     _partitions: Partitions  # the partitions that this node owns, and how far it has read each
     _store: Delays  # knows which tasks this node has in memory, and can make a row of the store due at once
-    _lines: ValueLines  # all lines in memory, with the lists of those that need a load
+    _lines: ValueLines
+    """All lines in memory, by partition (``owned``) and by *key*, a longer hash of their value. Of a partition's
+    lines, ``wanted`` has those that need a load, and ``incomplete`` those with absent tasks."""
     _cache: ValueCache  # says how many tasks a line may keep in memory, and moves lines to the store
 
     _crowded_sweep_ms = 0
@@ -141,7 +143,7 @@ class ValueLoads:
 
     def found(self, partition: int, short_hash: int) -> None:
         """The store has lines in the range of this hash, perhaps written by a former owner. So the range must be
-        swept, unless this node has begun a sweep of it before. The node forgets that when a sweep finds no line.
+        swept, unless this node has begun a sweep of it since it last found the range empty.
 
         The news comes from resumed.py, which scans the rows that wait for anything but a time: a paused queue, room
         in memory, other tasks or a permit. Only the last kind belongs to lines, and is reported here."""
@@ -165,6 +167,7 @@ class ValueLoads:
             most = min(LINES_MAX if owned.finds_rows else EMPTY_LINES_MAX, 4 * rows_max)
             lines = {line.short_hash: line for line in reversed([*islice(owned.wanted.values(), most)])}
             lines = {at: line for at, line in lines.items() if owned.wanted.pop(line.key).needs_load()}
+            # Many lines may be waiting for the log to be read up to their tasks. A sweep would only bring more.
             waits_for_reads = read_to < owned.found_ahead_to and len(owned.incomplete) >= rows_max
             is_busy = owned.wanted or waits_for_reads or self.awaits_search(owned.partition)
             sweep = None if is_busy else self._sweep(owned)
@@ -286,6 +289,8 @@ class ValueLoads:
         line.cleared_to = min(cleared_to, missed)
 
     def _swept(self, owned: OwnedLines, hash_range: HashRange, event: LinesLoaded) -> None:
+        """Ends a step of a sweep. A hash is *long* if the step has not read all its rows. Such a hash is read whole
+        once. Later sweeps bring back, by their keys, those of its lines that have left the memory since."""
         for short_hash, end in event.swept.items():
             if short_hash in hash_range.long_hashes:
                 for key in hash_range.long_hashes.pop(short_hash):

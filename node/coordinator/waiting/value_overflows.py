@@ -31,8 +31,9 @@ WITHOUT_COPIES = 32
 @define(eq=False, slots=False)
 class ValueOverflows:
     _settings: ValueSettings
-    """``overflow_copies``: the most tasks of one step, if the store needs copies. ``overflows_bytes_max``: when all
-    overflows together take more memory than this, they go to the store as fast as it takes them."""
+    """``overflow_copies``: the most tasks of one step, if the store needs copies; otherwise it is DEFERRING_MAX.
+    ``overflows_bytes_max``: when all overflows together take more memory than this, they go to the store as fast as
+    it takes them."""
     _partitions: Partitions  # knows whether the log's store needs copies
     _lines: ValueLines
     """All lines in memory. Its ``overflows`` lists those that have an overflow, in the order of their turns."""

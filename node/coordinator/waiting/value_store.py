@@ -22,8 +22,8 @@ from oncekeeper.node.coordinator.base.store_requests import ALL, LinesLoaded, Li
 from oncekeeper.node.coordinator.waiting.due_queue import part_of
 
 FIRST_TASKS = 16
-"""Tasks in a line's first load, and of each hash in a sweep. Few, because they take up memory until their value's
-limit or order lets them run."""
+"""The most tasks in a line's first load, and of each hash in a sweep. Few, because they take up memory until their
+value's limit or order lets them run."""
 _offset_of = attrgetter("offset")
 
 
@@ -36,6 +36,7 @@ def load_lines(store: WaitReads, load: LoadLines) -> LinesLoaded:
     ends = {each.short_hash: ALL for each in load.lines}
     stored = store.lines(load.partition, [*(ends | swept)])
     rows: list[WaitRow] = []
+    # For each hash: the offset up to which its reservations are read. 0: none is, as for a hash of the sweep alone.
     reached = dict.fromkeys(swept, 0) | {each.short_hash: each.end for each in load.lines}
     for wanted in load.lines:
         if (short_hash := wanted.short_hash) in stored.with_rows and wanted.offset != ALL:
