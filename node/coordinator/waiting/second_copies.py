@@ -101,7 +101,7 @@ class _Look:
     """The ids of ``pieces`` that have no earlier copy among the noted tasks of their partition. They are first
     copies, unless the answer has them in the store or in another partition."""
     fingerprints: dict[TaskId, bytes | None]
-    """For the other ids: the first copy's checksum from ``_Read.fingerprints``; None if it has none."""
+    """For the other ids: the first copy's fingerprint; None if none is noted."""
 
 
 def may_have_copies(piece: TaskSlice) -> bool:
@@ -128,7 +128,7 @@ class SecondCopies:
     """How many tasks ``_looks`` has, by stream and partition."""
     _unconfirmed: dict[TaskSlice, Mapping[TaskId, bytes | None]] = field(factory=dict, init=False)
     """Possible second copies that wait until our replica of the ledger is up to date, each with the fingerprints of
-    the first copies."""
+    the first copies, by id. None: that fingerprint is unknown."""
 
     def __contains__(self, ticket: int) -> bool:
         return ticket in self._looks
@@ -202,7 +202,9 @@ class SecondCopies:
         return m.LookUp(ticket, asked, by_id=True, is_wide=is_wide)
 
     def looked_up(self, event: m.LookedUp) -> tuple[list[TaskSlice], list[TaskSlice]]:
-        """Returns the first copies, and the possible second copies. Pass those to ``confirmed`` after a Confirm."""
+        """Returns the first copies, and the possible second ones. Pass the latter to ``confirmed`` after a Confirm.
+        Both are empty if the partition was lost meanwhile. ``event.stored`` has the ids that the store has, and
+        ``event.elsewhere`` those with an earlier copy in another partition, each with that copy's fingerprint."""
         look = self._looks.pop(event.ticket)
         count = sum(piece.count for piece in look.pieces)
         self.tasks -= count
@@ -270,14 +272,15 @@ class SecondCopies:
             if not self._is_untouched(task_id):
                 fates.append(Fate.GOES_ON)
             elif likeness is Likeness.UNKNOWN and not (is_keyed(piece) or has_own_number(piece.batch)):
-                # Another producer may have named this number, and we have no checksum of the first copy. So the
-                # node searches the log for that copy, to tell a repeat from another task with the same number.
+                # Another producer may have named this number, and we have no fingerprint of the first copy. So
+                # the node searches the log for that copy, to tell a repeat from another task with the same number.
                 fates.append(Fate.TO_COMPARE)
             else:
                 fates.append(fate_of(piece, task_id, likeness))
         return divided(piece, in_spans(fates))
 
     def _is_untouched(self, task_id: TaskId) -> bool:
+        # The ledger *binds* an id to a fingerprint when a node asks to run the task, or asks for its turn.
         if task_id in self._ledger.firsts.bound:
             return False
         standing = self._ledger.describe(task_id)

@@ -39,22 +39,25 @@ def answer_of_store(
             for places, due_ms, was_ms in moves:
                 store.move(places, due_ms, was_ms)
             return m.DelayedMoved(ticket)
+        # Append due tasks to their queues. The rows that a fetch still finds afterwards could not be decoded.
         case m.EnqueueDue(rows):
             appended = store.enqueue(rows)
             partitions = frozenset(place.partition for place in appended)
             return m.DueEnqueued(effect, partitions, tuple(store.fetch(rows)))
         case m.LoadDue(partition, _, until_ms, after, limit):
             return m.DueLoaded(effect, tuple(store.due((partition,), until_ms, after, limit)))
+        # The answer names the ``count`` rows that fit into one page, and gives the others back unread.
         case m.FetchDue(rows):
             found, count = fetch_page(store, rows)
             return m.DueFetched(FetchDue(rows[:count]), tuple(found), rows[count:])
         case m.LoadLines():
             return load_lines(store, effect)
-        # Do these ids have rows at any place? Also: which rows stand at the offsets of these tasks?
+        # Do these ids have rows at any place? Also: which rows stand from the first task's offset to the last's?
         case m.LookUp(ticket, read, by_id=True):
             whole = LogPosition(read[0].partition, read[0].base, read[-1].end - read[0].base)
             stored = store.having_rows([task_id for tasks in read for task_id in tasks.batch.ids])
             return m.LookedUp(ticket, tuple(store.standing(whole)), fingerprints_in(store, stored))
+        # Do these tasks have rows at their own places? Only a row shows that a task was rescheduled.
         case m.LookUp(ticket, read):
             return m.LookedUp(ticket, tuple(row for tasks in read for row in _standing(store, tasks)))
 

@@ -73,7 +73,7 @@ class StoreWriter:
     """Pieces of ``until_admitted`` whose rows were just written. The caller of ``deferred`` and ``moved`` takes
     them out, and tells the *lines* (each has the waiting tasks of one value) that they are in the store now."""
     paused: frozenset[str] = field(default=frozenset(), init=False)
-    """The queues that are paused now, or that no owner of a partition serves."""
+    """The queues that count as paused: a person has paused them, or no node that owns partitions runs them."""
     to_defer: list[_Write] = field(factory=list, init=False)
     """The pieces that shall get a row, and whose write has not begun."""
     to_move: list[_Write] = field(factory=list, init=False)

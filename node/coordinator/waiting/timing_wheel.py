@@ -1,8 +1,8 @@
 """A hierarchical timing wheel (pure). It tells to the millisecond what is due, at a constant cost for each timer.
 
 Source: Varghese and Lauck, "Hashed and Hierarchical Timing Wheels", SOSP 1987, scheme 7. Level ``n`` has 64 slots
-of ``64**n`` milliseconds. A timer rests in the level of the highest six bits in which its due time differs from
-the wheel's time, so that
+of ``64**n`` milliseconds. Each level stands for a group of six bits of a time. A timer rests in the level of the
+highest group in which its due time differs from the wheel's time, so that
 
 - all timers of a level are later than the wheel's time, and earlier than all timers of higher levels. So the next
   timer is in the lowest occupied slot of the lowest occupied level, and a jump over empty time costs nothing;
@@ -10,9 +10,9 @@ the wheel's time, so that
 - a timer moves down a level at most seven times, whatever its delay: the eight levels span all times that a
   task may have (48 bits of milliseconds since the epoch, beyond the year 10000).
 
-The wheel's time never goes back. If the wall clock is set back, new timers may be due before the wheel's time. They
-wait in a heap beside the wheel, and fire when the *clock* reaches their due time. So no timer fires early by the
-clock. A due time that was computed while the clock was fast fires late by the same amount.
+The wheel's time never goes back. A new timer is due at or before it if the timer is overdue, or the wall clock was
+set back. Such timers wait in a heap beside the wheel, and fire once the *clock* has reached their due time. So no
+timer fires early by the clock. A due time that was computed while the clock was fast fires late by the same amount.
 """
 
 from __future__ import annotations
@@ -110,8 +110,8 @@ class TimingWheel(Generic[T]):
     def next_due_ms(self) -> int | None:
         """Returns a time before which nothing is due, or None if the wheel is empty.
 
-        It is exact if the next item is in level 0, or already due. Otherwise it may be too early by the width of a
-        slot; then the caller finds nothing due at that time, and asks again.
+        It is exact if the next item is in level 0, or in ``_behind``. Otherwise it may be too early by the width of
+        a slot; then the caller finds nothing due at that time, and asks again.
         """
         if not self._due:
             return None
