@@ -51,8 +51,9 @@ class Waiting(msgspec.Struct, frozen=True, array_like=True, tag="w", gc=False):
     fence: int
     attempt: int
     due_ms: int
-    """No claim is granted before this time. A reschedule moves it, to block claims while it works. If the task
-    still waits weeks after it, the ledger sets it to the present time, or may forget a task that was never claimed
+    """No claim is granted before this time. A reschedule moves it ahead, to block claims while it works, and then
+    back to the present. If the task still waits weeks after it, the ledger sets it to the present time. Only a task
+    that was never claimed, and has no turn under its handler's option ``per``, is forgotten then
     (raft/ledger/retention.py)."""
     how: str
     """How it came to wait. "retry": an attempt has failed. "released": its holder gave the claim back unstarted.
@@ -60,7 +61,7 @@ class Waiting(msgspec.Struct, frozen=True, array_like=True, tag="w", gc=False):
     doubt, and its handler's check or policy for doubts, a person, or the outside program that ran it has said "not
     executed". "revived": it was dead or cancelled, and a person's retry or a recovery from a backup lets it run
     again. "held": it was new, and a reschedule blocked its claims for the moment that it took to store the new
-    time. It stays "held" after that.
+    time. A reschedule of a task that waits already leaves the word as it is, and "held" stays when the block ends.
 
     Decisions depend on this word: for example whether a settlement is a repeat, and whether the task may still be
     merged into another (``MergedTask``)."""
@@ -95,7 +96,7 @@ class Cancelled(msgspec.Struct, frozen=True, array_like=True, tag="x", gc=False)
 class Closed(Cancelled, frozen=True, array_like=True, tag="z", gc=False):
     """The task was a dead letter, and was given up for good: by a person, by the workflow whose step it is, or by a
     recovery from a backup. It counts as cancelled, and cannot be retried, except that the retry of a workflow
-    reopens its steps."""
+    reopens its steps. ``by`` and ``at_ms`` are about the close."""
 
     reason: str
     """Why it was closed."""

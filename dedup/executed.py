@@ -5,8 +5,8 @@ includes one that was merged into another, as by a debounce, once that one is ex
 
 A *range id* is a number, and a *keyed id* (here also: a *key*) is 16 bytes: the hash of an idempotency key, or
 random. A task's id is one of the two. Range ids stay in the set for ever, because a *run* of consecutive ones needs
-next to no memory (dedup/ranges.py). Keyed ids stay for a set time, the *retention*. After that the task looks new,
-so a node that reads so old a task from the log puts it in doubt.
+next to no memory (dedup/ranges.py). Keyed ids stay for a set time, the *retention*, which begins anew if the key is
+*renewed*. After that the task looks new, so a node that reads so old a task from the task log puts it in doubt.
 
 Keyed ids are kept in *generations*, one for each period of *ledger time*, the clock that all replicas share
 (dedup/key_generation.py). A generation takes new keys for a quarter of the retention, and is removed (*retired*) as
@@ -14,7 +14,8 @@ a whole once its newest key is older than the retention. So a key is remembered 
 unless it is renewed, at most a quarter longer. While the retention stays the same, there are at most six
 generations. Both upper bounds rely on the caller, which must call ``retire`` as time passes.
 
-Answers are always exact. The Bloom filters only save the exact look-up of ids that are surely new.
+Answers are always exact. Each generation has a Bloom filter, which only saves the exact look-up of ids that are
+surely new.
 
 The set is a part of the *ledger*, the state that Raft replicates. So the set depends on nothing but the calls that
 change it: no clock, no randomness, no order of a hash table. Equal calls give equal snapshot bytes, even if a
@@ -52,7 +53,8 @@ _FREE_PER_CALL = 2000
 
 
 class ExecutedSet:
-    """An exact set of task ids. Its methods take batches."""
+    """An exact set of task ids. Its methods take batches. A recovery from a backup also uses it as a plain set, for
+    ids that are not executed."""
 
     def __init__(
         self,
@@ -96,7 +98,8 @@ class ExecutedSet:
 
     @property
     def range_containers(self) -> int:
-        """In how many blocks the range ids are stored. The work for a snapshot grows with this number."""
+        """In how many blocks of 65,536 the range ids are stored. Neighbouring full blocks count as one. The work
+        for a snapshot grows with this number."""
         return self._ranges.containers
 
     @property

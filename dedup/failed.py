@@ -1,9 +1,9 @@
 """The tasks that have ended without being executed: dead letters, and cancelled, expired and closed tasks. A
 *closed* task is a dead letter that a person, its workflow or a recovery has given up.
 
-The ledger (the replicated record of tasks) remembers them for weeks, so there may be millions. This map from ids to
-states therefore keeps its entries as sorted bytes (dedup/sorted_records.py). An entry is a *key* (a 16-byte id:
-the hash of an idempotency key, or random), or a *run* of consecutive *range ids* (numbers) with an equal state. Its
+The ledger (the cluster's replicated state) remembers them for weeks, so there may be millions. This map from ids to
+states therefore keeps its entries as sorted bytes (dedup/sorted_records.py). An entry is a *key* (a 16-byte id: the
+hash of an idempotency key, or random), or a *run* of consecutive *range ids* (numbers) with an equal state. Its
 *record* is a name, by which it is sorted, then ``at_ms``, then the rest of its state. ``at_ms`` is when the task
 ended, by the ledger's own clock, or a later time if the ledger has chosen to remember it for longer. The name of a
 key's record is the key, and that of a run's record is (end, start). So only the first run that ends after an id can
@@ -52,7 +52,7 @@ class FailedMap:
         """A record for each run of range ids."""
         self._keys = SortedRecords()
         """A record for each keyed id."""
-        self._end = 0  # no range id from here on has an entry
+        self._end = 0  # no range id from here on has an entry; ``remove`` does not lower it
         self.entries = 0
         """How many records ``_runs`` and ``_keys`` have together."""
 

@@ -1,18 +1,20 @@
 """Fingerprints of first submits, for ids that several records may have. Ledger version 8.
 
-The *ledger* is the replicated record of who may run which task. Here a *record* is one submit in the task log. Some
-logs store every submit of an idempotency key, and in each log a producer may name a number (a *range id*) that is
-not its own. Then several records have one id, in any partitions, and they may differ. A *fingerprint* is a checksum
-of a record. A node that asks to run tasks sends the fingerprint of each that may have other records: a key in
-such a log, or a number that another producer may have named, or that was bound before. The ledger *binds* each id
-to the first fingerprint that it gets, and a person's retry binds it anew. It lets no record with another
-fingerprint run. So a later submit cannot change a bound task's arguments, or the options that the fingerprint
-covers.
+The *ledger* is the replicated state that says who may run which task. A *record* is one submit in the task log. A
+task's id is a number (a *range id*), or 16 bytes (a *key*), such as the hash of an idempotency key. Some logs
+(Kafka) store every submit of a key. And in each log, *another producer* (a program that submits without
+Oncekeeper's client) may name a number that the cluster has not given to it. Then several records have one id, in
+any partitions, and they may differ. A *fingerprint* is a checksum of a record. A node that asks to run tasks sends
+the fingerprint of each that may have other records: a key in such a log, or a number that another producer may have
+named, or that was bound before. The ledger *binds* each id to the first fingerprint that it gets, and in a log that
+stores every submit, a person's retry binds it anew. It lets no record with another fingerprint run. So a later
+submit cannot change a bound task's arguments, or the options that the fingerprint covers.
 
-A fingerprint is two checksums: that of handler and arguments, and that of the options for time limit, priority,
-``after`` and ``if_fails`` (oncekeeper/log/fingerprints.py). It is kept until its task is executed or forgotten. For
-an executed task, the checksum of handler and arguments is kept for up to two days. By it, a node drops a repeat
-of the task, and makes a dead letter of a later submit with other arguments, unless its submitter accepts any.
+A fingerprint is two checksums: that of handler and arguments, and that of the options for time limit, priority, the
+tasks to wait for, and what to do if one of these fails (oncekeeper/log/fingerprints.py). It is kept until its task
+is executed or forgotten. For an executed task, the checksum of handler and arguments is kept for up to two days. By
+it, a node drops a repeat of the task, and makes a dead letter of a later submit with other arguments, unless its
+submitter accepts any.
 """
 
 from __future__ import annotations
@@ -29,7 +31,7 @@ from oncekeeper.dedup.runmap import RunMap
 FIRSTS_SINCE: Final = 8
 """The first version of the ledger's rules that keeps fingerprints."""
 ARGUMENTS_BYTES: Final = 4  # the first part of a fingerprint: the checksum of handler and arguments
-FINGERPRINT_BYTES: Final = 8
+FINGERPRINT_BYTES: Final = 8  # both parts together
 RECENT_MS: Final = 86_400_000
 RECENT_MAX: Final = 2_000_000
 """A period of ``RecentArguments`` ends after RECENT_MS, or after RECENT_MAX tasks, and two periods are kept. Both
@@ -117,10 +119,10 @@ class FirstSubmits:
         have run although it has no fingerprint here. So a node must not conclude from the missing fingerprint that
         the task's record is a later submit."""
         self.unknown_until_ms = row.unknown_until_ms
-        """The same limit as a time (wall clock), because the ledger keeps no fences of executed tasks. A node uses
-        it if another producer's record names an executed number that never had a fingerprint. If that record was
-        stored and due by this time, it may be the one that ran. Otherwise the node searches the log for the first
-        submit."""
+        """The same limit as a time (wall clock; 0 before version 8), because the ledger keeps no fences of executed
+        tasks. A node uses it if another producer's record names an executed number that never had a fingerprint. If
+        that record was stored and due by this time, it may be the one that ran. Otherwise the node searches the log
+        for the first submit."""
         self.bound = dict(row.bound)
         """The fingerprint of each bound id, until its task is executed or forgotten. raft/ledger/fingerprints.py
         also adds keys directly, without ``bind``."""
@@ -129,7 +131,8 @@ class FirstSubmits:
         rightful record is compared, too, however late it comes. If another producer names a used number that is not
         here, the node searches the log for the first submit."""
         self._recent = list(row.recent)
-        """The checksums of executed tasks' arguments, for at most two periods, the newest first."""
+        """The checksums of executed tasks' arguments, for at most two periods, the newest first. A period is
+        dropped when a third begins, or twice RECENT_MS after its start."""
         for ids in row.numbers:
             self.numbers.set(ids, True)
 

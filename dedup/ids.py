@@ -33,14 +33,16 @@ SERIAL_BYTES = 4
 such an id are a counter, which keeps the order of the client's submits."""
 _SHOWN_CHARS = 80  # how much of a wrong id an error shows
 ORDERED_PARTS_MAX = 1000
-"""Up to so many runs and keys, ``in_order`` keeps the order in which they were named. A task's ``after`` may have
-at most as many runs and keys (AFTER_MAX in oncekeeper/message/envelope.py)."""
+"""Up to so many runs and keys, ``in_order`` keeps the order in which they were named. A task's list of the tasks
+that it waits for (``after``) may have at most as many runs and keys (AFTER_MAX in
+oncekeeper/message/envelope.py)."""
 
 TaskId = int | bytes
 
 
 class Ids(msgspec.Struct, frozen=True, array_like=True):
-    """A batch of ids, in this order: first the runs as given, each ascending, then the keys as given."""
+    """A batch of ids, in this order: first the runs as given, each ascending, then the keyed ids as given. An id
+    may be in it twice. The *keys* of a batch are its keyed ids, not idempotency keys."""
 
     runs: tuple[tuple[int, int], ...] = ()
     """Runs of range ids as (start, count); count >= 1, start + count - 1 <= RANGE_ID_MAX."""

@@ -5,7 +5,7 @@ task is in doubt (a ``Suspect``). The handler's check (a function that looks for
 or a person may then say "not executed". The claim is *overruled* if its *holder*, the node or remote worker that
 had it, was *silent*: the claim was lost without the holder signing off or reporting the doubt itself. Such a holder
 may only have been frozen, and may still report that the task has finished (raft/ledger/late_reports.py). Without
-this record, that report would look like the repetition of an old result.
+this memory, that report would look like the repetition of an old result.
 """
 
 from __future__ import annotations
@@ -28,14 +28,16 @@ class Overruled(msgspec.Struct, frozen=True, array_like=True):
     """One claim that was resolved as "not executed"."""
 
     suspect: Suspect  # as it was when it was resolved, but with an empty ``held_reason``
-    at_ms: int  # when that was (ledger time)
+    at_ms: int  # when that was, in *ledger time*: by the ledger's own clock
     may_repeat: bool
-    """Whether a second run of the task does no harm, as with ``on_doubt="rerun"``. Then a late report makes no
-    ``LateEffect``."""
+    """Whether the resolution said that a second run does no harm. Then a late report makes no ``LateEffect``. A
+    node says so if the handler has ``on_doubt="rerun"``, or a check strategy that rolls a second effect back. After
+    a person's decision it is always False."""
 
 
 class LateEffect(msgspec.Struct, frozen=True, array_like=True):
-    """An overruled attempt has gone on after all, so its task may have taken effect twice."""
+    """An overruled attempt has gone on after all, so its task may have taken effect twice. None is noted if that
+    attempt has succeeded while the task waits for its next one: the task then just counts as executed."""
 
     fence: int
     """With ``node`` and ``attempt``: the fencing token of the overruled claim, its holder's name, and which attempt
@@ -46,7 +48,8 @@ class LateEffect(msgspec.Struct, frozen=True, array_like=True):
     """True: the attempt has succeeded. False: it still ran when its silent holder should have killed it, and nobody
     knows how far it came."""
     at_ms: int
-    """When the ledger heard of the effect, or when a person dismissed it, by the ledger's own clock."""
+    """When the ledger heard of the effect, or once it is dismissed, when that was (ledger time). The ledger forgets
+    only dismissed effects, weeks after this time."""
     dismissed_by: str = ""
     """The person who has dealt with the effect, so that it needs no more attention. Empty until then."""
     reason: str = ""  # why it was dismissed

@@ -10,8 +10,8 @@ for the records before a time. A page is a MessagePack array of some dozen recor
 - A *view*, from which a snapshot is written, shares all pages. So it is made quickly, and another thread may read
   it while the original changes.
 
-Where one page ends and the next begins may differ between the nodes' copies of the *ledger*, the replicated record
-of tasks. Only ``size`` depends on that, so no rule of the ledger may use it.
+Where one page ends and the next begins may differ between the nodes' copies of the *ledger*, the cluster's
+replicated state. Only ``size`` depends on that, so no rule of the ledger may use it.
 """
 
 from __future__ import annotations

@@ -2,7 +2,8 @@
 
 The *ledger* is the replicated record of tasks. With a handler's option ``unique`` or ``debounce``, one task runs in
 place of others that have the same *value*: they agree in the arguments that the option ``per`` names, such as the
-customer. It *stands for* them. A task's *offset* is its place in its partition of the task log."""
+customer. It *stands for* them. With ``unique`` that is the first of them, and with ``debounce`` the newest. A
+task's *offset* is its place in its partition of the task log."""
 
 from __future__ import annotations
 
@@ -25,8 +26,8 @@ class SubmitTimes(msgspec.Struct, frozen=True, array_like=True, gc=False):
     it. With ``debounce`` the ledger then looks for a newer task that can stand for it, as it does with
     ``has_moved``."""
     has_moved: bool = False
-    """Whether the task was appended to the task log again: by a person's retry, or after its delay. Then its offset
-    does not tell when it was submitted."""
+    """Whether the task was appended to the task log again: by a person's retry, or as a copy that a node has made
+    when its delay was over. Then its offset does not tell when it was submitted."""
     passes: bool = False
     """Whether this task may be overtaking an earlier one of its value, which still waits for its time or for other
     tasks. With ``debounce`` the ledger then remembers the value's last run, so that the earlier task does not run
@@ -46,7 +47,8 @@ class SubmitOrder(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     def is_before(self, other: SubmitOrder) -> bool:
         """Whether this task was submitted first. Offsets decide if both tasks have one in the same partition,
-        because the clocks of two submitters may differ."""
+        because the clocks of two submitters may differ. Otherwise the times do, and if these are equal, the ids, if
+        both are numbers."""
         if self.partition == other.partition and self.offset is not None and other.offset is not None:
             return self.offset < other.offset
         if self.at_ms == other.at_ms and isinstance(self.id, int) and isinstance(other.id, int):

@@ -2,9 +2,9 @@
 
 The *ledger* is the replicated record of tasks, and *ledger time* the clock that its replicas share. A *claim* is
 the right to run a task, and its *fence* is a number that grows with each claim of the task. Its *holder* is the
-node or remote worker that had it, and an *incarnation* is a number that grows when that program starts, or joins
-again after it has lost its registration. A *range id* is a task's number; a *run* is consecutive ones. Other tasks
-have 16 bytes as their id (a *key*), such as the hash of an idempotency key.
+node or remote worker that had it, and an *incarnation* is a number that grows when that program joins again after
+it has lost its registration, and for a node also with each start. A *range id* is a task's number; a *run* is
+consecutive ones. Other tasks have 16 bytes as their id (a *key*), such as the hash of an idempotency key.
 
 A suspect stays until evidence closes it: *testimony* (the holder's report from its own records), the handler's
 check (a user's function that looks for the effect) or its policy for doubts, or a person's decision. The
@@ -29,9 +29,11 @@ from oncekeeper.dedup.ids import Ids, TaskId
 # more than a few of them add no information.
 TESTIMONIES_MAX = 8
 HELD_WITHOUT_MESSAGE = "restore:missing"
-"""``Suspect.held_by`` if a recovery from a backup holds a task that the task log lacks."""
+"""``Suspect.held_by`` if a recovery from a backup holds a task that the task log lacks. If a node reads the task's
+message later, it holds the task in the usual way, which replaces this word."""
 WAS_MISSING = "it had started, but the task log lacked it when the cluster was recovered"
-"""``Suspect.held_reason`` of such a task, unless a running handler had only just submitted it."""
+"""``Suspect.held_reason`` of such a task. It gets another text if the recovery knows the task only from a note that
+a running handler had made of its submit."""
 
 
 def is_parked(held_by: str) -> bool:
@@ -53,20 +55,23 @@ class Suspect(msgspec.Struct, frozen=True, array_like=True, tag="s"):
     incarnation: int
     attempt: int
     why: str
-    """How the claim was lost. "lapsed": the holder went silent. "replaced": a later incarnation of it has joined.
-    "left": it has signed off, as a recovery from a backup also does with the tasks that it claims. "doubt": the
-    holder itself has reported that it does not know the result, as when a worker process dies or is killed at the
-    time limit, or the task is so old that an earlier run may be forgotten."""
+    """How the claim was lost. "lapsed": the holder went silent. "replaced": a later incarnation of it has joined
+    (but a remote worker that was known to be silent before counts as "lapsed"). "left": it has signed off, as a
+    recovery from a backup also does with the tasks that it claims. "doubt": the holder itself has reported that it
+    does not know the result, as when a worker process dies or is killed at the time limit, or the task is so old
+    that an earlier run may be forgotten."""
     since_ms: int
     """When the claim became a suspect."""
     testified: tuple[int, ...] = ()
     """The incarnations of ``node`` whose testimony has closed nothing, in the order in which they gave it. With
-    "doubt", the holder's report is the first. While this is empty, the policy or check may wait for a testimony."""
+    "doubt", the holder's report is the first. While this is empty, a node waits for a testimony (at most for its
+    setting ``testimony_wait_ms``) before it applies the policy or check."""
     held_by: str = ""
-    """Who has decided that only a person may resolve this suspect, such as the handler's policy; empty if nobody
-    has."""
+    """Who has decided that only a person may resolve this suspect; empty if nobody has. "policy:hold": a node, for
+    any reason, such as the handler's policy or a check that cannot tell. "restore" or HELD_WITHOUT_MESSAGE: a
+    recovery from a backup."""
     held_reason: str = ""
-    """Why a person must decide."""
+    """Why a person must decide, in words for people; empty while the suspect is not held."""
 
     def started_by(self, incarnation: int) -> Suspect:
         """Returns the suspect with this incarnation added to ``testified``, unless that has TESTIMONIES_MAX

@@ -1,11 +1,13 @@
 """The state of each task that is neither new nor executed (dedup/claims.py has the states).
 
-A task that waits for its first attempt is usually *new*.
+A task is *new* if it has no state here and is not executed. A submit gives it no state. It gets one when it is
+first claimed, rescheduled, cancelled, or replaced by another task.
 
 The kind of its state decides which of two maps has an id. The states of tasks that have not ended are usually few,
 and change often: ``unended`` keeps them as objects. A task in whose place another one runs (with ``unique`` or
 ``debounce``) is among them until that one ends. *Dead letters* (tasks that have failed for good) and cancelled
-tasks may be millions, and hardly ever change: ``failed`` keeps their states as bytes.
+tasks, which include expired and closed ones, may be millions, and hardly ever change: ``failed`` keeps their states
+as bytes.
 """
 
 from __future__ import annotations

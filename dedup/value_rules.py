@@ -44,7 +44,7 @@ class ValueRule(msgspec.Struct, frozen=True, array_like=True, cache_hash=True, d
     """If an ordered task has failed for good: whether the later tasks of its value wait for a person, or run."""
     unique: Literal["", "waiting", "unfinished"] = ""
     """A new task is *merged* into an earlier one of its value: only the earlier one runs, for both. That happens
-    while the earlier one has not started ("waiting"), or has not ended ("unfinished")."""
+    while no node has claimed the earlier one for a run ("waiting"), or while it has not ended ("unfinished")."""
     debounce_ms: _Time = 0
     """A task waits so long after its submit, or after it became ready if that was later, as with a delay. A newer
     task of its value replaces it meanwhile."""
@@ -57,9 +57,9 @@ class ValueRule(msgspec.Struct, frozen=True, array_like=True, cache_hash=True, d
     then also says which arguments are sets, times or decimals, whose JSON may differ although they are equal
     (oncekeeper/message/value_forms.py)."""
     call: str = ""
-    """Set if the body has the arguments in ``args`` and ``kwargs`` (oncekeeper/message/calls.py). "a,b;c" says that
-    the function takes a and b by position or name, and c only by name. Names that ``per`` does not need are left
-    out: ",b;" says that b is the second parameter."""
+    """Set if the body has the arguments in ``args`` and ``kwargs``, as with Celery's and Django's tasks
+    (oncekeeper/message/calls.py). "a,b;c" says that the function takes a and b by position or name, and c only by
+    name. Names that ``per`` does not need are left out: ",b;" says that b is the second parameter."""
 
     @cached_property
     def merges(self) -> bool:
@@ -118,7 +118,7 @@ class ValueRule(msgspec.Struct, frozen=True, array_like=True, cache_hash=True, d
         return self.per + "".join(f" {name}={value}" for name, value, unset in [*given][1:] if value != unset)
 
 
-_UNSET = msgspec.structs.astuple(ValueRule(""))
+_UNSET = msgspec.structs.astuple(ValueRule(""))  # the default of each field, which the text leaves out
 
 
 @lru_cache(maxsize=4096)
