@@ -6,14 +6,14 @@
 A *holder* is the registration of a node (*session*) or of a remote worker (*lease*) in the *ledger*, the replicated
 record of tasks. It holds the *claims* to run tasks, and must be renewed before its ``expires_ms``. That is in
 *ledger time*, which is no wall clock: it begins at 0, and moves in steps as a node reports how much time has passed
-(sessions.py). The leader usually finds a silent node earlier, and proposes ``Lapse``, which does not change
-``expires_ms``.
+(sessions.py). The leader also measures each node's silence by its own clock, and proposes ``Lapse``. That can make
+a session absent or closed before its ``expires_ms``, which it does not change.
 
-An absent holder gets no claims and owns no partitions. But its tasks may still run, for a time that each claim
-carries: its *grace*, counted from ``expires_ms``. After that time, or when the holder is closed, the claim becomes
-a *suspect*: its task is *in doubt*, because it may or may not have taken effect. A silent holder that has no claim
-with grace left is closed at once, without being absent. Before version 7 of the ledger's rules no claim has a
-grace, so nobody is ever absent.
+An absent holder gets no claims and owns no partitions of the task log. But its tasks may still run, for a time that
+each claim carries: its *grace*, counted from ``expires_ms``. After that time, or when the holder is closed, the
+claim becomes a *suspect*: its task is *in doubt*, because it may or may not have taken effect. A silent holder that
+has no claim with grace left is closed at once, without being absent. Before version 7 of the ledger's rules no
+claim has a grace, so nobody is ever absent.
 """
 
 from __future__ import annotations
@@ -103,8 +103,9 @@ def close(state: LedgerState, holder: Holder, why: str) -> None:
     if left := state.open.pop(holder.session).count:
         raise LedgerCorrupt(f"session {holder.session} was closed with {left} claims that no map holds")
     # This may have been the last remote worker with its *code* (its list of handlers). A cluster without workers
-    # must still know the handlers. So such a code is forgotten only if one other code may declare handlers for all
-    # the queues for which it may, or while the ledger has more than CODES_MAX codes. The only code always stays.
+    # must still know the handlers. Each code is allowed to declare handlers for certain queues. So a code without
+    # a worker is forgotten only if one other code is allowed all of its queues, or while the ledger has more than
+    # 64 codes (CODES_MAX). The only code always stays.
     if isinstance(holder, WorkerLease) and len(state.codes) > 1:
         forget_codes(state)
 

@@ -1,8 +1,8 @@
-"""The people and programs that may use the cluster: each has a name, a role, and a digest of its key.
+"""The people and programs that may use the cluster: each has a name, a role, and a digest of its secret key.
 
 The *ledger*, the cluster's replicated state, only keeps them. What a role may do, and how a key is proved, is
 decided by the nodes' HTTP API (node/http/server.py). Each node asks its own replica. So a key that was taken away
-is refused as soon as the node has applied the entry, and people can still sign in while there is no majority.
+is refused as soon as the node has applied that Raft entry, and people can still sign in while there is no majority.
 """
 
 from __future__ import annotations
@@ -19,11 +19,11 @@ QUEUES_SINCE = 6
 """From this version of the ledger on, a role may be long enough to list the queues that a remote worker may
 serve."""
 ROLE_WITH_QUEUES_CHARS_MAX = 2000
-DIGEST_BYTES = 32
+DIGEST_BYTES = 32  # of a key's hash; no node stores the key itself
 
 
 def put_access(state: LedgerState, command: PutAccess) -> Done:
-    """Adds or replaces the entry of this name; an empty role removes it. The key holds until ``expires_ms`` (wall
+    """Adds or replaces the access of this name; an empty role removes it. The key holds until ``expires_ms`` (wall
     clock; 0: for ever). ``by``: who makes the change."""
     check_name("name", command.name)
     check_text("by", command.by)

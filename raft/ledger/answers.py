@@ -15,7 +15,10 @@ A *range id* is a task's id that is a number; the others are 16 bytes. ``now_ms`
 ``Advance`` moves. "Version N" says from which version of the ledger's rules on an outcome occurs.
 
 A ``Hold`` keeps a task from starting while a person reschedules it. Only one reschedule at a time has the task's
-*turn*, which is a number, and expires.
+*turn*, which is a number, and expires. ``Admit`` asks for permits, and ``Revive`` lets a dead or cancelled task run
+again. ``Enlist`` opens or renews a lease. With ``Lapse`` the leader reports a silent session, and with ``Abandon``
+a person closes an absent holder. A command's *proposer* is its sender. A *read* asks what a claim would get,
+without a command.
 """
 
 from __future__ import annotations
@@ -35,8 +38,8 @@ class Outcome(IntEnum):
     that a debounced task must wait until a newer one has stopped, and ``Hold`` that another reschedule of the task
     is at work."""
     SUSPECT = 4  # fence = the lost claim's fence
-    CANCELLED = 5  # also a dead letter that was closed
-    DEAD = 6  # it is a dead letter
+    CANCELLED = 5  # also a task that has expired, or a dead letter that was closed (given up for good)
+    DEAD = 6  # it is a dead letter: it has failed, and gets no further attempt
     STALE = 7
     """The task is at another attempt than the claim names; detail = the right one. Or the id belongs to another
     submit (``Claim.fingerprints``); detail = 0. To a ``Hold``: this reschedule has lost its turn."""
@@ -52,10 +55,12 @@ class Outcome(IntEnum):
     NEW = 13
     """To a read: the task is new, or waits and is due. To a command: the task has no state that the command could
     change."""
-    BUSY = 14  # a Cancel, Revive, Close or Hold came while the task is claimed or is a suspect
+    BUSY = 14
+    """A Cancel, Revive, Close or Hold came while the task is claimed or is a suspect. A Cancel that stops a running
+    task, or denies a task further attempts, gets this too, although it has taken effect."""
     LIMITED = 15
-    """A limit or the rule of ``per`` allows no more now, the task lacks a permit, or ``Claim.revision`` is
-    outdated. detail = ms of ledger time to wait; 0: the ledger names no time."""
+    """A limit or the rule of ``per`` allows no more now, the task lacks a permit, or the node that claims does not
+    know the latest change of the limits. detail = ms of ledger time to wait; 0: the ledger names no time."""
     MERGED = 16  # it never runs, and ends with the task that stands for it. Version 6
 
 
@@ -76,20 +81,22 @@ class Joined(msgspec.Struct, frozen=True, array_like=True, tag="j"):
 
 
 class Renewed(msgspec.Struct, frozen=True, array_like=True, tag="h"):
-    """The session is live, and was renewed. To a ``Lapse``: another heartbeat came first."""
+    """To a heartbeat: the session is renewed, and live even if it was absent. To a ``Lapse``: nothing has changed,
+    because a newer heartbeat came first."""
 
     now_ms: int
 
 
 class Gone(msgspec.Struct, frozen=True, array_like=True, tag="g"):
-    """The session or lease is not live, or not any more. To ``Abandon``: it is not absent, so it may also be live.
-    To ``Enlist``: the worker's lease has ended, or its incarnation is outdated; ``session`` may be 0 then."""
+    """The session or lease is closed or unknown. To ``Lapse`` it may also be absent, and to ``Abandon`` live. To
+    ``Enlist``: the worker's lease has ended, or the worker has registered anew since it sent this. ``session`` is
+    the number that the command has named; 0 if an ``Enlist`` has asked for a new lease."""
 
     session: int
 
 
 class Advanced(msgspec.Struct, frozen=True, array_like=True, tag="a"):
-    now_ms: int
+    now_ms: int  # after the ``Advance``
 
 
 class Allocated(msgspec.Struct, frozen=True, array_like=True, tag="i"):
@@ -110,10 +117,11 @@ class Done(msgspec.Struct, frozen=True, array_like=True, tag="d"):
 
 
 class Stale(msgspec.Struct, frozen=True, array_like=True, tag="f"):
-    """The schedule did not fire, or was not changed or moved, because the proposer's view of it is outdated.
+    """A command about a schedule has changed nothing, because the proposer's view of it is outdated.
 
-    It has fired for this or a later time already, or it was deleted, paused or changed meanwhile. A move to
-    before its last firing also gets this answer while a fired task is still on its way to the task log."""
+    The schedule has *fired* (decided to submit its task) for this or a later time already, or it was deleted,
+    paused or changed meanwhile. After a jump of the wall clock, the leader may move a schedule back to before its
+    last firing. That command also gets this answer while a fired task is still on its way to the task log."""
 
 
 class Rejected(msgspec.Struct, frozen=True, array_like=True, tag="r"):
