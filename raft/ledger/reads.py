@@ -142,7 +142,7 @@ class LedgerReads:
 
     def time_at(self, wall_ms: int) -> int:
         """Returns ``now_ms`` for the ages that people see. Ledger time stands still while no container runs, so
-        this adds the time that has passed by the wall clock."""
+        after more than five seconds of that, this adds the time that has passed until ``wall_ms`` (wall clock)."""
         return time_at(self._state, wall_ms)
 
     @property
@@ -297,6 +297,7 @@ class LedgerReads:
     def suspects(self, after: TaskId | None, limit: int) -> tuple[SuspectRun, ...]:
         """Returns up to ``limit`` suspects after the id ``after`` in canonical order. None: from the first one on.
 
+        ``limit`` counts ids. Each ``SuspectRun`` is one key, or consecutive numbers that are in the same doubt.
         The first call after a change of any suspect sorts all of them; further calls are fast.
         """
         version, listing = self._listing
@@ -323,14 +324,14 @@ class LedgerReads:
         return [(count, past or NO_PAST) for count, past in self._state.pasts.spans(ids)]
 
     def lost_fence(self, task_id: TaskId) -> int | None:
-        """Returns the fence of the task's first claim that was lost or given back. None if there was none, or if
-        the task was since executed, forgotten, or retried by a person. It goes into the idempotency key of a dead
-        letter's notice, so that the application is told only once (lost_fences.py)."""
+        """Returns the fence of the task's first claim that was put in doubt or given back. None if there was none,
+        or if the task was since executed, forgotten, or retried by a person. It goes into the idempotency key of a
+        dead letter's notice, so that the application is told only once (lost_fences.py)."""
         return self._state.lost_fences.get(task_id)
 
     def retries(self, ids: Ids) -> list[tuple[int, bool]]:
-        """Returns (count, whether they wait because their holder has reported a failure in time) for the ids in
-        their order. ``retried`` also finds those that wait again for other reasons."""
+        """Returns (count, whether they wait because their holder has reported a failure before any doubt) for the
+        ids in their order. ``retried`` also finds those that wait again for other reasons."""
         if not self._state.count_by_state[Waiting]:
             return [(len(ids), False)]
         spans = self._state.states.spans(ids)
@@ -414,7 +415,8 @@ class LedgerReads:
     def unclaimed(self, until_ms: int) -> Iterator[Ids]:
         """Yields all suspects, and then the tasks whose next attempt was due by this ledger time, the oldest first.
 
-        It also yields some other tasks, so check each with ``describe``. The ledger may change meanwhile."""
+        It also yields tasks that are due up to a minute later, or have left these states. So check each with
+        ``describe``. The ledger may change while the caller iterates."""
         state = self._state
         for index in list(state.suspects.values()):
             for fence in index.numbers():
@@ -460,7 +462,7 @@ class LedgerReads:
         return self._state.counts()
 
     def open_claims(self, session: int) -> Iterator[tuple[Ids, int, int]]:
-        """Yields (ids, fence, attempt) of the claims of a session, ordered by fence."""
+        """Yields (ids, fence, attempt) of the claims of a session or lease, ordered by fence."""
         for ids, claim in open_claims(self._state, session):
             yield ids, claim.fence, claim.attempt
 
@@ -501,7 +503,7 @@ class LedgerReads:
 
     @property
     def ended_bytes(self) -> int:
-        """About how much memory the executed keys and the failed tasks need."""
+        """About how much memory the executed keys and the dead and cancelled tasks need."""
         return KEY_MEMORY_BYTES * self.executed_keys + self._state.states.failed.size
 
     def is_fading(self, ids: Ids) -> bool:

@@ -4,8 +4,8 @@ A handler may limit its starts in a window of time for each *value*: the argumen
 such as one customer. A value's *key* is a hash of it. The *ledger* is the replicated record of tasks, and a *fence*
 is the index of the Raft entry in which it granted a start. Its clock (*ledger time*) moves in steps. There may be
 millions of values, so nothing here is kept for each value except a count. The starts of one step of the ledger's
-clock are one string of keys. A step looks only at the oldest and the newest groups, and a snapshot only copies the
-strings.
+clock are a *group*, with one string of keys. A step looks only at the oldest and the newest groups, and a snapshot
+only copies the strings.
 """
 
 from __future__ import annotations
@@ -33,8 +33,8 @@ class StartGroup(msgspec.Struct, array_like=True):
     keys: bytearray
     """The key of the value of each start, end to end."""
     within_ms: int = 0
-    """A node may start one of these tasks up to so long after it has asked for the grant. So these starts count for
-    that much longer than the window."""
+    """A node may start one of these tasks up to so long after it has asked for the grant: the longest such time in
+    the group. So all these starts count for that much longer than the window."""
     steps: int = 0
     """How many steps of ledger time have passed since the grants, up to 2. The window begins only at the second,
     because both steps may add time from before the grants."""
@@ -94,7 +94,8 @@ class RecentStarts:
             self._drop(key)
 
     def tick(self, now_ms: int) -> list[bytes]:
-        """Ledger time has moved to ``now_ms``. Returns the keys of the starts that do not count any more."""
+        """Counts one step of ledger time, even if ``now_ms`` is the same as at the last. Returns the value's key
+        for each start that does not count any more."""
         over: list[bytes] = []
         for window_ms in sorted(self._groups):
             groups = self._groups[window_ms]

@@ -58,7 +58,7 @@ class Session(msgspec.Struct, frozen=True, array_like=True):
     leader finds the node silent (raft/ledger/sessions.py)."""
 
     session: int
-    """Its number, usually the index of the entry that has opened it."""
+    """Its number: the index of the entry that has opened it, or the next unused number if that is higher."""
     node: str
     incarnation: int
     """Grows with each start of the node, and each time that the node joins anew because it has lost its session."""
@@ -85,7 +85,7 @@ class WorkerLease(msgspec.Struct, frozen=True, array_like=True):
     queues: tuple[str, ...]
     """Whose tasks the worker takes. Empty: those of all queues."""
     code: bytes
-    """A digest of the handlers that it has declared. The ledger keeps their ``WorkerCode`` under it."""
+    """A digest of its declared handlers and their ``scope``. The ledger keeps their ``WorkerCode`` under it."""
     host: str
     """With ``release``: its machine's name and its release of Oncekeeper, for people."""
     release: str
@@ -103,7 +103,8 @@ class WorkerCode(msgspec.Struct, frozen=True, array_like=True):
     all."""
     rank: int
     """Higher for a version of the application that the ledger first saw later, so that the newest can be told
-    during a deploy. From version 8 on, old code that comes back keeps its rank (raft/ledger/code_versions.py)."""
+    during a deploy. From version 8 on, old code that comes back keeps its rank, and if several sources have
+    declared these handlers, this is the highest of their ranks (raft/ledger/code_versions.py)."""
 
 
 class NodeCode(msgspec.Struct, frozen=True, array_like=True):
@@ -153,8 +154,8 @@ class HandlerClass(msgspec.Struct, frozen=True, array_like=True):
     """"cpu" or "io". A handler on threads becomes "cpu" if its tasks need much processor time on average, however
     long they also wait. If the node has processes for such handlers, its tasks then run there."""
     length: str
-    """Whether they run for a "short" or a "long" time. Long tasks are claimed only for free workers. The thresholds
-    are in node/coordinator/scheduling/learned_classes.py."""
+    """Whether they run for a "short" or a "long" time. Long: over 100 ms on average. Short: under 50 ms. In
+    between, the class stays. A node takes a long task only for a worker slot that no other long task has."""
 
 
 class Schedule(msgspec.Struct, frozen=True, array_like=True):
@@ -166,7 +167,7 @@ class Schedule(msgspec.Struct, frozen=True, array_like=True):
     """When it fires, and the task that each firing submits."""
     owner: str
     """"code": the application declares it. "hand": a person has made it."""
-    by: str  # who changed it last
+    by: str  # who last changed, paused or resumed it
     paused: bool
     revision: int
     """The index of the entry that has last changed the schedule, or moved it after a jump of the clock. A pause or
@@ -177,7 +178,7 @@ class Schedule(msgspec.Struct, frozen=True, array_like=True):
     fired_ms: int = 0
     """The latest due time that has fired, or was left out because of ``overlap`` or ``catch_up``; 0: none. It goes
     back to 0 only if the schedule follows a clock that was set back (``Leap``)."""
-    fired: int = 0  # how often it fired
+    fired: int = 0  # how many firings have made a task; those that were left out do not count
     missed: int = 0
     """How many firings were missed, as while the cluster was down, and not made up for. The timetable's
     ``catch_up`` decides that."""
@@ -190,9 +191,9 @@ class Schedule(msgspec.Struct, frozen=True, array_like=True):
 
 class SetAside(msgspec.Struct, frozen=True, array_like=True):
     """A schedule as it was before it was deleted or got other times, because the code that declares it stopped
-    running. It is kept if that code may just be restarting: it is the application's newest version, or may
-    be a remote worker's. If it comes back within a day, the schedule goes on from here, or from a later firing.
-    Version 8."""
+    running. It is kept if that code may just be restarting: it is the application's newest version, or the cluster
+    has ever had a remote worker. If the code comes back within a day, the schedule goes on from here, or from a
+    firing that it has had meanwhile under the other times. Version 8."""
 
     schedule: Schedule
     at_ms: int  # when it was set aside (ledger time)
@@ -234,10 +235,11 @@ class Overlap(msgspec.Struct, frozen=True, array_like=True):
     """The id of the schedule's last task, under either rule; empty if there was none."""
     task_ms: int = 0  # the time of that firing (wall clock)
     has_ended: bool = True
-    """Whether ``task`` had ended when the ledger last looked. The ledger forgets ended tasks after a time, and
+    """Whether ``task`` had ended at the ledger's last look, once a minute. It forgets ended tasks after a time, and
     without this note could not tell this one from a task that has not started yet."""
     in_a_row: int = 0
-    """How many firings were left out because ``task`` had not ended. A change of ``rule`` resets it."""
+    """How many firings were left out because ``task`` had not ended. The next firing that makes a task resets
+    it, and so does a change of ``rule`` or the schedule's deletion."""
     held_since_ms: int = 0  # ledger time of the first of these; 0 if there is none
     skipped: int = 0
     """How many firings were ever left out because an earlier task had not ended."""
@@ -255,5 +257,5 @@ class Firing(msgspec.Struct, frozen=True, array_like=True):
     """With ``at_ms``: the schedule, and the time for which it fired (wall clock)."""
     at_ms: int
     revision: int
-    """The schedule's revision at that moment, for the checks in raft/ledger/invariants.py."""
+    """The schedule's revision at that moment. Only the checks of the ledger's invariants read it."""
     timetable: Timetable

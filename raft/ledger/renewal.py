@@ -22,7 +22,7 @@ from oncekeeper.raft.ledger.commands import Renew
 from oncekeeper.raft.ledger.state import LedgerState
 
 RENEWS_WHEN_FULL_SINCE: Final = 8
-"""Earlier versions of the ledger's rules refuse a renewal near ``entries_max``, the bound on its unended tasks."""
+"""Earlier versions of the ledger's rules refuse a renewal near ``entries_max``, the bound on its stored states."""
 
 
 def renew(state: LedgerState, command: Renew) -> Done:

@@ -1,5 +1,6 @@
 """Forgets ended tasks after a time, their *retention*: executed idempotency keys, and *failed* (dead or cancelled)
-tasks. A forgotten id counts as new again. Executed ids that are numbers are never forgotten.
+tasks. A forgotten id counts as new again. Executed ids that are numbers are never forgotten. The retention is
+``keyed_retention_ms`` for executed keys, and ``closed_retention_ms`` for failed and for waiting tasks.
 
 The *ledger* is the replicated record of tasks, and *ledger time* is its clock, which the command ``Advance`` moves.
 A task that was claimed (allowed to run) before and waits again has not ended: its queue may be paused for months.
@@ -51,8 +52,8 @@ def retire(state: LedgerState, before_ms: int) -> None:
 def _retire_lost_leads(state: LedgerState) -> None:
     """With ``unique`` or ``debounce``, one task (the *lead*) runs in place of others. A recovery from a backup may
     not know which one did. Then a task that waits for a replaced one also waits for each possible lead. This
-    forgets each of those links when it is as old as the shorter retention. Otherwise a task could wait for ever
-    for a lead whose end the ledger has forgotten."""
+    forgets each of those links when it is as old as the shorter of the two retentions. Otherwise a task could wait
+    for ever for a lead whose end the ledger has forgotten."""
     kept_ms = min(state.settings.keyed_retention_ms, state.settings.closed_retention_ms)
     state.values.lost_leads = state.values.lost_leads.newer_than(state.now_ms - kept_ms)
 

@@ -4,7 +4,7 @@ A *run* is one call of a workflow, and its *steps* are the tasks that it starts.
 the task log. If that log was restored from a backup (a *recovery*), the run starts steps that it may have started
 before. These steps were not in the backup, so the recovery cannot put them in doubt. The recovery notes a time in
 the *ledger* (the cluster's replicated state) instead. Nodes then put each step of an older run in doubt when they
-are about to run its first attempt, unless its handler is safe to repeat (node/coordinator/base/restored_steps.py).
+are about to run its first attempt, unless it has ``on_doubt="rerun"`` (node/coordinator/base/restored_steps.py).
 
 Nothing tells how far a run had come. Even if a check finds that a step had no effect, the step may have failed, and
 the run may have gone on to later ones. So the doubt stays *open* until a person *trusts* the runs. The ledger notes
@@ -29,7 +29,8 @@ RUN_DOUBTS_SINCE: Final = 8
 
 
 def doubt_runs(state: LedgerState, command: DoubtRuns) -> Done:
-    """Puts the runs in doubt that were submitted before ``before_ms`` (wall clock). An open doubt only widens."""
+    """Puts the runs in doubt that were submitted before ``before_ms`` (wall clock). An open doubt keeps its
+    time if that is later. A doubt that a person has ended is replaced by a new, open one."""
     check_number("before_ms", command.before_ms, 1, 2**63 - 1)
     former_ms = state.run_doubt.before_ms if state.run_doubt.is_open else 0
     state.run_doubt = RunDoubt(max(former_ms, command.before_ms))

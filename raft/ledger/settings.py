@@ -27,7 +27,7 @@ class LedgerSettings(msgspec.Struct, frozen=True, array_like=True):
     """How many entries the map of task states may have. A run of consecutive ids in the same state is one entry,
     and so is each keyed id. From version 7 on, dead and cancelled tasks do not count. Executed ones never do."""
     sessions_max: int = 1024
-    """How many sessions may be live."""
+    """How many sessions may be live. Leases do not count."""
     nodes_max: int = 4096
     """Of how many nodes the last join is remembered, so that an older process of a node cannot join again. Of those
     without a session, the earliest to join is forgotten first."""
@@ -37,8 +37,8 @@ class LedgerSettings(msgspec.Struct, frozen=True, array_like=True):
     """How many queues may ever have been paused or resumed."""
     classes_max: int = 65_536
     """How many handlers may have a learned class (whether their tasks compute, and are long). The same bound holds,
-    separately, for the limits of queues and handlers, and for the orders (``ordered``, ``debounce``) that were
-    noted to have tasks in a wrong partition."""
+    separately, for the limits of queues and handlers, and for the orders (``ordered``, ``debounce``) for which
+    nodes have reported a search for tasks in a wrong partition, even if it has found none."""
     schedules_max: int = 10_000
     schedule_bytes_max: int = 65_536
     """The largest size of the arguments of a schedule's task."""
@@ -55,7 +55,9 @@ class LedgerSettings(msgspec.Struct, frozen=True, array_like=True):
     """How long executed keyed ids are remembered. The nodes can change it (raft/ledger/key_keeping.py)."""
     closed_retention_ms: int = 35 * 86_400_000
     """How long dead and cancelled ids are remembered after their end; then they count as new. The time begins anew
-    while another task waits for them (``after``), or if a dead one holds back later ones (``ordered``)."""
+    while another task waits for them (``after``), or if a dead one holds back later ones (``ordered``). The same
+    time holds for a waiting task that was never claimed, for the note that a lost attempt may still report, and for
+    a warning of a second effect once a person has dismissed it."""
     tokens_per_proposer: int = 256
     """A node that gets no answer sends its proposal again, and must then get the first answer. The ledger remembers
     the answers to so many of each proposer's last proposals."""

@@ -81,8 +81,8 @@ class _Body(msgspec.Struct, frozen=True, array_like=True):
     now_ms: int
     """The ledger's own clock. It starts at 0, and only reports of elapsed time (``Advance``) move it."""
     timekeeper: str
-    """The node that last reported elapsed time; "": none yet. The first report of another node normally adds no
-    time, because the former node may have reported the same time already."""
+    """The node that last reported elapsed time; "": none yet. The first report of another node adds no time,
+    because the former node may have reported the same time already. The exception is a gap (``database_ms``)."""
     next_id: int
     """The first number of the next range of task ids. The ledger never gives out a lower one."""
     last_session: int  # the number of the newest session
@@ -171,13 +171,14 @@ class _Body(msgspec.Struct, frozen=True, array_like=True):
     database_ms: int = 0
     """If the ledger is in PostgreSQL: the database's clock at the timekeeper's last report; otherwise, and before
     the first, 0. ``now_ms`` stands still while no node reaches the database. The next report sees the gap by this
-    time, and adds it, within the bounds of standstills.py."""
+    time, and adds it if it is over five seconds, but at most a quarter of the time for which the ledger remembers
+    ended tasks."""
     worked_ms: int = 0
-    """The sender's wall clock at that report, or at a later one of the commands that standstills.py lists, such as
-    a request to run tasks; 0 while ``database_ms`` is 0. No more than the time since then is added, so a
+    """The sender's wall clock at that report, or at a later command that asks to run tasks, reports their
+    results, or begins a wait; 0 while ``database_ms`` is 0. No more than the time since then is added, so a
     delay that such a command has just begun is not cut short."""
     firsts: FirstSubmitsRow = FirstSubmitsRow()
-    """For ids that may have several submits: a checksum of the first."""
+    """For ids that may have several submits: a checksum of the first that asked to run, so that no other can."""
     lost_fences: tuple[tuple[Ids, int], ...] = ()
     """The *fence* (granting Raft index) of each task's first attempt that was put in doubt or given back unstarted.
     A node tells the application of a failure before it tells the ledger. If it dies in between, the attempt ends in
@@ -186,7 +187,7 @@ class _Body(msgspec.Struct, frozen=True, array_like=True):
     run_doubt: RunDoubt = RunDoubt()
     """After the task log was restored from a backup, any workflow that was submitted before ``before_ms`` (wall
     clock; 0: there was no restore) may repeat a *step*, one of its tasks. Nodes put the first attempts of their
-    steps in doubt, unless these are safe to repeat. A person ends that for all workflows at once."""
+    steps in doubt, unless these have ``on_doubt="rerun"``. A person ends that for all workflows at once."""
 
 
 _FIELDS = {

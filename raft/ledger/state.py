@@ -6,9 +6,9 @@ handler's option ``per`` names, such as one customer.
 
 A *claim* is the right to run a task, and its *fence* is the index of the entry that granted it. Its *holder* is the
 *session* of a node, or the *lease* of a remote worker. A *suspect* is a task in doubt. An *entry* is one proposal,
-a batch of commands, in the replicated log; only in ``entries`` is it an item of ``states``. A *range id* is a
-task's id that is a number, and a *key* is one that is the hash of an idempotency key. A *container* is a node
-without a disk. ``Advance`` is the command that moves the ledger's clock. A *proposer* is a proposal's sender.
+a batch of commands, in the replicated log; but ``entries`` and ``entries_max`` count items of ``states``. A *range
+id* is a task's id that is a number, and a *key* is one that is the hash of an idempotency key. A *container* is a
+node without a disk. ``Advance`` is the command that moves the ledger's clock. A *proposer* is a proposal's sender.
 
 Every id that is neither new nor executed has one value in ``states``; executed ids are in ``executed``; every
 other id is new. Commands change an id's value only by ``move``, ``amend``, ``execute`` and ``forget``. These also
@@ -105,7 +105,7 @@ class Counts(msgspec.Struct, frozen=True):
     them. ``retrying`` are all ids in the state Waiting, also those that were given back unstarted or
     rescheduled."""
 
-    executed: int  # without the keys that the ledger has forgotten
+    executed: int  # without forgotten keys; a key whose retention was restarted counts twice for a time
     claimed: int
     suspect: int
     held: int
@@ -144,7 +144,8 @@ class LedgerState:
         No rule may depend on it, because a replica that started from a snapshot knows fewer heartbeats."""
         self.clocks: dict[int, int] = {}
         """The wall clock of each live session's node at its last heartbeat, by the session's number; 0 from
-        older programs. So the leader can notice a clock that has jumped. No rule may depend on it either."""
+        older programs. A Join sets none. So the leader can notice a clock that has jumped. Snapshots lack it, so no
+        rule may depend on it."""
         self.claim_times = ClaimTimes()
         """When recent claims were asked for. Snapshots lack it, so no rule may depend on it either."""
         self.wall_ms = 0
@@ -156,17 +157,17 @@ class LedgerState:
         """The ledger's own clock ("ledger time"). It begins at 0, and only ``Advance`` moves it."""
         self.timekeeper = ""
         """The node that proposed the last ``Advance``; "" before the first. A new leader may have measured time
-        that the former one has added already. So an ``Advance`` from another node normally adds no time, and only
-        makes that node the timekeeper. Otherwise sessions could end too early."""
+        that the former one has added already. So an ``Advance`` from another node only makes that node the
+        timekeeper, and adds no time unless the clock catches up (see below). Otherwise sessions could end early."""
         self.database_ms = 0
         """Only for containers: their database's clock at the last ``Advance``. The ledger's clock stands still
         while no container runs or reaches the database. The next ``Advance`` sees from this how long that has
         lasted, and catches up (standstills.py). 0 before the first, and for nodes with disks."""
         self.worked_ms = 0
-        """The proposer's wall clock at that ``Advance``, or at a later one of the commands that standstills.py
-        lists, such as ``Claim``. The clock catches up by at most the shorter of two times: that since
-        ``database_ms``, and that since this, each by its own clock. So a delay which such a command has just begun
-        is not cut short. 0 while ``database_ms`` is 0."""
+        """The proposer's wall clock at that ``Advance``, or at a later command that claims tasks, reports their
+        results, or begins a wait (``note_work``). The clock catches up by at most the shorter of two times: that
+        since ``database_ms``, and that since this, each by its own clock. So a delay which such a command has just
+        begun is not cut short. 0 while ``database_ms`` is 0."""
         self.next_id = 1
         """The lowest range id that was not allocated yet."""
         self.last_session = 0
@@ -209,7 +210,7 @@ class LedgerState:
         """A *run* is one call of a workflow. After the task log was restored from a backup, a run may start tasks
         again that it had started before. This has the time before which such runs were submitted (wall clock; 0: no
         restore). Until a person trusts these runs, nodes put their tasks in doubt instead of starting them, unless
-        they are safe to repeat (run_doubts.py)."""
+        their handler has ``on_doubt="rerun"`` (run_doubts.py)."""
         self.firsts = FirstSubmits()
         """For ids of which the task log may have several submits: a checksum of the first that asked to run, so
         that one with other arguments or options cannot. A person's retry replaces it by that of the retried
@@ -245,17 +246,19 @@ class LedgerState:
         a person must decide. A change that would let such a task run again makes it cancelled instead."""
         self.pasts: RunMap[Past] = RunMap()
         """What is known of a task's earlier attempts, such as how many were lost in crashes. Few tasks have
-        this."""
+        this. It is dropped when the task is executed or forgotten."""
         self.lost_fences: RunMap[int] = RunMap()
         """A node tells the application that a task has failed for good, and only then the ledger. If the node dies
-        in between, the claim is put in doubt, or given back unstarted, and the task may fail again under
-        a new fence. So this has the fence of a task's first claim that ended in one of these ways. Both notices
-        have it in their idempotency key, so the application gets only one (lost_fences.py). Few tasks have this."""
+        in between, the claim is put in doubt, or given back unstarted, and the task may fail again under a new
+        fence. So this has the fence of a task's first claim that ended in one of these ways. The notices of both
+        failures have it in their idempotency key, so the application gets only one (lost_fences.py). It is dropped
+        when the task is executed, forgotten, or retried by a person."""
         self.overruled = OverruledClaims()
         """The claims that were in doubt, and were resolved as "not executed" while their holder was silent. The
         holder may still report that the task has finished."""
         self.late_effects: RunMap[LateEffect] = RunMap()
-        """The tasks whose overruled attempt went on after all, so that they may have taken effect twice."""
+        """The tasks whose overruled attempt went on after all, so that they may have taken effect twice. A note
+        stays until a person dismisses it, and for ``closed_retention_ms`` after that."""
         self.access: dict[str, Access] = {}
         """The people and programs that have an access key of their own, by name. The cluster's token, and the
         tokens of roles, work without being listed here. So an empty table neither opens nor locks the cluster."""
@@ -271,8 +274,8 @@ class LedgerState:
         self.schedule_clocks: dict[str, ScheduleClock] = {}
         """If a wall clock was far ahead and is set right, the leader moves a schedule back, and times that came too
         early get a task again. By the schedule's name, this has how often that happened, so that these tasks get
-        new ids, and the last jumps in its times, by which the leader recognises a corrected clock (leaps.py). A
-        schedule whose times never jumped is not listed."""
+        new ids, and the last jumps in its times, by which the leader recognises a corrected clock (leaps.py).
+        Missed times that span over five minutes are a jump, too. A schedule without any jump is not listed."""
         self.set_aside: dict[str, SetAside] = {}
         """Schedules as they were before they were deleted or got other times, because the code that declares them
         stopped running. It may come back in a rollback. By name."""
@@ -289,9 +292,9 @@ class LedgerState:
         self.events: list[Event] = []  # events of the proposal that is being applied
         self.retiring = IdIndex()
         """The ids in the state Waiting, by the number of the step of ``FORGET_STEP_MS`` in which their retention
-        ends. Then those that were never claimed, such as a new task that was only rescheduled, are forgotten unless
-        they have a permit. For the others the retention begins anew. Before version 6, claimed ones were forgotten,
-        too (retention.py)."""
+        ends, ``closed_retention_ms`` after their ``due_ms``. Then those that were never claimed, such as a new task
+        that was only rescheduled, are forgotten unless they have a permit. For the others the retention begins
+        anew. Before version 6, claimed ones were forgotten, too (retention.py)."""
         self.count_by_state: dict[type[TaskValue], int] = {
             OpenClaim: 0,
             Suspect: 0,
@@ -599,8 +602,8 @@ class LedgerState:
 
 def put(spans: list[Span], count: int, outcome: Outcome, fence: int = 0, detail: int = 0) -> None:
     """Appends an answer for ``count`` ids to a command's answer, which has one *span* for each stretch of ids with
-    the same outcome. The last span is extended if it has the same answer. ``Outcome`` (answers.py) says what
-    ``fence`` and ``detail`` mean for each outcome."""
+    the same outcome. The last span is extended if it has the same answer. ``fence`` is that of a granted or lost
+    claim, or a reschedule's turn. ``detail`` depends on the outcome: an attempt, a holder, or the ms to wait."""
     if spans:
         last = spans[-1]
         if last.outcome is outcome and last.fence == fence and last.detail == detail:

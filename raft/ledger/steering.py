@@ -3,12 +3,12 @@
 The *ledger* is the replicated record of tasks, and a *claim* is its permission to run one. *Ledger time* is its own
 clock. A *reschedule* gives a waiting task another due time.
 
-A person may retry a dead or cancelled task. The retry first *parks* its message (stores it apart); a cancel does
-not. Then a command makes the task waiting, and the leader moves the parked message into the task log. The command
-may arrive late, when another retry has used up that message and the task was cancelled again. It would then make
-the task wait for ever. So it names the Raft index and the ledger time that its sender had seen, and does not undo a
-later cancel. But the state of a cancelled task has only the time, and the ledger's clock moves in steps. So if a
-cancel falls into the same step as a retry, the ledger also keeps the index of the cancel's entry (``cancels``).
+A person may retry a dead or cancelled task. The retry first *parks* the task's message (stores it apart). Then a
+command makes the task waiting, and the leader moves the parked message into the task log. The command may arrive
+late, when another retry has used up that message and the task was cancelled again. A cancel parks nothing, so the
+task would wait for ever. So the command names the Raft index and the ledger time that its sender had seen, and does
+not undo a later cancel. But the state of a cancelled task has only the time, and the ledger's clock moves in steps.
+So if a cancel follows a retry within one step, the ledger also keeps the index of the cancel's entry (``cancels``).
 
 A reschedule changes the due time of all copies that the task log has of a task. But a leader that was frozen in the
 middle of a person's retry may append another copy of the task at any time, with the old due time. And the task may
@@ -18,8 +18,8 @@ be on its way to another node, which runs it for the partition's owner. So the l
 If two reschedules overlapped, the task log could keep the time of one, and the ledger that of the other. The task
 would then be due, and yet not start. So they take ``turns``.
 
-The cancel of a workflow's run must not interrupt its steps, and must not let them be tried again. So the ledger
-notes that their present attempt is the last (``last_attempts``), also while they are in doubt.
+The cancel of a workflow's run must not interrupt the tasks that it has started, and must not let them be tried
+again. So the ledger notes that their present attempt is the last (``last_attempts``), also for those in doubt.
 """
 
 from __future__ import annotations

@@ -19,16 +19,17 @@ So a timeout alone never frees a task for another attempt. With ``on_doubt="reru
             --testimony: failed--> waiting (next)            --resolution: held-->         suspect, for a person
             --testimony: started, unknown, ran on--> suspect
 
-"Gave up" (the handler said that a retry is useless) counts as "failed". A task that somebody has cancelled may
-become cancelled instead of waiting (``LedgerState.move``).
+"Gave up" (the handler said that a retry is useless) counts as "failed". A task becomes cancelled instead of waiting
+if its further attempts were cancelled, or if it was cancelled while it ran and was not held for a person since.
 
 Only the holder can testify (a remote worker through a node), in the incarnation that had the claim or a later one.
 Each incarnation can testify once about a suspect; its later testimonies change nothing. (The ledger checks this
 only for the first eight that testify.) If the holder settles its claim (reports the attempt's result in the usual
 way) when it is a suspect already, that counts as the testimony of the claim's incarnation.
 
-A claim that is resolved as "not executed" while its holder is silent is *overruled*. The holder may yet report that
-the task went on. Then the ledger stops the next attempt, or notes a possible second effect (late_reports.py).
+A claim that is resolved as "not executed" is *overruled* if its holder had gone silent or registered anew. The
+holder may yet report that the attempt went on. If it has finished and the task still waits, the task counts as
+executed. Otherwise the ledger notes a possible second effect (late_reports.py).
 
 The testimony "failed" makes a task waiting even after its last allowed failure. The ledger does not know how many
 retries a handler allows, and a task may be called dead only once a node has *parked* its message (stored it for a
