@@ -27,7 +27,9 @@ class Timetable(msgspec.Struct, frozen=True, array_like=True):
     queue: str
     body: bytes  # the task's arguments, as JSON, which may be encrypted
     ttr_ms: int = 0  # the task's time limit; 0: the handler's own
-    catch_up: str = "latest"  # which missed firings happen later: "none", "latest", "all"
+    catch_up: str = "latest"
+    """Which *missed* firings still happen: "none", "latest" or "all". A firing is missed if it is overdue by more
+    than the leader's setting ``schedule_late_ms``."""
 
 
 class PutSchedule(msgspec.Struct, frozen=True, array_like=True, tag="P"):
@@ -66,7 +68,8 @@ class DeleteSchedule(msgspec.Struct, frozen=True, array_like=True, tag="D"):
 
 class MoveSchedule(msgspec.Struct, frozen=True, array_like=True, tag="MS"):
     """Lets a schedule go on with the times after ``to_ms``, because the wall clock has jumped
-    (raft/ledger/leaps.py). Version 8."""
+    (raft/ledger/leaps.py). A move to before the last firing is Stale while one of the schedule's firings still
+    waits for ``Launched``. Version 8."""
 
     name: str
     revision: int  # as in Fire

@@ -40,7 +40,8 @@ class ScheduleReads(LedgerReads):
         return self._state.declared_index
 
     def clocks(self) -> dict[str, int | None]:
-        """Returns the wall clock of each live node at its last heartbeat, in ms; None if it is unknown."""
+        """Returns the wall clock (ms) of each live node at its last heartbeat, by the node's name. None: its
+        program is too old to tell it, or no heartbeat has come since it joined or a snapshot was loaded."""
         state = self._state
         return {each.node: state.clocks.get(number) or None for number, each in state.sessions.items()}
 

@@ -19,8 +19,8 @@ does decide whether a firing is left out because the last one's task has not end
 raft/ledger/overlaps.py).
 
 From version 8 on, a deletion or a change of its times may *set a schedule aside*, because the code that declares it
-may come back. If it is put again within ``ASIDE_MS``, it goes on where it was, and its option ``catch_up`` decides
-which of the missed times still fire.
+may come back. If the next ``PutSchedule`` comes within ``ASIDE_MS`` and has the former owner and times, the
+schedule goes on where it was, and its option ``catch_up`` decides which of the missed times still fire.
 
 The answer ``Stale`` means that a command rests on an outdated view of the schedule, and has changed nothing.
 """
@@ -161,7 +161,7 @@ def _forget(state: LedgerState, name: str) -> None:
 
 
 def _put_overlap(state: LedgerState, command: PutSchedule) -> bool:
-    """Returns whether the schedule's ``overlap`` has changed."""
+    """Stores the command's option ``overlap``. Returns whether that has changed it."""
     overlap = overlap_of(state, command.name)
     if state.version < OVERLAPS_SINCE or overlap.rule == command.overlap:
         return False
@@ -230,8 +230,8 @@ def fire(state: LedgerState, command: Fire) -> Done | Stale:
         if state.version >= OVERLAPS_SINCE:
             note_task(state, name, overlap, at_ms)
     if command.missed:
-        # Remember the missed span. If the wall clock was wrongly set ahead, and is corrected later, the leader can
-        # then tell that it is right again.
+        # Remember the missed span if it is over five minutes. If the wall clock was wrongly set ahead, and is
+        # corrected later, the leader can then tell that it is right again.
         note_gap(state, name, last_ms, at_ms)
     state.schedules[name] = replace(
         known, fired_ms=at_ms, fired=known.fired + runs, missed=known.missed + command.missed

@@ -19,7 +19,8 @@ import msgspec
 
 class Join(msgspec.Struct, frozen=True, array_like=True, tag="J"):
     """Opens a session for this incarnation of a node, and closes the session of an older incarnation. If this
-    incarnation has a live or absent session, that one is renewed instead."""
+    incarnation has a live or absent session, that one is renewed instead, and gets these fields. Rejected if a
+    higher incarnation has joined."""
 
     node: str
     incarnation: int  # grows with each start of the node, and when it joins anew after losing its session
@@ -59,7 +60,8 @@ class Enlist(msgspec.Struct, frozen=True, array_like=True, tag="EN"):
     incarnation: int  # grows with each lease that the worker loses
     timeout_ms: int  # the lease lapses after this much ledger time without a renewal
     continues: int = 0
-    """The lease that the worker has; 0: it asks for a new one."""
+    """The lease that the worker has; 0: it asks for a new one. A renewal of a lease ignores ``timeout_ms`` and
+    the fields from ``queues`` to ``source``."""
     queues: tuple[str, ...] = ()  # whose tasks the worker takes; empty: those of all queues
     code: bytes = b""  # a digest of ``handlers`` and ``scope``
     handlers: bytes = b""
@@ -87,8 +89,8 @@ class Lapse(msgspec.Struct, frozen=True, array_like=True, tag="Z"):
     """The leader has found a node silent for too long. Its session becomes absent, or closes if none of its
     tasks may still run. Version 5.
 
-    ``expires_ms`` is the session's expiry (ledger time), as far as the proposer knows. Each renewal changes it. So
-    if the ledger has another value, the node was heard since, and the session goes on."""
+    ``expires_ms`` is the session's expiry (ledger time), as far as the leader knows. Each renewal changes it, and
+    so does a catch-up of ledger time after an outage. If the ledger has another value, the session goes on."""
 
     session: int
     expires_ms: int

@@ -2,9 +2,10 @@
 
 A *session* is a node's registration in the *ledger*, the replicated record of tasks. Its heartbeats renew it, and
 it *lapses* without them. Then it is *absent* while its tasks may still run, and closes afterwards. If the node is
-heard before that, the session is live again (raft/ledger/absences.py). A claimed task whose time to finish is over,
-or whose session closes, is *in doubt*: it does not run again until evidence or a decision allows that. A node's
-*incarnation* grows with each start, and each time that it joins anew because it has lost its session.
+heard before that, the session is live again (raft/ledger/absences.py). Each claim of a task says for how long the
+task may run on after its session has expired. After that time, or when the session closes, the task is *in doubt*:
+it does not run again until evidence or a decision allows that. A node's *incarnation* grows with each start, and
+each time that it joins anew because it has lost its session.
 
 *Ledger time* moves only by ``Advance``, in which the timekeeper (usually the leader) reports how much monotonic
 time has passed. One ``Advance`` adds a limited time at most. The first ``Advance`` of a new timekeeper adds

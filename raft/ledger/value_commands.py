@@ -25,14 +25,16 @@ from oncekeeper.raft.ledger.lost_leads import LostMerge
 class Admit(msgspec.Struct, frozen=True, array_like=True, tag="AD"):
     """Asks for a permit for each task, under the rule for its value (raft/ledger/values.py). Version 6.
 
-    SETTLED means that the task has a permit, now or from before. LIMITED: its value has none free. MERGED: another
-    task stands for it."""
+    SETTLED: the task is new or waits, and has a permit, now or from before. LIMITED: its value has none free.
+    MERGED: another task stands for it. A task that runs, is in doubt or has ended gets the outcome for that state,
+    even if it has a permit. A debounced task gets HELD while a newer one, cancelled as it ran, has not ended."""
 
     ids: Ids
     handler: str
     rule: ValueRule  # the handler's options that hold for each value: limits, order, unique, debounce
     keys: bytes
-    """The *key* of each task's value: a hash of 16 bytes. They follow each other without a gap."""
+    """The *key* of each task's value: a hash of 16 bytes, of the value and of the handler's name, or with
+    ``ordered`` of the order's name. The keys follow each other without a gap."""
     partition: int
     offsets: tuple[int, ...]
     """With ``partition``: where each task stands in the task log. A recovery names the offset 0 for its tasks,
@@ -62,7 +64,8 @@ class Admit(msgspec.Struct, frozen=True, array_like=True, tag="AD"):
 
 class ChangeRule(msgspec.Struct, frozen=True, array_like=True, tag="CU"):
     """After a deploy: the permits of these tasks get this rule, if the tasks do not run, and their rule agrees
-    with it in ``per``, ``ordered``, ``unique``, and in whether it debounces. Version 7."""
+    with it in ``per``, ``ordered``, ``unique``, and in whether it debounces. If the new rule is ordered with
+    ``if_dead="run"``, a dead letter loses its permit, and so lets its value's later tasks run. Version 7."""
 
     ids: Ids
     rule: ValueRule
