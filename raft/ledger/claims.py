@@ -10,15 +10,16 @@
 A *claim* is the right to run a task. A node asks for it in the name of its *session*, its registration in the
 *ledger* (the replicated record of tasks), and *settles* it with the result of the attempt. A *suspect* is a task of
 which nobody knows whether it took effect. A task's *past* is what the ledger remembers of its earlier attempts. A
-variable ``value`` is an id's state in the ledger; None if the id is new or executed.
+variable ``value`` is an id's state in the ledger; None if the id is new or executed. A task that was cancelled
+during its attempt becomes cancelled instead of waiting.
 
 An answer is a list of *spans*, which ``put`` appends: (count of ids, outcome, fence, detail). The *detail* is the
-attempt for GRANTED and STALE (the command names another attempt), the holder for HELD (claimed by another), and the
-milliseconds to wait for EARLY and LIMITED. It is 0 for a STALE that is about another submit of the id
+task's attempt for GRANTED and STALE (the command names another attempt), the holder for HELD (already claimed), and
+the milliseconds to wait for EARLY and LIMITED. It is 0 for a STALE that is about another submit of the id
 (``_claim_parts``), and for a LIMITED whose end the ledger does not tell, as when running tasks are in the way.
-LAPSED says that the session or lease has ended. For a Claim, it may also be *absent*: it went silent, and is not in
-``state.sessions`` or ``state.leases`` until it is heard again. FENCED says that the command does not fit the id's
-last claim.
+LAPSED says that the session or lease has ended. A Claim gets it also if one of these is *absent*: silent, and not
+in ``state.sessions`` or ``state.leases`` until it is heard again. SETTLED says that a Settle or Extend was
+accepted, and FENCED that it does not fit the id's last claim.
 
 A session may also claim ids for a remote worker. Then the worker's own registration, its *lease*, holds the claim,
 and any node may settle it in the lease's name (raft/ledger/leases.py).
@@ -68,7 +69,8 @@ _REPORTS = {
     Result.RELEASED: HolderReport(Fact.NEVER_STARTED),
     Result.DEAD: HolderReport(Fact.FAILED, dead=True),
 }
-"""What a settlement says about the attempt if it comes after the claim has become a suspect."""
+"""What a settlement says about the attempt if it comes after the claim has become a suspect. ``_report_of`` adds
+DOUBT and RETRY."""
 
 
 def claim(state: LedgerState, command: Claim) -> Answered:
@@ -103,7 +105,8 @@ def claim(state: LedgerState, command: Claim) -> Answered:
     if state.version >= 2:
         limits = state.limits
         if command.revision not in (limits.revision, ANY_REVISION):
-            # The node did not know the present limits, so it may have named the wrong scopes.
+            # ``revision`` is the index of the last entry that changed a limit. The node did not know the present
+            # limits, so it may have named the wrong scopes. It may ask again in 1 ms.
             put(spans, total, Outcome.LIMITED, 0, 1)
             return Answered(tuple(spans))
         check_number("start_within_ms", command.start_within_ms, 0, START_WITHIN_MS_MAX)
@@ -368,6 +371,7 @@ def _close(state: LedgerState, settlement: Settlement, ids: Ids, count: int, cla
         waiting = Waiting(claim.fence, claim.attempt + 1, now + settlement.delay_ms, "retry", now)
     else:
         waiting = Waiting(claim.fence, claim.attempt, now, "released", now)
+        # RELEASED tasks have not started, so they must not count as starts for any rate.
         if state.limits.charged:
             state.limits.never_started(ids, claim.fence)
         if state.values.permits:
@@ -419,7 +423,7 @@ def _remember_doubt(state: LedgerState, settlement: Settlement, ids: Ids) -> Non
     # in a process of its own.
     if settlement.lost is Lost.SHARED:
         state.remember(ids, lambda past: replace(past, runs_apart=True))
-    if settlement.delay_ms:
+    if settlement.delay_ms:  # with DOUBT: how long an outside program may still run the task
         _away(state, ids, settlement.fence, settlement.delay_ms)
 
 

@@ -25,7 +25,8 @@ under the value's limits or order. With ``unique`` or ``debounce``, tasks of a v
 *stands for* the others. A *parked* message is stored apart, for a person's retry. A *range id* is a task's id that
 is a number; the others are 16 bytes. A *recovery* rebuilds the ledger after its last changes were lost.
 
-*Ledger time* is the ledger's own clock (``Advance``). A *dead letter* is a task that has failed for good.
+*Ledger time* is the ledger's own clock (``Advance``). A *dead letter* is a task that has failed for good. The
+*task log* (Kafka or PostgreSQL) stores the submitted tasks. The *proposer* is the sender of a command.
 "Version N" says from which version of the ledger's rules on a command or field counts.
 """
 
@@ -149,7 +150,7 @@ class AllocateIds(msgspec.Struct, frozen=True, array_like=True, tag="I"):
 class Claim(msgspec.Struct, frozen=True, array_like=True, tag="C"):
     """Asks for the right to run these tasks."""
 
-    session: int
+    session: int  # of the node that asks; never a lease
     ids: Ids
     attempt: int = 0  # which attempt, from 1; the answer is STALE if the task is at another. 0: any
     scopes: tuple[str, ...] = ()  # the limits that apply, such as "queue:mail" (raft/ledger/limits.py)
@@ -176,18 +177,20 @@ class Claim(msgspec.Struct, frozen=True, array_like=True, tag="C"):
     suspects after that, or when the holder is closed. 0: as soon as it lapses. Version 7."""
     after: Ids | None = None  # the claim is rejected unless all of these are executed. Version 7
     fingerprints: tuple[bytes, ...] | None = None
-    """The task log may have several submits of one id, with different arguments, and only the first may run. So the
-    claim has a checksum of each task (dedup/first_submits.py), and gets STALE for an id for which the ledger knows
-    another. Empty: the node has computed none, and gets STALE for each id for which the ledger knows one. An empty
-    checksum says the same of one task. None: nothing is compared, as when the task log has only one submit of each
-    of these ids. Version 8."""
+    """The task log may have several submits of one id, with different arguments, and only the first that asks may
+    run. So the claim has a checksum of each task (dedup/first_submits.py), and gets STALE for an id for which the
+    ledger knows another. Empty: the node has computed none, and gets STALE for each id for which the ledger knows
+    one. An empty checksum says the same of one task. None: nothing is compared, as when the task log has only one
+    submit of each of these ids. Version 8."""
 
 
 class Expire(msgspec.Struct, frozen=True, array_like=True, tag="EX"):
-    """Cancels tasks that the proposer has found expired, unless they stand for one that is not. Version 8."""
+    """Cancels tasks that have not started within their handler's ``expires``, as the proposer has found. A task is
+    not cancelled if it stands for one that has not expired. Version 8."""
 
     ids: Ids
-    before_ms: int  # a task has expired if its handler's ``expires`` counts from before this (wall clock)
+    before_ms: int
+    """The proposer's wall clock less ``expires``. A task has expired if it was submitted and due before this."""
 
 
 class DoubtRuns(msgspec.Struct, frozen=True, array_like=True, tag="DR"):
@@ -254,7 +257,7 @@ class Rule(msgspec.Struct, frozen=True, array_like=True, tag="R"):
     reason: str = ""
     fence: int = 0
     delay_ms: int = 0  # NOT_EXECUTED: until the next attempt. Version 6
-    gave_up: bool = False  # NOT_EXECUTED: the handler said that another try would not help. Version 6
+    gave_up: bool = False  # as ``failed``, and the handler said that another try would not help. Version 6
     failed: bool = False  # NOT_EXECUTED: the handler has failed, which uses up a retry. Version 6
     may_repeat: bool = False
     """NOT_EXECUTED: if the lost attempt finishes after all, that does no harm, and no person need be told. Version
@@ -287,8 +290,9 @@ class Extend(msgspec.Struct, frozen=True, array_like=True, tag="Y"):
 class Cancel(msgspec.Struct, frozen=True, array_like=True, tag="X"):
     """Cancels tasks that have not started, or wait for a retry. SETTLED means that the task is cancelled.
 
-    With ``running`` (version 2), claimed tasks are answered BUSY, but their holder stops them, and they get no
-    further attempt. Only if one is then held for a person (``Verdict.HELD``) does that person decide.
+    Claimed tasks and suspects are answered BUSY. With ``running`` (version 2), the holder of a claimed task stops
+    it, and it gets no further attempt. But if it then becomes a suspect that is held (``Verdict.HELD``), a person
+    decides whether it runs again.
     """
 
     ids: Ids
@@ -309,7 +313,9 @@ class Revive(msgspec.Struct, frozen=True, array_like=True, tag="V"):
     messages for the retry. A task that was cancelled later stays cancelled, because another retry may have used up
     its message. 0: no such condition. Version 7."""
     seen_ms: int = 0
-    forgotten: bool = False  # as in Close. Version 8
+    forgotten: bool = False
+    """Whether to revive also ids that the ledger does not know. The proposer has seen that they have failed, so
+    long ago that the ledger has forgotten them. Version 8."""
     reopens: bool = False
     """Whether to revive also dead letters that were closed (``Close``), as a workflow's retry does for its step.
     ``seen_index`` and ``seen_ms`` are then the task's last fence and the ledger time of its end, as read when the
@@ -326,7 +332,7 @@ class Close(msgspec.Struct, frozen=True, array_like=True, tag="CL"):
     """Closes dead letters: only ``Revive.reopens`` lets them run again. SETTLED means that the task is closed, now
     or before. Version 6.
 
-    ``forgotten``: the proposer has seen that these tasks are dead letters, although the ledger has forgotten them.
+    ``forgotten``: closes also ids that the ledger has forgotten. The proposer has seen that they are dead letters.
     """
 
     ids: Ids
@@ -363,7 +369,8 @@ class Renew(msgspec.Struct, frozen=True, array_like=True, tag="RN"):
 
 
 class KeepKeys(msgspec.Struct, frozen=True, array_like=True, tag="KK"):
-    """Tells for how long a node wants executed keys to be remembered (raft/ledger/key_keeping.py). Version 7."""
+    """Tells for how long a node wants the idempotency keys of executed tasks to be remembered. The longest time of
+    all nodes counts (raft/ledger/key_keeping.py). Version 7."""
 
     node: str
     keep_ms: int
@@ -437,7 +444,7 @@ class Proposal(msgspec.Struct, frozen=True, array_like=True):
     as long as it remembers them (raft/ledger/tokens.py)."""
 
     proposer: int  # unsigned 64 bits, drawn at random at each start of a proposer
-    sequence: int  # from 1, without gaps
+    sequence: int  # counts the proposer's proposals from 1; the log may lack some, or have them out of order
     commands: tuple[Command, ...]
     wall_ms: int = 0
     """The proposer's wall clock; 0 from older programs. The ledger has none, and uses this one, for example to

@@ -29,6 +29,8 @@ TESTIMONY = "testimony"  # the value of ``Resolved.by`` when testimony closed th
 
 
 class SessionOpened(msgspec.Struct, frozen=True, array_like=True, tag="so"):
+    """A node has got a new session. An absent one that is live again causes ``ReachChanged`` instead."""
+
     session: int
     node: str
     incarnation: int
@@ -68,11 +70,12 @@ class Suspected(msgspec.Struct, frozen=True, array_like=True, tag="su"):
     node: str  # the node that had the claim
     incarnation: int
     why: str
-    """As in SessionClosed, or "doubt": the holder has settled the claim as DOUBT."""
+    """As in SessionClosed. With "lapsed" the holder may still be absent, and only this claim's time is over. Or
+    "doubt": the holder itself has reported that it does not know the result."""
 
 
 class Testified(msgspec.Struct, frozen=True, array_like=True, tag="te"):
-    """A holder has reported ``fact`` about these tasks."""
+    """A holder has reported ``fact`` about these tasks. They are suspects, or were resolved without its report."""
 
     ids: Ids
     fence: int
@@ -104,7 +107,7 @@ class Deleted(msgspec.Struct, frozen=True, array_like=True, tag="de"):
     otherwise wait for another attempt."""
 
     ids: Ids
-    by: str
+    by: str  # who has cancelled them, or the cause: "its expiry", "the failure of task ID"
 
 
 class LettersClosed(Deleted, frozen=True, array_like=True, tag="lx"):

@@ -89,6 +89,7 @@ def bind_revived(state: LedgerState, ids: Ids, parked: Mapping[TaskId, tuple[byt
 
 
 def _claimable(state: LedgerState, ids: Ids) -> set[TaskId]:
+    """Returns the ids that are new, or wait for an attempt, whether or not it is due."""
     found: set[TaskId] = set()
     for part, _, value in state.parts(ids):
         if value is None:

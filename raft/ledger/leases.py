@@ -30,8 +30,7 @@ from oncekeeper.raft.ledger.worker_codes import forget_codes, new_code
 LEASES_SINCE = 6
 """The first version of the ledger that knows remote workers."""
 LEASES_MAX = 2_000
-"""The most live leases. A node reports each worker's results in a command of its own, and the ledger refuses a
-batch of more than ``commands_max`` commands (settings.py)."""
+"""The most live leases; absent ones do not count. It also bounds how many one ``Keep`` may renew."""
 DIGEST_BYTES = 16  # of a code's digest
 QUEUES_MAX = 1024
 """How many queues a worker may take tasks from (``queues``), or be allowed to declare handlers for (``scope``)."""
@@ -72,6 +71,7 @@ def enlist(state: LedgerState, command: Enlist) -> Joined | Gone:
     code = state.codes.get(command.code) or new_code(state, command)
     if state.version >= RANKS_SINCE:
         rank = rank_of_worker(state, command.code, command.source)
+        # Versions of the source that declare the same handlers share one code, which gets their highest rank.
         code = replace(code, rank=max(rank, code.rank) if command.code in state.codes else rank)
     if live is not None:
         close(state, live, "replaced")
@@ -126,6 +126,7 @@ def _renew(state: LedgerState, lease: WorkerLease) -> Joined:
 
 
 def keep(state: LedgerState, command: Keep) -> Done:
+    """Renews those of the leases that are live. Only ``enlist`` brings an absent one back."""
     check_number("the length of leases", len(command.leases), 0, LEASES_MAX)
     for number in command.leases:
         if (lease := state.leases.get(number)) is not None:

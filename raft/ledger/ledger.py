@@ -139,7 +139,7 @@ than the ledger's."""
 
 
 class Ledger(ScheduleReads):
-    """One replica's ledger. Only one thread at a time may use it."""
+    """One replica's ledger. Its base classes have the reads. Only one thread at a time may use it."""
 
     def __init__(self, bloom_seed: int, settings: LedgerSettings | None = None, speaks: int = NEWEST) -> None:
         """``bloom_seed`` (the seed for hashing executed keys) and ``settings`` must be equal on all replicas of a
@@ -245,7 +245,7 @@ class Ledger(ScheduleReads):
         def become() -> None:
             loaded.executed.succeed(self._state.executed)  # frees the old set's memory bit by bit
             self._state = loaded
-            self._listing = (-1, [])  # empties a base class's cache of the old state; -1: not made yet
+            self._listing = (-1, [])  # a base class's cached list of the tasks in doubt; -1: not made yet
 
         return become
 

@@ -1,10 +1,11 @@
 """The queue in which sessions wait for limits, by the priority and age of their tasks (since ledger version 6).
 
 A *session* is a node's registration in the *ledger*, the replicated record of tasks. If a limit of rate or
-concurrency refuses its claim to run tasks, the session gets a place in this queue, a ``LimitTicket``. The ticket
-names all limited queues and handlers that the tasks need (``scopes``), and since when the oldest of these tasks
-could run (``sort_key``). Tickets are sorted by that time, and all scopes share this one order. With an order for
-each scope, two sessions could each be first in one scope, and wait for each other for ever.
+concurrency refuses its claim to run tasks, the session gets a place in this queue, a ``LimitTicket``; it has one
+for each ``Waiter``. The ticket names all limited queues and handlers that the tasks need (``scopes``), and the
+priority and age of the task that is next (``sort_key``). Tickets are sorted by that key, and all scopes share this
+one order. With an order for each scope, two sessions could each be first in one scope, and wait for each other for
+ever.
 
 A ticket counts only while all of its scopes have something free. So tasks that wait a day for their handler's rate
 take nothing from the other handlers of their queue. The first ticket that counts may take all that is free. So

@@ -105,8 +105,8 @@ class Grants(msgspec.Struct, frozen=True, array_like=True):
     """The index of the last of these entries. The index of the entry that grants a claim is the claim's *fence*."""
     count: int
     at_ms: int = 0
-    """The ledger time of the last step that ``steps`` has counted. From the second step on, this is where the
-    window begins."""
+    """The ledger time of the last step that ``steps`` has counted; 0 before the first. From the second step on,
+    this is where the window begins."""
     steps: int = 0
     """How many steps of ledger time have passed since the grant, up to 2. The window begins after the second,
     because both may contain time from before the grant."""

@@ -54,7 +54,7 @@ from oncekeeper.raft.ledger.value_table import IN_TURNS_SINCE
 KINDS = ("cpu", "io")  # with LENGTHS: the two parts of a handler's class
 LENGTHS = ("short", "long")
 HOLD_MS_MAX = 60_000
-"""The longest hold. It need only last while a reschedule changes the task log."""
+"""The longest hold. A reschedule that needs more time to change the task log renews its hold."""
 SCOPES = ("queue", "handler")  # what can have a limit; its *scope* is "queue:NAME" or "handler:NAME"
 OWNERS = ("code", "hand")  # who has set a limit: the application, or a person
 LIMIT_MAX = 1_000_000_000
@@ -76,6 +76,7 @@ def allocate_ids(state: LedgerState, command: AllocateIds) -> Allocated:
 
 
 def start_ids(state: LedgerState, command: StartIds) -> Done:
+    """Skips the ids below ``first``. After a restore, clients may hold ranges that the ledger has forgotten."""
     check_number("first", command.first, 1, RANGE_ID_MAX)
     state.next_id = max(state.next_id, command.first)
     return Done()
@@ -236,12 +237,12 @@ def hold(state: LedgerState, command: Hold) -> Answered:
     the delay of a retry.
 
     A reschedule holds a task, writes its new time to the task log, and ends the hold. ``due_ms`` is that time (wall
-    clock). With 0, the time of an earlier reschedule stays in force.
+    clock). With ``due_ms=0``, the time of an earlier reschedule stays in force.
 
     Reschedules of one task take turns. ``turn`` 0 asks for one: the answer has its number in place of a fence, or
     is HELD while another reschedule works. Later commands name that number. A waiting task answers STALE if
-    another one has taken the turn, or if the task was claimed or cancelled in between. A recovery sends None, which
-    needs no turn."""
+    another reschedule has taken the turn, or if the task was claimed or cancelled in between and waits again. A
+    recovery from a backup sends None, which needs no turn."""
     state.check_ids("ids", command.ids)
     check_number("hold_ms", command.hold_ms, 0, HOLD_MS_MAX)
     new_ms = command.due_ms if state.version >= STEERING_SINCE else 0
