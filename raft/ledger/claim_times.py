@@ -1,8 +1,11 @@
 """Remembers when recent claims were asked for.
 
-A *claim* is the right to run some tasks. Its *fence* is the index of the ledger's entry that has granted it. If a
-claim's holder is lost, a check may look for the tasks' marks in a table. A missing mark proves something only if
-that table is older than the claim. The time of the submit cannot show this for a task that is older than the table.
+A *claim* is the right to run some tasks. Its *fence* is the index of the Raft entry that has granted it. A handler
+can write a *mark* into a table of the user's database, in one transaction with its effect. If the node that runs
+the task is lost, a missing mark proves "no effect", but only if the table has been complete since the attempt
+began. The claim's time tells that even for a task that was submitted before the table was made.
+
+Snapshots lack these notes, so a replica knows only the claims that it has applied itself.
 """
 
 from __future__ import annotations
@@ -13,19 +16,23 @@ from operator import itemgetter
 from typing import Final
 
 STEP_MS: Final = 20
-"""A claim that follows a noted one within this time gets no note of its own."""
+"""A claim whose time is less than this after the last note's gets no note of its own. One with an earlier time
+always does."""
 NOTES_MAX: Final = 8192
-"""Older notes are dropped. With synchronised clocks, these usually outlast the wait for a silent holder."""
+"""Older notes are dropped. With synchronised clocks, these cover about 160 seconds of constant claims. A note is
+needed until a silent node's tasks are put in doubt and checked. Without it, the time of the submit counts."""
 
 
 class ClaimTimes:
     def __init__(self) -> None:
         self._notes: deque[tuple[int, int]] = deque(maxlen=NOTES_MAX)
-        """(fence, wall clock), by fence. No claim from this fence until the next note was asked for earlier."""
+        """(fence, wall clock in ms), sorted by fence. The time is a lower bound for all claims from this fence up
+        to the next note's; 0: unknown."""
         self._last_fence = 0  # of the last claim, noted or not
 
     def note(self, fence: int, wall_ms: int) -> None:
-        """``wall_ms``: the clock of the node that asks; 0: unknown. Fences must not decrease."""
+        """``wall_ms``: the clock of the node that asks. 0: unknown, or a recovery from a backup asks, whose claim
+        stands for earlier attempts. Fences must not decrease."""
         is_same_entry = fence == self._last_fence  # then the earliest of its claims counts
         self._last_fence = fence
         if self._notes:

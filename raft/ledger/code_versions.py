@@ -1,9 +1,14 @@
 """Which of the application's versions is the newer one, and which node runs which. Ledger version 8.
 
-A version (a *code*) is known by a digest. One that the *ledger*, the cluster's replicated state, sees for the first
-time is the newest, and gets the highest *rank*. It keeps its rank when its last node or remote worker has gone. So
-a node that restarts with old code in the middle of a deploy does not look like the next deploy. The leader decides
-by the ranks which schedules there are (node/leader/declared_schedules.py).
+A version is known by a digest of its handlers and its source, which for a node is called its *code*. A version that
+the *ledger*, the cluster's replicated state, sees for the first time is the newest, and gets the highest *rank*. It
+keeps its rank when its last node or remote worker has gone. So a node that restarts with old code in the middle of
+a deploy does not look like the next deploy. If running versions share a handler, the leader takes the schedules
+from the one with the higher rank (node/leader/declared_schedules.py).
+
+``state.code_of`` has each node's code, ``state.node_codes`` the handlers of each such code, and ``state.ranks`` the
+ranks of nodes' and workers' versions. A remote worker's ``code`` is a digest without the source, and is a key of
+``state.codes``. Its *lease* is its registration in the ledger.
 """
 
 from __future__ import annotations
@@ -25,6 +30,7 @@ CODE_BYTES_MAX: Final = 1 << 20  # of a version's encoded list of handlers
 
 
 def declare(state: LedgerState, command: Declare) -> Done:
+    """Notes which version a node runs. An empty ``code``: it has no application."""
     check_name("node", command.node)
     if not command.code:
         state.code_of.pop(command.node, None)

@@ -58,12 +58,14 @@ def check_invariants(state: LedgerState) -> None:
     _check_schedules(state)
     _check_limits(state)
     _check_permits(state)
+    # The notes about a task's earlier attempts, and about its first claim that was lost, must go with its value.
     for ids, past in state.pasts.items():
         known = all(value is not None for _, value in state.states.spans(ids))
         _require(known, f"{ids} is new or executed, and has {past}")
     for ids, fence in state.lost_fences.items():
         known = all(value is not None for _, value in state.states.spans(ids))
         _require(known, f"{ids} is new or executed, and has the lost fence {fence}")
+    # These have the tasks that were cancelled during an attempt, or denied a further one, and who has done that.
     for ids, by in (*state.stopped.items(), *state.steering.last_attempts.items()):
         values = [value for _, value in state.states.spans(ids)]
         at_work = all(isinstance(value, OpenClaim | Suspect) for value in values)
@@ -95,7 +97,7 @@ def _check_value(state: LedgerState, ids: Ids, value: TaskValue) -> None:
 
 def _check_indexes(state: LedgerState, by_home: dict[tuple[int, int], int]) -> None:
     indexes: list[IdIndex] = [*state.open.values(), *state.suspects.values(), state.retiring, state.merged]
-    for held in indexes:
+    for held in indexes:  # here ``held`` is a home, and has nothing to do with held suspects
         total = 0
         for key in held.numbers():
             count = held.count_under(key)
@@ -142,6 +144,8 @@ def _check_leases(state: LedgerState) -> None:
 
 
 def _check_schedules(state: LedgerState) -> None:
+    """A deleted schedule may be *set aside*, in case its code comes back. Otherwise only its *era* may stay,
+    which is a part of its tasks' ids. A *firing* is a due time whose task may not be in the task log yet."""
     for name, schedule in state.schedules.items():
         _require(schedule.revision <= state.index, f"schedule {name} is from after index {state.index}")
         _require(schedule.fired_ms >= 0 and schedule.since_ms >= 0, f"schedule {name} has no times")

@@ -3,11 +3,12 @@ From version 7 of the ledger's rules on.
 
 A forgotten key cannot be brought back. So each node tells its setting (its *wish*) to the *ledger*, the cluster's
 replicated state, and the longest one counts: one node with a wrong setting makes the cluster forget nothing. A node
-that has told nothing has the default.
+that has told nothing has the default, 35 days.
 
 A longer time applies at once. A shorter one is approached slowly. A task may wait for an executed one, whose key
-must not be forgotten meanwhile. The leader renews such a key, but only when half of the time in force
-(``keyed_retention_ms``) has passed (raft/ledger/renewal.py). A sudden step could forget the key before that.
+must not be forgotten meanwhile. The leader *renews* such a key, which restarts its time. But it does so only when
+half of the time in force (``keyed_retention_ms``) has passed (raft/ledger/renewal.py). A sudden step could forget
+the key before that.
 """
 
 from __future__ import annotations
@@ -33,7 +34,8 @@ of the time in force. So renewals may fail for about two days before the shrinki
 
 
 def with_wish(keeping: KeyKeeping, command: KeepKeys) -> KeyKeeping:
-    """Returns what the command makes of ``keeping``. The wishes of nodes that have left do not count any more."""
+    """Returns ``keeping`` with this node's wish. ``command.nodes`` are the cluster's nodes, and the wishes of all
+    others are dropped. Only wishes that differ from the default are stored."""
     default_ms = KeyKeeping().wanted_ms
     told = dict(keeping.wishes) | {command.node: command.keep_ms}
     wishes = [(node, told.get(node, default_ms)) for node in sorted({command.node, *command.nodes})]
@@ -56,8 +58,8 @@ def keep_keys(state: LedgerState, command: KeepKeys) -> Done:
 
 
 def shrink(state: LedgerState) -> None:
-    """Brings the time in force nearer to a shorter one that is wanted. Call it once in each ``FORGET_STEP_MS`` of
-    the ledger's clock."""
+    """Brings the time in force nearer to a shorter one that is wanted. Call it once in each minute
+    (``FORGET_STEP_MS``) of the ledger's clock."""
     keeping = state.key_keeping
     kept_ms = state.settings.keyed_retention_ms
     if state.version >= NEW_COMMANDS[KeepKeys] and keeping.wanted_ms < kept_ms:

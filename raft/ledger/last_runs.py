@@ -3,12 +3,12 @@
 A task's *value* is the arguments that its handler's option ``per`` names, such as one customer. The *ledger* is the
 replicated record of tasks. With a debounce, only a value's newest task shall run. But a task may ask for its
 *permit* to run after a newer one was executed: it had a delay, it waited for other tasks, or a person has retried
-it. It must not run then, because its arguments would replace the newer ones.
+it. Then it counts as executed without a run, because its arguments would replace the newer ones.
 
 The ledger cannot remember all values. It remembers those for which such a task is *expected*: one with a permit has
 failed or was cancelled, and may be retried, or one was overtaken while it waited. It also remembers those that have
 run most recently. The latter are for a task that was cancelled before it had a permit: a person may retry it, but
-the ledger has never seen its value.
+the ledger could not expect that, because it learns a task's value only when the task asks for a permit.
 """
 
 from __future__ import annotations

@@ -13,8 +13,9 @@ frozen. Then the task goes on for a moment when the machine wakes, perhaps long 
     in doubt again            executed, and a late effect            a late effect
     running, or has ended     a late effect                          a late effect
 
-A *late effect* is a note that the task may have taken effect twice. It stays in the ledger until a person dismisses
-it. None is noted if the resolution said that a second run does no harm (``may_repeat``).
+A *late effect* is a note that the task may have taken effect twice. It stays in the ledger until a person has
+*dismissed* it (dealt with it), and for ``closed_retention_ms`` after that. None is noted if the resolution said
+that a second run does no harm (``may_repeat``).
 """
 
 from __future__ import annotations
@@ -42,7 +43,8 @@ registered anew, as after a restart."""
 
 
 def overrule(state: LedgerState, ids: Ids, suspect: Suspect, may_repeat: bool) -> None:
-    """Call it when a suspect is resolved as "not executed" without a report of its holder."""
+    """Remembers the claim if its holder was silent. Call it when a check, a policy or a person resolves a suspect
+    as "not executed"."""
     if state.version >= OVERRULED_SINCE and suspect.why in _SILENT:
         state.overruled.add(ids, Overruled(replace(suspect, held_reason=""), state.now_ms, may_repeat))
 
@@ -50,7 +52,8 @@ def overrule(state: LedgerState, ids: Ids, suspect: Suspect, may_repeat: bool) -
 def hear_late(state: LedgerState, holder: int, fence: int, ids: Ids, fact: Fact) -> None:
     """Takes a holder's last report about those of the ids whose claim was overruled, and ignores all others.
     ``holder`` is the number of its registration, and ``fence`` that of the claim. The fact RAN_ON means that the
-    task still ran when it should have been killed, without a clear end."""
+    task still ran when it should have been killed, without a clear end. Any fact but that and FINISHED only makes
+    the ledger forget the claim."""
     for part, claim in state.overruled.find(holder, fence, merged([ids])):
         state.overruled.remove(part, claim)
         if fact in (Fact.FINISHED, Fact.RAN_ON):

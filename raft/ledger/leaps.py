@@ -1,13 +1,16 @@
 """Lets a schedule follow a wall clock that has leapt.
 
-A schedule's *last time* is the one up to which it has fired, or left its firings out. It only grows, so that no
-time fires twice. But after a clock was far ahead, that would stop the schedule. So the leader may move the last
-time (node/leader/schedule_clock.py decides where to). A move back to before a time that has fired begins a new
-*era* of the schedule, whose tasks have other ids: the times that have fired too early fire again when they come.
+A schedule fires (submits its task) only for times after its *last time* (wall clock). That is the later of two: the
+last due time that has fired or was left out (``fired_ms``), and the time from which it was started, resumed or
+moved (``since_ms``). So no time fires twice. But after a clock was far ahead, the last time would stop the
+schedule. So the leader may move it (node/leader/schedule_clock.py decides where to). A move back to before a time
+that has fired begins a new *era* of the schedule, whose tasks have other ids: the times that have fired too early
+fire again when they come.
 
-The *ledger* (the cluster's replicated state) remembers the last leaps of each schedule, each with the time of the
-ledger's own clock, which does not leap with the wall clock. From these the leader can compute what the wall clock
-would show without a leap, and so recognises a clock that was set right again.
+The *ledger* (the cluster's replicated state) remembers each schedule's latest *leaps*: its moves, and its gaps of
+missed times. A ``Leap`` has the last time before it (``left_ms``), the end of a gap (``missed_until_ms``), and the
+time of the ledger's own clock, which does not leap with the wall clock. From these the leader can compute what the
+wall clock would show without a leap, and so recognises a clock that was set right again.
 """
 
 from __future__ import annotations
@@ -30,7 +33,7 @@ STEP_MS_MAX: Final = 5 * 60_000
 clock has passed its last time."""
 LEAPS_MAX: Final = 16
 """How many leaps of each schedule are remembered."""
-TIME_MS_MAX: Final = 2**47  # the latest wall-clock time in a command: the year 6429 (Python ends at 9999)
+TIME_MS_MAX: Final = 2**47  # the latest time of a schedule or reschedule: the year 6429 (Python ends at 9999)
 
 
 def clock_of(state: LedgerState, name: str) -> ScheduleClock:
@@ -45,6 +48,8 @@ def note_gap(state: LedgerState, name: str, last_ms: int, at_ms: int) -> None:
 
 
 def move_schedule(state: LedgerState, command: MoveSchedule) -> Done | Stale:
+    """Moves the last time from ``from_ms`` to ``to_ms``. Stale: nothing was moved, because the schedule has changed
+    since the leader looked, or a new era cannot begin yet."""
     check_name("name", command.name)
     check_number("to_ms", command.to_ms, 1, TIME_MS_MAX)
     name = command.name

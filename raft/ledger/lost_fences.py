@@ -2,11 +2,12 @@
 
 The *ledger* is the replicated record of tasks. A *claim* is the right to run a task, and its *fence* is its number.
 A claim is *lost* when its task is put in doubt. A *notice* is a task that tells the application's hook ``on_dead``
-of a dead letter. A node stores the notice before it reports the task to the ledger as dead. If the node dies in
-between, the task is claimed again under a new fence, and may fail again, which makes a second notice. So a notice's
-idempotency key has the fence of the task's first lost claim, and only without one that of the present claim
-(node/coordinator/dead_letters.py). Then both notices have the same key, and the application is told once. A
-person's retry removes the fence from this table, because the application must hear of the next failure.
+of a *dead letter*, a task that has failed for good. A node stores the notice before it reports the task to the
+ledger as dead. If the node dies in between, the task is claimed again under a new fence, and may fail again, which
+makes a second notice. So a notice's idempotency key has the fence of the task's first lost claim, and only without
+one that of the present claim (node/coordinator/dead_letters.py). Then both notices have the same key, and the
+application is told once. A person's retry removes the fence from this table, because the application must hear of
+the next failure. The ledger also removes it when the task is executed or forgotten.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ LOST_FENCES_SINCE: Final = 8
 
 
 def note_change(fences: RunMap[int], ids: Ids, old: TaskValue, new: TaskValue) -> None:
-    """Call it when ids that had a state in the ledger get another one."""
+    """Updates ``fences``, the table by task id. Call it when ids go from the state ``old`` to ``new``."""
     how = new.how if isinstance(new, Waiting) else ""
     # A claim that is given back unstarted ("released") counts like one that is in doubt (``Suspect``). A node may
     # have claimed the task for a remote worker, stored it as a dead letter instead of sending it, and died. The

@@ -20,7 +20,7 @@ class LostMerge(msgspec.Struct, frozen=True, array_like=True):
 
     key: bytes  # a hash of the value
     ids: Ids
-    leads: Ids
+    leads: Ids  # may be empty: the leads of all notes with this key count for these tasks
 
 
 class LostLeadsRow(msgspec.Struct, frozen=True, array_like=True):
@@ -54,7 +54,7 @@ class LostLeads:
         self._values.set(lost.ids, lost.key)
 
     def newer_than(self, until_ms: int) -> LostLeads:
-        """Returns the table without what was noted up to this time."""
+        """Returns the table without what was noted up to this time of the ledger's clock."""
         if not self._notes or self._notes[0][0] > until_ms:
             return self
         return LostLeads(LostLeadsRow(tuple(note for note in self._notes if note[0] > until_ms)))

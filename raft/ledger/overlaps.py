@@ -7,7 +7,7 @@ holds from the first firing after a schedule was changed to "skip". A task that 
 
 The ledger has no state for a task that has not started yet, nor for one that ended long ago. To tell them apart, it
 notes whether each last task has ended before it forgets any ids. A task that the task log has lost looks like one
-that waits. So it holds its schedule back until a person cancels it, and ``oncekeeper attention`` says so.
+that waits. So it holds its schedule back until a person cancels the task, and ``oncekeeper attention`` says so.
 """
 
 from __future__ import annotations
@@ -28,6 +28,8 @@ OVERLAPS: Final = ("allow", "skip")
 
 
 def overlap_of(state: LedgerState, name: str) -> Overlap:
+    """Returns the schedule's record: its ``rule`` (one of OVERLAPS), the id and due time of its last ``task``
+    (empty: none), and whether that had ended when the ledger last looked."""
     if (known := state.overlaps.get(name)) is not None:
         return known
     schedule = state.schedules.get(name)
@@ -53,7 +55,9 @@ def holds_back(state: LedgerState, overlap: Overlap) -> bool:
 
 
 def leave_out(state: LedgerState, name: str, overlap: Overlap, at_ms: int) -> None:
-    """Counts the firing that was due at ``at_ms`` (wall clock) as left out, ``behind`` the last task."""
+    """Counts the firing that was due at ``at_ms`` (wall clock) as left out, ``behind`` the last task. ``skipped``
+    counts all such firings, and ``in_a_row`` those behind this task, which began at ``held_since_ms`` by the
+    ledger's own clock."""
     state.overlaps[name] = replace(
         overlap,
         in_a_row=overlap.in_a_row + 1,
