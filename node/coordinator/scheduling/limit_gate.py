@@ -37,7 +37,8 @@ LIMITED_SINCE = 2
 """The version of the ledger that brought limits."""
 LOOK_MS_MIN = 20
 LOOK_MS_MAX = 500
-"""With LOOK_MS_MIN: the bounds of the wait for the next look, after a limit has held tasks back."""
+"""With LOOK_MS_MIN: the bounds of the wait for the next look, after a limit has held tasks back. Within them, the
+node waits until the rates allow a start. If no rate is used up, it waits LOOK_MS_MIN."""
 ANSWER_TIME_FACTOR = 4
 """Under a rate, a claimed task must start soon, or be given back. The time for that (``start_within_ms``) is
 raised to this multiple of the ledger's answer time, because a machine that is slow to answer also starts tasks
@@ -45,7 +46,8 @@ slowly. When a node lends ready tasks to another, each adds this multiple to its
 FADING = 0.9
 """The remembered longest answer time shrinks by this factor with each new answer."""
 CLOCKS_DIFFER_MS = 1_000
-"""Clocks that differ by less than this count as equal."""
+"""A change of the wall clock by up to this is ignored (``set_clocks``). And a task's ready time, which may be by
+its client's clock, counts as at most this far in the future."""
 
 
 def declared_limits(handlers: Mapping[str, HandlerInfo]) -> dict[str, Limit]:
@@ -90,7 +92,7 @@ class LimitGate:
         self._unconfirmed: dict[str, PutLimit] = {}
         """By scope: the commands that set or remove the application's limits, until the ledger has answered."""
         self._declaring: dict[str, PutLimit] = {}
-        """The ``_unconfirmed`` that is in a proposal now; empty if none is."""
+        """The commands of ``_unconfirmed`` as they were proposed, until the ledger answers; else empty."""
         self._session = 0
         """This node's session at the last ``begin``; 0: none yet."""
         self._now_ms = 0
@@ -166,7 +168,7 @@ class LimitGate:
             self._wall_ahead_ms = wall_ms - now_ms
 
     def since_ms(self, piece: TaskSlice, wall_ms: int) -> int | None:
-        """Returns since when the tasks could run, by the monotonic clock; None if no limit holds for them."""
+        """Returns since when the piece's tasks could run (monotonic clock); None if no limit holds for them."""
         batch = piece.batch
         if not self.is_limited(batch.queue, batch.handler):
             return None
@@ -210,7 +212,8 @@ class LimitGate:
 
     def room(self, queue: str, handler: str, lane: int, sort_key: SortKey) -> int:
         """How many tasks of the handler and queue may be claimed now. ``lane``: the number of their lane.
-        ``sort_key``: that of the first task. The result may be 1 although nothing is free, to get a ticket."""
+        ``sort_key``: that of the first task. The result is NO_LIMIT if they have no limit. It is 1 although nothing
+        is free if the lane must get or renew its ticket."""
         return self._room(queue, handler, lane, sort_key, queues_up=True)
 
     def free(self, queue: str, handler: str, lane: int, sort_key: SortKey) -> int:

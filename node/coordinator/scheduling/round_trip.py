@@ -10,14 +10,14 @@ from collections import deque
 ANSWERS = 5
 """The median of so many answers counts, so that one or two which a failover has delayed are ignored."""
 ROUND_TRIP_MS_MAX = 500
-"""A node claims short tasks ahead, enough to keep its workers busy for two round trips. If its machine is lost,
-nobody knows which of them have run. To keep them few, a longer wait counts as this."""
+"""A node claims short tasks ahead, enough to keep its workers busy for at least two such waits. If its machine is
+lost, nobody knows which of them have run. To keep them few, a longer wait counts as this."""
 
 
 class RoundTrip:
     def __init__(self) -> None:
         self.usual_ms = 0  # the median of ``_last_ms``; 0 until the third answer
-        self._last_ms = deque([0] * ANSWERS, ANSWERS)  # how long each of the last answers took
+        self._last_ms = deque([0] * ANSWERS, ANSWERS)  # how long the last answers took; zeros at first
 
     def answered(self, after_ms: int) -> None:
         self._last_ms.append(min(after_ms, ROUND_TRIP_MS_MAX))

@@ -1,8 +1,8 @@
 """How urgent a ready task is, as one value that nodes can compare: its *sort key*. The lowest is next (pure).
 
-Each task has a *level*. Within a queue, a higher level goes first, however long the others have waited. Between
-queues, levels count only if Celery's workers ask for that (``QueueOrder.is_strict``). These make the level, and the
-first one that differs decides:
+Each task has a *level*, which may be negative. Within a queue, a higher level goes first, however long the others
+have waited. Between queues, levels count only if Celery's workers ask for that (``QueueOrder.is_strict``). These
+make the level, and the first one that differs decides:
 
 1. the task's priority;
 2. the rank of its queue, if Celery's workers want to empty their queues in an order (``QueueOrder``);
@@ -30,17 +30,17 @@ LEVEL_MS: Final = 1 << 44
 """What one level subtracts from a key. It is more than twice any time of a clock, so level and time can be told
 apart again."""
 AS_NEW: Final[SortKey] = (LEVEL_MS // 4, -1)
-"""A placeholder for a retry's sort key. When the task is queued, it gets the key of a task that is submitted at
-that moment. If it kept its age, or went ahead like a delayed task, tasks that poll by retrying would always be
-first."""
+"""A placeholder for a retry's sort key, recognized by identity. When the task is queued, it gets the key of a task
+that is submitted at that moment. If it kept its age, or went ahead like a delayed task, tasks that poll by retrying
+would always be first."""
 RANKS: Final = 64
 """How many ranks of queues there are. In a longer order, the last queues share the last rank."""
 PATIENCE_MS: Final = 10_000
 """How long more urgent tasks may pass a task before it earns credit towards a turn. This time counts once for each
 step of priority between the two, and once if the others only go ahead because they are due."""
 RANK_STEPS: Final = 10
-"""If only the rank of the queues differs, the patience is that for so many steps of priority. One of Celery's
-priorities is usually as many steps."""
+"""If only the rank of the queues differs, the patience is that for so many steps of priority. Two neighbouring
+priorities of Celery are as many steps apart, unless its queue has an ``x-max-priority`` above 10."""
 PASSES: Final = 9
 """Once the patience is over, the urgent tasks get this many times as much slot time as the tasks that they pass."""
 
@@ -97,9 +97,9 @@ class Overtaking(msgspec.Struct):
     first_ms: int
     """Since when the first task that passed had been ready (monotonic clock)."""
     credit: float
-    """In microseconds of slot time. It begins at -PASSES times the slot time of the first pass, or of the last
-    turn (``after``). Once the patience is over, it grows by this task's share of the slot time of those that pass.
-    From 0 on, the waiting task is owed a turn."""
+    """In microseconds of slot time. The slot time of passing tasks is shared among all that they pass. The credit
+    begins at -PASSES times this task's first share, or times the slot time of the last turn (``after``). Once the
+    patience is over, each further share is added. From 0 on, the waiting task is owed a turn."""
     last: object = None
     """Identifies the tasks that passed last; None: none yet. If a limit refuses these, they come back and pass
     again, but must count only once."""
@@ -133,8 +133,9 @@ class QueueOrder:
         rank 0, too."""
 
     def follow(self, orders: Iterable[Sequence[str]]) -> None:
-        """Follows the orders of all workers (``HandlerInfo.queue_orders``). A queue ranks after those that some
-        worker wants before it. Queues about which the workers disagree get the same rank."""
+        """Takes the orders in which the workers want to empty their queues. Any order, even an empty one, makes
+        levels count between queues. A queue ranks after those that some worker wants before it. Queues about which
+        the workers disagree get the same rank."""
         before: dict[str, set[str]] = {}
         self.is_strict = False
         for order in orders:

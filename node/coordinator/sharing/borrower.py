@@ -1,12 +1,12 @@
 """Borrows other nodes' ready tasks when this node has a slot for them, and passes them on to be claimed (pure).
 
 A *slot* is the room for one task in a *lane*, a pool of workers. Other nodes *offer* the tasks for which they have
-none. This node sends such a node a *wish*, and gets a *loan*. A *piece* is some neighbouring tasks of one batch. To
-*claim* a task is to get the grant of the *ledger* (the cluster's replicated record of tasks) to run it. Nodes are
-named by their *session*, their registration in the ledger. An offer's ``waited_ms`` says how urgent it is: how long
-its first task has waited, plus a large amount for each *level* of urgency. The level, which may be negative, comes
-from the priority, then from the order of queues in Celery's workers, and last from whether the task goes ahead of
-its queue, as a delayed one does when it is due.
+none, by *kind* (a queue and a handler). This node sends such a node a *wish*, and gets a *loan*. A *piece* is some
+neighbouring tasks of one batch. To *claim* a task is to get the grant of the *ledger* (the cluster's replicated
+record of tasks) to run it. Nodes are named by their *session*, their registration in the ledger. An offer's
+``waited_ms`` says how urgent it is: how long its first task has waited, plus a large amount for each *level* of
+urgency. The level, which may be negative, comes from the priority, then from the order of queues in Celery's
+workers, and last from whether the task goes ahead of its queue, as a delayed one does when it is due.
 
 A borrowed task is a *guest*. This node asks for its claim within LOAN_MS of its arrival, or forgets it, and then
 its *owner*, the node that has read it from the log, takes it back by itself. This node runs a claimed guest,
@@ -15,9 +15,10 @@ which nobody knows whether it took effect (node/coordinator/lender.py).
 
 A free slot goes to the node's own tasks, unless another node's are more urgent. Within a queue, those need a higher
 level, or the same level and a wait that is OLDER_MS longer. Between queues, it must be their queue's turn, and they
-must have waited OLDER_MS (``_least_ms`` has an exception for Celery). While a wish waits for its answer, the slots
-for it count as taken. Slots that become free meanwhile are kept for the same offer, and after the answer one wish
-asks for all of them.
+must have waited OLDER_MS. If Celery's workers let levels count between queues, a higher priority or an earlier
+queue in their order decides first, without that wait. While a wish waits for its answer, the slots for it count as
+taken. Slots that become free meanwhile are kept for the same offer, and after the answer one wish asks for all of
+them.
 """
 
 from __future__ import annotations
@@ -80,7 +81,7 @@ class Borrower:
     """Says how much the limits of rate and concurrency allow, and how long the ledger takes to answer."""
     _numbers: Iterator[int]  # gives out the tickets, by which answers name their wishes
     _serves: Callable[[str], bool]
-    """Whether this node runs tasks of a queue."""
+    """Whether this node's own workers, or remote ones that it reaches, run tasks of a queue."""
 
     heard: HeardOffers = field(init=False)
     """What the other nodes offer."""
@@ -185,7 +186,7 @@ class Borrower:
         # configured as for Redis, where priorities also count between queues: then it is lower for a more urgent
         # first task. The second, its *turn*, grows by the time that its tasks take, divided by its weight.
         place = lane.waiting.place_of(offer.queue, sort_key)
-        # What ``waited_ms`` would be for a task of the offered priority that has only just become ready.
+        # What ``waited_ms`` would be for a task of the offered level that has only just become ready.
         just_ready_ms = offer.waited_ms - (now_ms - ready_ms_of(sort_key))
         needed = []
         for stream in lane.waiting.streams():
@@ -208,7 +209,7 @@ class Borrower:
         loan = event.loan
         kind = wish.queue, wish.handler
         self._free_slots(asking)
-        if loan is None:
+        if loan is None:  # the owner has not answered in time, or its answer could not be read
             self.heard.failed(wish.session, now_ms)
             return
         self.heard.answered(wish.session)
@@ -252,8 +253,8 @@ class Borrower:
 
 
 def _sort_key_of(offer: Offer, now_ms: int) -> SortKey:
-    """Returns what orders the offer among this node's waiting tasks, the lowest first: since when it is ready (made
-    earlier by a priority), and a number that breaks ties."""
+    """Returns what orders the offer among this node's waiting tasks, the lowest first: since when it is ready
+    (shifted by its level), and a number that breaks ties."""
     return now_ms - offer.waited_ms, 0
 
 
@@ -266,7 +267,7 @@ def _guest(lent: LentTasks, now_ms: int) -> TaskSlice:
 
 
 def _unasked(offer: Offer, asking: _Asking | None) -> int:
-    """Returns for how many more of the offered tasks slots may be kept."""
+    """Returns for how many more of the offered tasks slots may be kept; 0 while the answer to a wish is late."""
     count = min(offer.count, LOAN_TASKS_MAX)
     if asking is None:
         return count

@@ -2,8 +2,13 @@
 
 Nodes *offer* the tasks for which they have no room, and each offer says how urgent its first task is. That task
 may have left since. If its owner then lent the next one, that could pass more urgent tasks of a third node. So a
-request names the *level* of urgency (node/coordinator/scheduling/urgency.py) of the next best offer. An owner that
-has nothing so urgent lends nothing, and answers with what it offers now.
+request names the *level* of the next best offer: the highest one, up to the asked offer's own, among the other
+offers of its queue (of all queues if ``is_strict``). An owner that has nothing so urgent lends nothing, and answers
+with what it offers now.
+
+A higher level is more urgent. It comes from the priority, then from the order of queues in Celery's workers. Its
+lowest bit says that the task goes ahead of its own queue, as a delayed one does when it is due. An offer's
+``waited_ms`` is how long its first task has waited, plus far more than any wait for each level.
 """
 
 from __future__ import annotations
@@ -22,8 +27,8 @@ class OfferedLevels:
         self._in_queue: defaultdict[str, list[int]] = defaultdict(list)
         """The level of each offer, by queue, in rising order."""
         self._in_all: list[int] = []
-        """The same for all queues together, without the bit that counts only within a queue. Empty unless levels
-        count between queues."""
+        """The same for all queues together, without the lowest bit, which counts only within a queue. Empty unless
+        levels count between queues."""
         for offer in sorted(offers, key=lambda each: each.waited_ms):
             level = _level_of(offer)
             self._in_queue[offer.queue].append(level)
@@ -32,7 +37,7 @@ class OfferedLevels:
 
     def least_ms(self, offer: Offer, own_ms: int | None) -> int | None:
         """Returns the least urgency to ask for with one of these offers, counted as in ``Offer.waited_ms``; None:
-        any. ``own_ms``: what is needed to go ahead of the asking node's own tasks; None: nothing."""
+        any. ``own_ms``: the urgency needed to go ahead of the asking node's own tasks; None: any will do."""
         needed = [] if own_ms is None else [own_ms]
         for levels in (self._in_queue[offer.queue], self._in_all):
             # The last of these stands for the offer itself.

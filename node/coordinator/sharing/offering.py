@@ -3,11 +3,14 @@
 An *offer* names a *kind* of tasks (a queue and a handler) that is *crowded*: this node's workers have no room for
 them. Another node may then ask for a *loan* of some. A *lane* is one pool of this node's workers, with the tasks
 that wait for it, and the cluster has one *session* for each live node. Offers travel in the node's heartbeats. An
-offer that is new, or has become more urgent, causes a heartbeat at once. An offer that has ended waits for the next
-regular heartbeat, unless the node notices the end when it answers a request for a loan. So a cluster in which no
-task waits sends nothing more than its heartbeats, and neither does one in which all nodes have a steady backlog.
+offer that is new, or has become more urgent by over OLDER_MS, causes a heartbeat at once. An offer that has ended
+waits for the next regular heartbeat, unless the node notices the end when it answers a request for a loan. So a
+cluster in which no task waits sends nothing more than its heartbeats, and neither does one in which all nodes have
+a steady backlog.
 
 A handler's tasks count as *short* or *long* by how long they run (node/coordinator/scheduling/learned_classes.py).
+To *claim* a task is to ask the cluster for the right to run it. An offer's ``waited_ms`` is its urgency: how long
+its first task has waited, shifted by far more than any wait for a priority.
 """
 
 from __future__ import annotations
@@ -23,10 +26,11 @@ from oncekeeper.node.coordinator.scheduling.lanes import Lanes
 from oncekeeper.node.coordinator.scheduling.learned_classes import LONG, SHORT
 
 LOOK_MS: Final = 20
-"""``has_news`` computes the offers no more often than this."""
+"""``has_news`` computes the offers no more often than this. Tasks that are not yet known to be short or long also
+wait so long before they are offered (``_patience_ms``)."""
 SHORT_WAIT_MS: Final = 150
-"""Short tasks are offered only if they would wait here for this long. Otherwise their own node runs them sooner
-than a loan could."""
+"""Short tasks are offered only if their backlog would take longer than this, or this node has claimed none of them
+for so long. Otherwise their own node runs them sooner than a loan could."""
 SHORT_WAIT_ROUND_TRIPS: Final = 4
 """If the cluster is slow to answer this node's requests to run tasks, the node takes none while it waits, although
 its workers have room. So the wait before short tasks are offered is at least so many of these round trips."""
@@ -50,8 +54,8 @@ class Offering:
         time since which its first task is ready (monotonic clock), made earlier by a priority. So lower is more
         urgent."""
         self._is_outdated = False
-        """Whether a loan has shown that the last heartbeat is outdated, because tasks that it offered are gone.
-        Then a new heartbeat is sent."""
+        """Whether ``for_loan`` has found the last heartbeat outdated: one of its offers has ended, or is less
+        urgent by over LESS_URGENT_MS. Then ``has_news`` asks for a new heartbeat, which clears this."""
         self._looked_ms = -LOOK_MS
         """When ``has_news`` last computed the offers (monotonic clock)."""
         self.look_ms: int | None = None
