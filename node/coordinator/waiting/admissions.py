@@ -40,7 +40,7 @@ from oncekeeper.raft.ledger.answers import Answered, Outcome, Span
 from oncekeeper.raft.ledger.commands import Admit, Result
 from oncekeeper.raft.ledger.value_table import PERMITS_MAX, SUBMITS_SINCE, VALUES_SINCE
 
-TASKS_MAX = 4_096  # in one proposal
+TASKS_MAX = 4_096  # how many tasks ask for a permit in one proposal
 COMMANDS_MAX = 500  # once a proposal has so many Admit commands, no further group adds any
 PAUSED_PERMITS_MAX = PERMITS_MAX // 2
 """While the ledger has so many permits, paused queues get no more. Each queue and handler has its own bound, so
@@ -89,7 +89,7 @@ class Admitting(msgspec.Struct):
         pieces = self.pieces
         offsets = tuple([offset for offset, _ in self.tasks])
         keys = b"".join([self.lines[offset].key for offset, _ in self.tasks])
-        times: list[int] = []
+        times: list[int] = []  # for each task: from when its debounce counts (wall clock)
         for piece in pieces if self.rule.debounce_ms else ():
             times += [min(wall_ms, max(piece.ready_ms, piece.batch.submitted_ms) or wall_ms)] * piece.count
         ids = gather_ids(pieces)
@@ -113,6 +113,8 @@ class Admitting(msgspec.Struct):
         for offset, entry in self.tasks:
             batch = entry.piece.batch
             # A message may have no time, or one from a clock that is ahead. Then the present time counts.
+            # ``has_moved``: it was appended to the log again after its delay. ``passes``: it may be overtaking an
+            # earlier task of its value, which still waits for its time or for other tasks.
             yield SubmitTimes(
                 at_ms=min(wall_ms, batch.submitted_ms or wall_ms),
                 expires_from_ms=min(wall_ms, expires_from_ms(entry.piece) or wall_ms),
@@ -126,8 +128,8 @@ _Found = dict[object, Admitting]  # the requests of one proposal, by all that th
 
 
 def _parents(pieces: Iterable[TaskSlice]) -> tuple[TaskId, ...]:
-    """Returns for each task the task that has submitted it, or 0. Empty if all would be 0. The ledger merges no
-    task into its running parent, which could not do its work any more."""
+    """Returns for each task its *parent*, the task that has submitted it, or 0. Empty if all would be 0. The ledger
+    merges no task into its running parent, because that run is nearly over, and cannot do the new task's work."""
     parents: list[TaskId] = []
     for piece in pieces:
         parents += [parent_anywhere(piece.batch.submitted_by) or 0] * piece.count
@@ -149,8 +151,8 @@ class Admissions:
     no such pause."""
     _asked: Counter[tuple[int, str, str]] = field(factory=Counter, init=False)
     """How many permits the unanswered requests will probably add, by partition, handler and queue. The ledger
-    does not show these yet, but they count against the bound on permits that are not claimed (``admitted_max`` or
-    ``merging_max``)."""
+    does not show these yet, but they count against the bound on permits that are not claimed (``merging_max`` if
+    the rule merges, else ``admitted_max``)."""
 
     @property
     def has_business(self) -> bool:
@@ -159,7 +161,7 @@ class Admissions:
     def gather(self, closings: Iterable[Closing], now_ms: int) -> list[Admitting]:
         """Takes from the lines the tasks that may ask for a permit now. It counts on the permits that the
         ``closings`` free, so these must stand earlier in the same proposal. Call ``answered`` once for each
-        result, because its lines wait until then."""
+        Admitting that it returns, because its lines wait until then."""
         lines = self._lines
         if self.rest_ms is not None and now_ms >= self.rest_ms:
             self.rest_ms = None
@@ -189,8 +191,8 @@ class Admissions:
         return list(found.values())
 
     def _given_up(self, closings: Iterable[Closing]) -> Iterator[bytes]:
-        """Yields the key of the value for each permit that these settlements free by a success. Other results may
-        free one, too, but the node does not count on that."""
+        """Yields the value's *key* (a hash of it) for each permit that these settlements free by a success. Other
+        results may free one, too, but the node does not count on that."""
         for closing in closings if self._ledger.values.permits else ():
             if closing.result is Result.DONE:
                 yield from [permit.key for permit in self._ledger.values.of(closing.piece.ids)]

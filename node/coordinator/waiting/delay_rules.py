@@ -12,8 +12,8 @@ reads such a message hands it on. If the store has a row for it already, that ro
 order that its message does not name (node/coordinator/intake.py).
 
 A task that is due within HAND_ON_MS of its submit waits in memory, unless it must keep an *order* with other tasks
-(``per`` with ``ordered`` or ``debounce``). When its time has come, the node asks the store whether somebody has
-rescheduled it (row_look_ups.py).
+(``per`` with ``ordered`` or ``debounce``, as among one customer's tasks), or its message has no submit time. When
+its time has come, the node asks the store whether somebody has rescheduled it (row_look_ups.py).
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from oncekeeper.node.coordinator.base.slices import TaskSlice, is_delayed
 
 HAND_ON_MS = 2_000
 """A task that is due within this time after it was submitted waits in memory, unless it must keep an order. The
-store would cost two writes."""
+store would cost two writes: to add its row, and to delete it."""
 RETRY_HAND_ON_MS = 60_000
 """Retries with a longer delay go to the store. So do tasks with ``per`` that wait longer for a debounce or limit.
 
@@ -34,9 +34,9 @@ retry with a shorter delay avoids this: it waits in memory, by the machine's mon
 position cannot pass it meanwhile.
 """
 DUE_LOOK_MS = 10_000
-"""A task that waits in memory for a time of the wall clock is looked at again after at most so long, because that
-clock may be set meanwhile. So is one for which the ledger wants a wait of more than RETRY_HAND_ON_MS, because a
-reschedule may shorten that."""
+"""A task that waits in memory for its due time, or for a debounce or limit of ``per``, is looked at again after at
+most so long, because the wall clock may be set meanwhile. So is one that a reschedule has the ledger refuse for
+more than RETRY_HAND_ON_MS, if it stays in memory: that wait may be cut short."""
 EARLY_LOOK_MS = 50
 """If the ledger says that it is too early for a task, such as a retry, the node's next look at it is rounded up to
 a multiple of this. So it handles many together. A task whose debounce is over also waits so long if newer tasks are

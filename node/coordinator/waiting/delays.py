@@ -46,8 +46,9 @@ from oncekeeper.node.coordinator.waiting.row_look_ups import RowLookUps
 from oncekeeper.node.coordinator.waiting.store_writer import StoreWriter
 
 DEFERRING_MAX = 32_768
-"""How many tasks may be on their way to the store, or be looked up there. From this number on, reading pauses."""
-DEFERRING_SLICES_MAX = 4_096  # the same for the pieces whose write has not begun
+"""How many tasks may be on their way to the store, or be looked up there. From this number on, reading the log
+pauses."""
+DEFERRING_SLICES_MAX = 4_096  # the same for the pieces that shall get a row, and whose write has not begun
 RELOAD_MS = 15_000
 """How often the rows are loaded anew, in case this node has missed the news of a reschedule. The scan for rows
 without a time is repeated then, too."""
@@ -80,10 +81,11 @@ class Delays:
     """Asks whether tasks from the log have rows."""
 
     left: LeftRows = field(factory=LeftRows, init=False)
-    """Due rows that stay in the store, because their *stream* (the tasks of one queue, handler and priority) has no
-    room in memory."""
+    """Due rows that stay in the store, because their *stream* (the tasks of one queue, handler and priority, either
+    delayed or not) has no room in memory."""
     _wanted: set[WaitRow] = field(factory=set, init=False)
-    """Rows from ``left`` that are being fetched again."""
+    """Rows from ``left`` that are being fetched again. Also emptied at each ``assign``, ``pause`` and periodic
+    reload."""
     _arrived: set[WaitRow] = field(factory=set, init=False)
     """Those of them that the last fetch has brought."""
     _scans: ResumedTasks = field(factory=ResumedTasks, init=False)
@@ -116,6 +118,7 @@ class Delays:
     def pause(self, queues: frozenset[str]) -> None:
         """Exactly these queues are paused now. The tasks of queues that were resumed are fetched from the store."""
         self._writer.paused = queues
+        # ``epochs`` leaves out the partitions that a paused queue has to itself, so their rows are forgotten.
         self._due_queue.assign(self._partitions.epochs())
         self.left.assign(self._partitions.epochs())
         self._wanted.clear()

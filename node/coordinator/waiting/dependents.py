@@ -5,17 +5,17 @@
                      `-- the awaited task ended --> looked at again: it runs, or waits for the next
 
 Such a task is a *dependent*. It goes to the store at once if it came from there, or must keep an order (``per``,
-as among one customer's tasks), because later tasks can overtake it only there. The *store* is a table beside
-the log, in which waiting tasks have *rows*. A *piece* is some neighbouring tasks of one batch. A partition's
-*position* is the offset at which its next owner would begin to read. A task's id is a number, or 16 bytes
-(*keyed*): the hash of its idempotency key, or random. A *proposal* is a batch of commands that the ledger applies
-in one step.
+as among one customer's tasks), because later tasks of that order may overtake it only while it is in the store. The
+*store* is a table beside the log, in which waiting tasks have *rows*. A *piece* is some neighbouring tasks of one
+batch. A partition's *position* is the offset at which its next owner would begin to read. A task's id is a number,
+or 16 bytes (*keyed*): the hash of its idempotency key, or random. A *proposal* is a batch of commands that the
+ledger applies in one step.
 
 Only the *ledger* (the cluster's replicated record of tasks) says whether a task has ended: executed, which is
-final, or failed. So a dependent never starts early, whatever was lost or forgotten here: at worst nobody looks at
-it again. The node may miss the end of a task. So it looks at its dependents again when it gets a partition, and
-when a snapshot from the leader has replaced its replica of the ledger. It also checks at intervals the rows that it
-has not indexed by their awaited task (ROWS_MAX).
+final, or *failed* (dead or cancelled), which a person's retry undoes. So a dependent never starts early, whatever
+was lost or forgotten here: at worst nobody looks at it again. The node may miss the end of a task. So it looks at
+its dependents again when it gets a partition, and when a snapshot from the leader has replaced its replica of the
+ledger. It also checks at intervals the rows that it has not indexed by their awaited task (ROWS_MAX).
 
 The option ``if_fails`` says what a dependent does if one of those tasks is dead or cancelled: "wait" for a retry by
 a person (also ""), "cancel" or "run". A dependent waits for one task at a time, the *awaited* one: for a failed one
@@ -69,7 +69,8 @@ HERE_MS = 2_000
 """How long a dependent waits in memory before it goes to the store. Most chains are done by then, and the store
 would cost them two writes."""
 HERE_MAX = 20_000
-"""More tasks than this do not wait in memory, because the positions of their partitions cannot pass them."""
+"""If more tasks than this wait in memory, the oldest go to the store early. The positions of their partitions
+cannot pass them while they are in memory."""
 ROWS_MAX = 200_000
 """How many rows of the store this node indexes by their awaited task, so that they are fetched as soon as it ends.
 The other rows are found only by a periodic scan of the store (resumed.py). Tasks that must keep an order are
@@ -189,8 +190,8 @@ class Dependents:
         self.due: Mailbox[WaitRow] = Mailbox()
         """The rows of the store whose wait may be over. The caller takes them out, and fetches their tasks."""
         self.freed: Mailbox[TaskSlice] = Mailbox()
-        """The pieces from memory whose wait may be over. The caller takes them out, and decides anew where they
-        wait."""
+        """The pieces from memory whose wait may be over, or whose flow was just walked. The caller takes them out,
+        and decides anew where they wait."""
         self._cancels: dict[tuple[str, bool], list[TaskSlice]] = {}
         """The dependents that the next proposal cancels, because a task before them has failed. By (reason, whether
         their ids are keyed), because each such group is one command."""

@@ -8,9 +8,10 @@ consecutive tasks of one partition that have the same due time.
 
 An *epoch* is a number that changes whenever this node gets a partition anew. Some rows wait for a paused queue, for
 room in memory, for other tasks, or for their turn among the tasks of one *value*: what a handler's option ``per``
-names, such as one customer. They have a very large number in place of a time, and are due when the caller says so.
-``waits_for`` decodes that number; a wait for room has that of a paused queue. But if memory has no room for tasks
-whose row is due already, the row stays as it is, and the caller has it fetched ``again`` later.
+names, such as one customer. They have a very large number in place of a time, never enter the wheel (see below),
+and are due when the caller says so. ``waits_for`` decodes that number; a wait for room has that of a paused queue.
+But if memory has no room for tasks whose row is due already, the row stays as it is, and the caller has it fetched
+``again`` later.
 
 The *wheel* is a timer. It holds rows, not messages: those that are due within ``horizon_ms``, and at most about
 twice ``rows_max`` for each partition. The rows of a partition are loaded in due order, a *page* with each LoadDue.
@@ -21,12 +22,12 @@ A message is fetched when its row is due. The store returns it only if the row s
 another node deletes a row, or *moves* it to another time, its tasks do not run by the old time. If the new time is
 before the cursor, the wheel gets the row only after a ``reload``.
 
-A row waits in the wheel until it is due. From then on its tasks are *busy*, or *in hand*, whether they were fetched
-or not. That ends when they are *settled* (have ended, or are on disk elsewhere) and ``drops`` has returned them. It
-also ends when they were moved, were *released* to wait in their row again, or were *enqueued*: appended to the log
-again, as the submitter may ask. If they are loaded again meanwhile, also as a part of their row, they are ignored,
-so that they do not run twice. After a crash, or on another node, the row is fetched again, and the *ledger* (the
-cluster's replicated record of tasks) says which of its tasks have run.
+Once a row is due, its tasks are *busy*, or *in hand*, whether they were fetched or not. That ends when they are
+*settled* (have ended, or are on disk elsewhere) and ``drops`` has returned them. It also ends when they were moved,
+were *released* to wait in their row again, or were *enqueued*: appended to the log again, as the submitter may ask.
+If they are loaded again meanwhile, also as a part of their row, they are ignored, so that they do not run twice.
+After a crash, or on another node, the row is fetched again, and the *ledger* (the cluster's replicated record of
+tasks) says which of its tasks have run.
 
 All times are wall-clock times, because users give due times by it. The clock may jump: see
 node/coordinator/waiting/timing_wheel.py.
@@ -52,8 +53,8 @@ T = TypeVar("T")
 
 
 LOOK_MS_MAX = 1_000
-"""The longest time between two calls of ``poll`` while tasks wait, because the wall clock may be set forward
-meanwhile."""
+"""The longest time between two calls of ``poll`` while rows are in the wheel or due, because the wall clock may be
+set forward meanwhile."""
 
 
 class DueSettings(msgspec.Struct, frozen=True):
@@ -76,7 +77,8 @@ class _Loaded(msgspec.Struct):
     epoch: int
     """The partition's epoch when loading began."""
     after: WaitRow | None = None
-    """The cursor: all rows up to this one are loaded. None: no page has come yet."""
+    """The cursor: all rows up to this one are loaded. It need not exist in the store. None: no page has come
+    yet."""
     may_have_more: bool = True
     """Whether further rows may be due soon after the cursor, because the last page was full or none has come
     yet."""
@@ -235,7 +237,7 @@ class DueQueue:
             return
         known.may_have_more = len(rows) >= load.limit
         # A page that is not full has all rows up to ``until_ms``. Then the cursor goes behind the last row that
-        # could have that time.
+        # could have that time (ALL is above all offsets).
         known.after = rows[-1] if known.may_have_more else WaitRow(load.until_ms, load.partition, ALL)
         for row in rows:
             self._insert(known, row)
@@ -337,8 +339,8 @@ class DueQueue:
         return self._busy.parts(row, False)
 
     def take(self, row: WaitRow) -> None:
-        """Makes tasks busy that another part of the coordinator has fetched. Not if the partition is unknown here,
-        as while it is paused: ``assign`` would never remove them again."""
+        """Makes tasks busy that another part of the coordinator has fetched. Does nothing if the partition is not
+        in ``_known``, as while it is paused, because ``assign`` would never remove them again."""
         if row.partition in self._known:
             self._busy.add(row)
 

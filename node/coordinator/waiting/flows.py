@@ -2,8 +2,9 @@
 
 A *flow* is a task with all that it has submitted, and that those have submitted in turn. Its *dependents* wait
 until all of these have ended. A *walk* follows these links through the log, to find a task that has not ended. It
-goes on in *rounds*, each as far as the tasks have ended by then. A task's state is in the *ledger* (the cluster's
-replicated record of tasks). A *piece* is some neighbouring dependents of one batch.
+goes on in *rounds*, each as far as the tasks have ended by then. One WalkFlows asks for one round of each of
+several flows. A task's state is in the *ledger* (the cluster's replicated record of tasks). A *piece* is some
+neighbouring dependents of one batch.
 
     due --state unknown or out of date--> WalkFlows --> FlowsWalked --> checked again: it runs, or waits
 
@@ -36,12 +37,13 @@ from oncekeeper.node.coordinator.base.slices import SliceState, TaskSlice
 from oncekeeper.raft.ledger.reads import LedgerReads
 
 FRESH_MS = 10_000
-"""Most rounds stop at the first tasks that have not ended, and so may miss a failure. A round looks at all tasks if
-the last such *full* one is this old. A dependent that is checked asks for a new round if the last of any kind is
-this old. This is less than the time between two checks of the dependents in the store of waiting tasks (RELOAD_MS
-in delays.py), so these checks find a failure even if nothing else causes a round."""
+"""A round stops when it has found STEP_IDS tasks that have not ended, and so may miss a failure. But it is *full*,
+and looks at all tasks, if it is the first or the last full one is this old. A dependent that is checked asks for a
+new round if the last of any kind is this old, unless the flow is over without a failure. This is less than the time
+between two checks of the dependents in the store of waiting tasks (RELOAD_MS in delays.py), so these checks find a
+failure even if nothing else causes a round."""
 KEPT_MS = 60_000
-"""What is known of a flow is forgotten if it was not walked for so long."""
+"""If a flow has had no round for so long, its state and its walk are forgotten at the next WalkFlows."""
 FLOWS_AT_ONCE = 256  # in one WalkFlows
 
 
@@ -54,16 +56,17 @@ class Flows:
     def __init__(self, ledger: LedgerReads) -> None:
         self._ledger = ledger
         self._states: dict[Flow, tuple[int, FlowState]] = {}
-        """What the last walk of each flow has found, with its time (monotonic clock). The oldest is first."""
+        """For each flow: when its last round was answered (monotonic clock), and what it found. The oldest is
+        first."""
         self._to_walk: dict[Flow, list[TaskSlice]] = {}
-        """The flows for the next walk, each with the pieces that wait for it. A list is empty if only strays.py has
-        asked. That file keeps ordered tasks in order across partitions, and lets one overtake an earlier dependent
-        only while that one's flow is not over."""
+        """The flows for the next WalkFlows, each with the pieces that wait for it. A list is empty if only
+        strays.py has asked. That file keeps ordered tasks in order across partitions, and lets one overtake an
+        earlier dependent only while that one's flow is not over."""
         self._walking: dict[Flow, list[TaskSlice]] = {}
-        """The same for the walk that is under way."""
+        """The same for the WalkFlows that is under way."""
 
     def state(self, flow: Flow) -> FlowState | None:
-        """Returns what the last walk has found. None: there was none, or it is forgotten."""
+        """Returns what the last round has found. None: there was none, or it is forgotten."""
         return self._states[flow][1] if flow in self._states else None
 
     def before(self, flow: Flow, ids: Ids) -> Before | None:
@@ -86,12 +89,12 @@ class Flows:
         return True
 
     def ask_for(self, flow: Flow) -> list[TaskSlice]:
-        """Asks for a walk of the flow, unless one is under way. Returns the list of the pieces that wait for that
-        walk, to which the caller may add."""
+        """Asks for a round of the flow, unless one is under way. Returns the list of the pieces that wait for that
+        round, to which the caller may add."""
         return (self._walking if flow in self._walking else self._to_walk).setdefault(flow, [])
 
     def walks(self) -> list[WalkFlows]:
-        """Returns the request for the next walk, if one is needed. Only one is under way at a time."""
+        """Returns the request for the next rounds, if one is needed. Only one is under way at a time."""
         if self._walking or not self._to_walk:
             return []
         for flow in list(islice(self._to_walk, FLOWS_AT_ONCE)):
@@ -99,7 +102,7 @@ class Flows:
         return [WalkFlows(tuple(self._walking))]
 
     def walked(self, event: FlowsWalked, now_ms: int) -> list[TaskSlice]:
-        """Notes what the walk has found, and returns the pieces that have waited for it."""
+        """Notes what the rounds have found, and returns the pieces that have waited for them."""
         for flow, state in event.states.items():
             self._states.pop(flow, None)
             self._states[flow] = now_ms, state
@@ -114,7 +117,7 @@ class Flows:
 
 
 class _Kept(msgspec.Struct):
-    """A walk that is not over."""
+    """A walk that has not yet seen all tasks of its flow executed."""
 
     walk: FlowWalk
     full_ms: int

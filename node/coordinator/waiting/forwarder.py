@@ -1,7 +1,7 @@
 """Moves tasks of queues that this node does not serve to the nodes that serve them (pure).
 
-In most logs a partition has tasks of all queues, and only its owner reads it. So a node that serves only some
-queues also reads tasks of others. It appends such a task to a partition whose owner serves the queue, and only
+In all logs but Kafka, a partition has tasks of all queues, and only its owner reads it. So a node that serves only
+some queues also reads tasks of others. It appends such a task to a partition whose owner serves the queue, and only
 then lets its own partition's *position* (the committed offset) pass the task. A crash in between leaves the task in
 the log twice, and the cluster lets only one of the two run. A *piece* is some neighbouring tasks of one batch.
 
@@ -37,8 +37,8 @@ class Forwarder:
         self._rotation = itertools.count()
         """Spreads the pieces over the partitions that may take them."""
         self._owners: Mapping[int, frozenset[str]] = {}
-        """The queues that the owner of each partition serves; an empty set: all. It has no entries on Kafka, where
-        no task is forwarded."""
+        """For each partition of the cluster, the queues that its owner serves; an empty set: all. It has no entries
+        on Kafka, where no task is forwarded."""
         self._choices: set[frozenset[str]] = set()
         """The sets that ``_owners`` has ever had, without the empty one, for ``may_receive``. They are all kept:
         after a snapshot of the cluster's state was loaded, each node seems to serve all queues until its next
@@ -51,13 +51,14 @@ class Forwarder:
         """How many tasks are in ``_waiting`` and ``_moving``. They reduce the room for reading further tasks."""
         self.unserved: frozenset[str] = frozenset()
         """The queues whose tasks this node has read, and that neither it nor any of ``_owners`` serves. On this
-        node they count as paused."""
+        node they count as paused, until ``look_at_unserved`` finds that somebody serves them."""
 
     def serves(self, queue: str) -> bool:
         return not self._served or queue in self._served or self._has_remote(queue)
 
     def may_receive(self, queue: str) -> bool:
-        """Whether another node may forward tasks of this queue to this one."""
+        """Whether another node may forward tasks of this queue to this one: this node serves the queue, and some
+        owner of a partition does not, or once did not."""
         return bool(self._choices) and any(queue not in each for each in self._choices) and self.serves(queue)
 
     def assign(self, owners: Mapping[int, frozenset[str]]) -> None:

@@ -2,9 +2,9 @@
 
 A *line* has the waiting tasks of one value of ``per``, such as one customer. The *store*, a table of waiting tasks
 beside the log, finds its rows by a short hash of the value. The hashes of one handler, or of handlers whose tasks
-must run in one common order, lie in one range. A *sweep* goes through that range, and loads the first tasks of each
-hash. That finds the lines that the partition's former owner has stored, and those for which there was no room in
-memory.
+must run in one common order, lie in one range. There are only 32 ranges, so other handlers may share it. A *sweep*
+goes through that range, and loads the first tasks of each hash. That finds the lines that the partition's former
+owner has stored, and those for which there was no room in memory.
 
 Two values can have the same hash, because they collide or the handler's ``per`` has changed. If the value whose
 tasks come first cannot go on, a sweep would never find the other one. So if a hash has more rows than a sweep
@@ -31,7 +31,8 @@ class HashRange(msgspec.Struct):
     cursor: int | None = None
     """The hash with which the running sweep goes on. None: no sweep is under way."""
     is_due: bool = False
-    """Whether a sweep begins as soon as possible, because the store may have a line that could go on."""
+    """Whether a sweep begins as soon as possible, because the store may have a line that could go on. It is cleared
+    when a sweep begins."""
     is_urgent: bool = False
     """Whether, since the last sweep began, a row could not be read because its encryption key is missing. Then the
     pause before the next sweep is the shortest one, however many lines there are, so that the line goes on soon
@@ -43,9 +44,9 @@ class HashRange(msgspec.Struct):
     lines: int = 0
     """How many hashes the running or last sweep has found."""
     crowded: dict[tuple[str, str], bool] = {}
-    """Each handler and queue whose lines have ever found no room in memory. True: that was since the sweep's last
-    step, and because their tasks' arguments are large. The sweep slows down while one of them has no room, because
-    it would only load more of them."""
+    """Each (handler, queue) whose lines have ever found no room in memory. The sweep slows down while one of them
+    has no room, because it would only load more of them. True: the last such line came since the sweep's last step,
+    and memory for its large arguments was short. False: only the number of waiting lines decides about room."""
     long_hashes: dict[int, dict[bytes, None]] = {}
     """The hashes that have more rows than a sweep reads. Each has an ordered set of its values whose lines have
     left the memory since the last sweep, and may have tasks in the store. A value is named by its *key*, a longer

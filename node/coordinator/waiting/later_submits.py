@@ -4,15 +4,16 @@ A task's id is a *number*, or 16 bytes (``is_keyed``): the hash of its idempoten
 refuse a second submit of a key, but some (Kafka) store each one. Until a task is first *claimed*, which is when a
 node asks to run it, the log tells which of its submits is the first (second_copies.py). From then on the *ledger*
 (the cluster's replicated record of tasks) does, because the claim names a *fingerprint*: a checksum of the submit's
-handler, arguments and some options (dedup/first_submits.py). A later submit that differs only in these options is
-skipped, as the other logs would leave it out. One with another handler or other arguments becomes a dead letter,
-where those logs would raise KeyConflict, unless its submitter accepts that conflict.
+handler, arguments and four options (time limit, priority, ``after`` and ``if_fails``). The ledger *binds* the id to
+the first fingerprint that it gets. A later submit that differs only in these options is skipped, as the other logs
+would leave it out. One with another handler or other arguments becomes a dead letter, where those logs would raise
+KeyConflict, unless its submitter accepts that conflict.
 
 In any log, a *foreign* producer (one that is not Oncekeeper's client) may have invented a task's number. Then two
 unrelated tasks have one id, and the one that comes second becomes a dead letter. Tasks that Oncekeeper has numbered
-itself usually get no fingerprint, so that a large batch costs nothing more. If another producer names such a
-number, the node searches the log for the first task, and compares the two. A *piece* is some neighbouring tasks of
-one batch.
+itself need no fingerprint unless their number was ever bound, so that a large batch costs nothing more. If another
+producer names a number that was used without a fingerprint, the node searches the log for the first task, and
+compares the two. A *piece* is some neighbouring tasks of one batch.
 """
 
 from __future__ import annotations
@@ -50,7 +51,8 @@ class Fate(Enum):
     """It is dropped: it differs from the first only in its options, or the log shows that it repeats the first, or
     its submitter accepts a conflict."""
     REFUSED = auto()
-    """It asks for something else than the first, and becomes a dead letter."""
+    """It becomes a dead letter: it has another handler or other arguments than the first, or Oncekeeper has
+    numbered it and a foreign task has used that number."""
     TO_COMPARE = auto()
     """Only the log can tell whether it repeats the first task with its number."""
     INCOMPARABLE = auto()
@@ -74,7 +76,8 @@ class LaterSubmits:
     _ledger: m.LedgerReads
 
     are_stored = False
-    """Whether the log stores every submit of an id. Other producers may then write to it themselves."""
+    """Whether the log stores every submit of an id (Kafka); set when partitions are assigned. Other producers may
+    then write to it themselves."""
     tasks = 0
     """How many tasks wait for a search of the log (``Fate.TO_COMPARE``). They take memory, so the node reads that
     many fewer new ones."""
@@ -104,7 +107,8 @@ class LaterSubmits:
         return self._is_foreign(piece.batch)
 
     def _is_foreign(self, header: Header) -> bool:
-        """Whether another producer has named the number, or may have."""
+        """Whether another producer has named the number, or may have. With ``are_stored``, that also holds for each
+        message that lacks the submit time or the submitter, which Oncekeeper always writes."""
         return not has_own_number(header) if self.are_stored else has_given_id(header)
 
     def fingerprints(self, pieces: Sequence[TaskSlice]) -> tuple[bytes, ...] | None:

@@ -124,9 +124,10 @@ class ResumedTasks:
 
 
 def is_scan(load: LoadDue) -> bool:
+    """Whether the load belongs to a scan. All other loads end at a real time."""
     return load.until_ms > WHEN_RESUMED_MS
 
 
 def _before(partition: int, due_ms: int) -> WaitRow:
-    """Returns a cursor before all rows of this due time."""
+    """Returns a cursor before all rows of this due time. ALL is above all offsets."""
     return WaitRow(due_ms - 1, partition, ALL)
