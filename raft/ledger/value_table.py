@@ -3,7 +3,9 @@
 A handler's option ``per`` names some of its arguments. What a task has there is its *value*, such as one customer,
 and a ``ValueRule`` limits or orders the tasks of each value. A node asks for a *claim* (the right to run) for such
 a task with ``Claim.needs_permit``. The *ledger*, the replicated record of tasks, then grants it only while the task
-has a *permit* (raft/ledger/values.py gives it one).
+has a *permit* (raft/ledger/values.py gives it one). A rule's *limits* say how many tasks of a value may run at
+once, and how many may start in a window of time (its *rate*: ``starts`` in ``window_ms``). A *debounced* task waits
+until no newer one of its value has come for ``debounce_ms``, but at most until ``debounce_max_ms`` after the first.
 
 The ledger keeps no list of the tasks that wait for a permit: the nodes do. A *lead* is a task that runs in place of
 others, which were *merged* into it (``unique``: the first of them runs; ``debounce``: the last). It *stands for*
@@ -17,7 +19,8 @@ them. Each merged task has a state in the ledger, but no permit. *Ledger time* i
                        a newer task replaces it
 
 A task has *ended* when it is executed, cancelled, or a *dead letter*: it has failed for good, and only a person can
-retry it. The rule's ``if_dead`` says whether the later tasks of its value wait for that person.
+retry it. The rule's ``if_dead`` says whether the later tasks of its value wait for that person. A task is *in
+doubt* (a ``Suspect``) while nobody knows whether its attempt took effect.
 
 Under every rule, a task keeps its permit if its claim is given back unstarted ("released"), or if it is rescheduled
 before its first claim ("held").
@@ -53,7 +56,7 @@ SUBMITS_SINCE = 8
 """From this version on, the ledger has the tables of ``AddedRow``. One of them says when each unique or debounced
 task with a permit was submitted, and from when its time until expiry counts."""
 UNCLAIMED_MAX = 32
-"""How many tasks of one value may have a permit and wait for a worker, if its rule does not merge. Otherwise one
+"""How many tasks of one value may have a permit and no open claim, if its rule does not merge. Otherwise one
 value could fill a node's whole list of tasks that wait for workers."""
 PERMITS_MAX = 1_048_576
 """When all values together have this many permits, further tasks must wait. Only a task that waits for a person (a
@@ -66,7 +69,8 @@ RUNNING_LOOK_MS = 50
 way."""
 RATE_LOOK_MS_MAX = 600_000
 """If the value's rate is used up, a node looks again after a tenth of the mean time between two starts, but after
-this time at the latest."""
+RUNNING_LOOK_MS at the earliest, and this time at the latest. It also bounds the longer waits that a node chooses
+for a task which a limit has held back for long."""
 CLOCKS_APART_MS = 5_000
 """The margin for comparing times of different clocks: those of two submitters, or a debounce and ledger time.
 Ledger time moves in steps, and this is more than one step."""
@@ -89,7 +93,7 @@ class Permit(msgspec.Struct, array_like=True, gc=False):
     handler: str
     rule: ValueRule
     partition: int  # with ``offset``: where the task stood in the log when it got the permit
-    offset: int  # 0 if a recovery has given the permit, because such a task stands in no partition
+    offset: int  # 0 is a real offset, but also what a recovery names: its tasks stand in no partition
     since_ms: int
     """When the permit was given (ledger time). With debounce, a newer task that replaces this one takes over this
     time."""
@@ -202,8 +206,8 @@ class ValueTable:
         self.spared = Counter(dict(row.spared))
         """How many merged tasks count as executed without having run. People want to know how many tasks have
         really run, so views subtract this. The set of executed ids forgets idempotency keys in groups
-        (*generations*), and this count must shrink with it. So such tasks are counted under the start time of their
-        generation, and range ids under FOR_EVER."""
+        (*generations*), and this count must shrink with it. So such tasks are counted under the start of their
+        generation (ledger time), and range ids under FOR_EVER."""
         self.ended: RunMap[TaskId] = RunMap()
         """A task may wait for another and for all that its handler submits. If that other task was merged, the
         handler ran only for its lead. So this has the lead of each merged task that has ended, until the cluster's
@@ -213,8 +217,9 @@ class ValueTable:
         self.starts = RecentStarts(row.starts)
         """The starts that still count for the rates of values."""
         self.freed: list[bytes] = []
-        """The keys of the values that may have got room for another permit in the Raft entry that is being applied.
-        The ledger names them in an event, so that the nodes look at their waiting tasks again."""
+        """The keys of the values that may have got room for another permit or start, in the Raft entry that is
+        being applied. After that entry the ledger empties the list, and names them in an event, so that the nodes
+        look at their waiting tasks again."""
         self.add(row.permits)
 
     def row(self) -> ValuesRow:
@@ -266,9 +271,9 @@ class ValueTable:
 
     def free(self, key: bytes, rule: ValueRule, ending: int = 0) -> int:
         """Returns how many more tasks of the value may get a permit, once ``ending`` of its running ones have given
-        theirs up. With a rule that merges, the answer is 1 unless the table is full, and the limits are checked
-        only at the claim. Otherwise a value at its limit would have no waiting task with a permit, into which new
-        ones can be merged."""
+        theirs up. With a rule that merges, the answer is 1 unless PERMITS_MAX or STARTS_MAX forbids it, and the
+        limits are checked only at the claim. Otherwise a value at its limit would have no waiting task with a
+        permit, into which new ones can be merged."""
         if len(self.permits) >= PERMITS_MAX or (rule.starts and self.starts.total >= STARTS_MAX):
             return 0
         if rule.merges:
@@ -310,7 +315,7 @@ class ValueTable:
         return RUNNING_LOOK_MS if is_full else 0
 
     def may_claim(self, ids: Ids, version: int) -> list[tuple[int, bool]]:
-        """Returns (count, whether they may be claimed) for the ids in their order."""
+        """Divides the ids, in their order, into (how many in a row, whether they may be claimed)."""
         permits = [*map(self.permits.get, ids)]
         values = self._values
         # The usual case: each task has the only permit of its value, and no rate.
@@ -337,7 +342,7 @@ class ValueTable:
 
         But a recovery gives permits to tasks that wait for a person, without that check, and with the offset 0. It
         takes the rule from the task's message, which has one only if the submitter knew it (``carries_rule``). So
-        for such a task, a permit with the offset 0 proves nothing."""
+        if the message has a rule, a permit with the offset 0 proves nothing."""
         if not self.permits:
             return [(len(ids), False)]
         first = 1 if carries_rule else 0
@@ -446,6 +451,7 @@ class ValueTable:
                 self.starts.add(permit.key, permit.rule.window_ms, within_ms, fence)
 
     def never_started(self, ids: Ids, fence: int) -> None:
+        """Undoes ``started`` for tasks whose claim was given back."""
         for permit in self.of(ids):
             if permit.rule.starts:
                 self.starts.take_back(permit.key, permit.rule.window_ms, fence)

@@ -1,16 +1,18 @@
 """The ledger's commands for tasks with ``per``. ``Admit`` gives each a permit, or merges it into another task.
 
 A handler's option ``per`` names some of its arguments. What a task has there is its *value*, such as one customer.
-The value's *key* is a hash of it, and its *rule* has the options that hold for each value: limits, ``ordered``,
-``unique`` (of waiting tasks, only the first runs) or ``debounce`` (only the last runs). A node runs a task only
-under a *claim* that the ledger, the replicated record of tasks, has granted. Nodes claim a task with a rule on the
-condition (``Claim.needs_permit``) that the task has a *permit* for its value. ``state.values`` has the permits
-(raft/ledger/value_table.py). With ``unique`` or ``debounce``, tasks are *merged*: one of them, the *lead*, runs and
-*stands for* the others. A *suspect* is a task of which nobody knows yet whether it took effect.
+The value's *key* is a hash of it, and its *rule* has the options that hold for each value: limits of concurrency
+and rate, ``ordered``, ``unique`` (of waiting tasks, only the first runs) or ``debounce`` (only the last runs). A
+node runs a task only under a *claim* that the ledger, the replicated record of tasks, has granted. Nodes claim a
+task with a rule on the condition (``Claim.needs_permit``) that the task has a *permit* for its value.
+``state.values`` has the permits (raft/ledger/value_table.py). With ``unique`` or ``debounce``, tasks are *merged*:
+one of them, the *lead*, runs and *stands for* the others. A *suspect* is a task of which nobody knows yet whether
+it took effect.
 
 ``Admit`` answers for each task SETTLED (it has a permit), LIMITED (no permit is free), MERGED, STALE (another
-submit of its id has asked first), or else the state that the task is in. A late debounced task may also get HELD:
-ask again. The other commands here keep the table up to date: ``ChangeRule``, ``Expire``, ``ForgetLeads``,
+submit of its id has asked first), or else the state that the task is in, such as HELD (it is claimed). A late
+debounced task (see below) also gets HELD if it must ask again, and EXECUTED if a newer one has run in its place.
+The other commands here keep the table up to date: ``ChangeRule``, ``Expire``, ``ForgetLeads``,
 ``NoteLostMerges`` and ``NoteStrays``. Old Raft entries must replay as they did, so later rules ask for the ledger's
 version: IN_TURNS_SINCE brought ``Admit.queue`` and ``Admit.parents``, and SUBMITS_SINCE ``Admit.submits``.
 
@@ -19,17 +21,17 @@ that merges, the limits are checked only at the claim. And if a *dead letter* (a
 suspect waits for a person, and must hold back later tasks, it gets a permit even if none is free. These are stored
 outside of the task log's partitions, so no node would ask for them a second time.
 
-**Order.** ``Admit`` does not check that ordered tasks ask in the right order. All tasks of a value stand in one
+**Order.** ``Admit`` does not check that ordered tasks ask in the right order. Those of one value stand in one
 partition (but see ``note_strays``), and each owner of that partition asks for them in the order of the log. An
-ordered task keeps its permit until it has ended, so the next one cannot overtake it. After a recovery from a
-backup, suspects and dead letters may lack their permits. Nodes ask for these, too, so that the later tasks wait
-again.
+ordered task keeps its permit until it has ended, so the next one cannot overtake it. As a dead letter it keeps it,
+too, if the rule has ``if_dead="wait"``. After a recovery from a backup, suspects and dead letters may lack their
+permits. Nodes ask for these, too, so that the later tasks wait again.
 
 **No submit is swallowed.** A new task is merged only into the *open* task of its value, the one that still takes
 such tasks (for a late debounced task, see below). A task stops being open with its first claim, so its run begins
 after all submits that it stands for. ``unique="unfinished"`` is the exception that a user asks for: such a task is
-open until it has ended, is cancelled while it runs, or cannot stand for the next task, as when its own handler
-submits that (``_must_run_itself``).
+open until it has ended, or is cancelled while it runs. Under any rule, a task also stops being open if it cannot
+stand for the next task, as when its own handler has submitted that one (``_must_run_itself``).
 
 **No submit expires early.** A task *expires*, and is cancelled, if it has not started within its handler's
 ``expires``. A task that stands for others expires only when the last of them would. With ``unique``, an open task
@@ -40,11 +42,11 @@ it. So for debounced tasks the ledger does compare offsets and submit times. It 
 one of its value, even if that one has started or was executed. It remembers the last executed task only for a
 limited number of values (last_runs.py).
 
-A merged task never runs. It counts as executed when its lead is executed, and is cancelled if the lead dies or is
-cancelled. Another task may wait for the merged one and for all tasks that its handler submits. That handler ran
-only for the lead, so the wait must be for what the lead has submitted. So the ledger remembers the lead of an ended
-task (``state.values.ended``), until the leader of the cluster has copied it to the task log
-(node/leader/merge_lister.py).
+A merged task does not run. It counts as executed when its lead is executed, and is cancelled if the lead dies or is
+cancelled; a person can then retry it. Another task may wait for the merged one and for all tasks that its handler
+submits. That handler ran only for the lead, so the wait must be for what the lead has submitted. So the ledger
+remembers the lead of an ended task (``state.values.ended``), until the leader of the cluster has copied it to the
+task log (node/leader/merge_lister.py).
 """
 
 from __future__ import annotations
@@ -166,10 +168,11 @@ def note_lost_merges(state: LedgerState, command: NoteLostMerges) -> Done:
     for each in command.merges:
         lost_leads.add(each, state.now_ms)
         # In the backup, one of these tasks may be a lead itself. The tasks that were merged into it end when it
-        # does, so its possible leads are theirs, too.
+        # does, so its possible leads are theirs, too. The table keeps the leads by value, and has just got them. So
+        # the notes for these further tasks name none.
         for permit in state.values.of(each.ids):
             for ids, _, _ in state.under(state.merged, permit.merge) if permit.merge else ():
-                lost_leads.add(replace(each, ids=ids, leads=NO_IDS), state.now_ms)  # its value has the leads
+                lost_leads.add(replace(each, ids=ids, leads=NO_IDS), state.now_ms)
     return Done()
 
 
@@ -456,6 +459,7 @@ def _keep_fresh(state: LedgerState, lead: Permit, merged: SubmitTimes | None) ->
 
 
 def _merge_into(state: LedgerState, task_id: TaskId, lead: Permit, had_permit: bool = False) -> None:
+    """``had_permit``: the task had the value's permit, until ``lead`` replaced it (debounce)."""
     ids = ids_of([task_id])
     task_state = state.states.get(task_id)
     fence = task_state.fence if task_state is not None and state.version >= SUBMITS_SINCE else 0

@@ -4,8 +4,8 @@ The *ledger* is the cluster's replicated state machine. A program *speaks* the v
 All replicas must give the same answer to every command, but a cluster is upgraded node by node. So the rules depend
 on the version that is part of the ledger's state, never on the release of the program. A new ledger has version 1.
 The leader proposes the next version when every node has reported that its program knows it
-(node/leader/version_raiser.py). If no node has joined the ledger yet, a starting node raises it at once to the
-newest version that it speaks.
+(node/leader/version_raiser.py). For version 8 it may also have to wait for remote workers of older releases. If no
+node has joined the ledger yet, a starting node raises it at once to the newest version that it speaks.
 
 What version 1 answers, and the bytes and digests of its state, never change, because new programs replay old
 *journals* (Raft's log on disk). The same holds for every version that was released.
@@ -79,6 +79,9 @@ from oncekeeper.raft.ledger.state import LedgerState
 NEWEST: Final = 8
 """The highest version that this program knows.
 
+Below, a *claim* is the ledger's grant to run a task. A task is *in doubt* if nobody knows whether its attempt took
+effect, and a *dead letter* if it has failed for good.
+
 Version 2 adds the limits of queues and handlers, and the cancelling of running tasks.
 Version 3 has the same rules as version 2. From version 3 on, the members of the cluster may change, because
 programs that know only version 2 would count other majorities (raft/messages.py, MEMBERS). The later ones add:
@@ -89,7 +92,7 @@ programs that know only version 2 would count other majorities (raft/messages.py
    The ledger remembers how attempts were lost (dedup/pasts.py), and forgets no task that waits for a retry.
    Dead letters can be given up for good (*closed*).
    Tasks need *permits* under the limits or the order of one customer or the like (raft/ledger/values.py).
-   Remote workers have leases (raft/ledger/leases.py).
+   Remote workers have registrations of their own (*leases*, raft/ledger/leases.py).
    A schedule can skip a due time while its last task has not ended (raft/ledger/overlaps.py).
 7  Failed tasks do not count for the ledger's size limit (``FAILED_APART_SINCE``).
    The nodes choose for how long idempotency keys are remembered (raft/ledger/key_keeping.py).
@@ -100,7 +103,7 @@ programs that know only version 2 would count other majorities (raft/messages.py
    runs. No task is merged into one that was cancelled while it ran, or whose handler has submitted the new one.
    A permit can get new limits after a deploy (raft/ledger/values.py).
    A late retry does not undo a later cancel (``SEEN_ENDS_SINCE``).
-   A request to run tasks can name others that must be executed first (raft/ledger/claims.py).
+   A claim can name other tasks that must be executed first (raft/ledger/claims.py).
 8  A lost node's report counts also after its task's doubt was resolved (raft/ledger/late_reports.py).
    A task that runs in place of newer ones does not expire before they would, and a late debounced task is merged
    into a newer one that the ledger knows of (``SUBMITS_SINCE``).
@@ -155,7 +158,9 @@ _NEW_FACTS: Final[Mapping[Fact, tuple[int, Fact]]] = {
     Fact.RAN_ON: (OVERRULED_SINCE, Fact.STARTED),
 }
 """A *fact* is what a node reports about an attempt that is in doubt. For those that version 1 does not have: the
-version that introduced each, and the fact that nodes report in its place until then."""
+version that introduced each, and the fact that nodes report in its place until then. GAVE_UP: the attempt failed,
+and a retry is useless. UNKNOWN: the node cannot tell whether it started. RAN_ON: it went on after it should have
+been killed."""
 
 NEW_SETTINGS: Final[Mapping[int, Mapping[str, Any]]] = {}
 """The fields of LedgerSettings that get a new value when the ledger is raised to a version, by version."""
@@ -183,6 +188,7 @@ def fact_in(version: int, fact: Fact) -> Fact:
 
 
 def _introduced(command: object) -> int:
+    """Returns the first version whose programs can decode the command, with the facts and causes that it names."""
     if isinstance(command, Testify):
         facts = (each.fact for each in command.testimonies)
         return max((_NEW_FACTS[fact][0] for fact in facts if fact in _NEW_FACTS), default=1)

@@ -1,9 +1,12 @@
 """The handlers that remote workers have declared.
 
 A *code* is the list of handlers of one version of the workers' application, known by its digest. The *ledger*, the
-cluster's replicated state, keeps these lists for the nodes that have no application of their own. A code's *scope*
-is the queues whose handlers its worker may declare; empty: all. The last code stays when its workers have gone, so
-that a cluster without workers still takes tasks and fires schedules.
+cluster's replicated state, keeps these lists, and all nodes learn the workers' handlers from them. A code's *scope*
+is the queues whose handlers its worker's access key lets it declare; empty: all. The last code for a queue stays
+when its workers have gone, so that nodes without an application of their own still take tasks and fire schedules.
+
+A worker's *lease* is its registration in the ledger. It is *live* while the worker renews it, and after that
+*absent* for as long as the worker's tasks may still run.
 """
 
 from __future__ import annotations
@@ -18,8 +21,9 @@ CODES_MAX = 64  # while the live workers run so many different codes, the ledger
 
 
 def new_code(state: LedgerState, command: Enlist) -> WorkerCode:
-    """Returns the record for a code that the ledger does not have. A later code gets a higher *rank*. From version
-    8 of the ledger on, the caller replaces that rank (code_versions.py)."""
+    """Returns the record for a code that the ledger does not have. A later code gets a higher *rank*, by which
+    nodes tell the newest during a deploy. From version 8 of the ledger on, the caller replaces that rank by one
+    that old code keeps when it comes back (code_versions.py)."""
     check_number("the length of handlers", len(command.handlers), 1, CODE_BYTES_MAX)
     if len({lease.code for lease in state.leases.values()}) >= CODES_MAX:
         reject(f"code: the live workers run {CODES_MAX} different versions, as many as there may be")
@@ -27,9 +31,9 @@ def new_code(state: LedgerState, command: Enlist) -> WorkerCode:
 
 
 def forget_codes(state: LedgerState) -> None:
-    """Forgets each code without a worker, the oldest first, if the scope of another code includes its own. So each
-    queue keeps a code. While there are more than CODES_MAX, codes without a worker are forgotten whatever their
-    scope."""
+    """Forgets each code without a live or absent worker, the lowest rank first, if the scope of another code
+    includes its own. So each queue keeps a code. While there are more than CODES_MAX, codes without a worker are
+    forgotten whatever their scope."""
     used = {lease.code for lease in state.all_leases()}
     for digest in sorted(state.codes.keys() - used, key=lambda each: (state.codes[each].rank, each)):
         scope = set(state.codes[digest].scope)
