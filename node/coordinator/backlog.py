@@ -25,12 +25,13 @@ room for its oldest tasks.
     if it came from the store           in the store   by another fetch
     if it has been in memory            in the store   by a fetch, once the node has written it there
 
-The last two cases are mostly for slow streams; the others may keep such a task even beyond their share. And some
-tasks are not left in the log, however little room there is (``_may_be_left``).
+In the last two cases, only a slow stream sends tasks away because of their number, once it has twice its share.
+Other streams may keep any number of them. And some tasks are not left in the log, however little room there is
+(``_may_be_left``).
 
 A retry queues up behind the tasks that wait already, like a new task. So it waits in the store while other tasks of
 its stream and partition wait on disk for room. Otherwise tasks that are tried again and again would keep their room
-for ever, and the others would never be read.
+for ever, and the others would never be read. A delayed task that is due waits in the same way.
 
 Tasks with large arguments (*bodies*) are *heavy*, and are bounded by their bytes, too (base/body_room.py).
 ``piece.weight`` is the size of a heavy piece's batch, and 0 for all other pieces.
@@ -60,17 +61,17 @@ from oncekeeper.node.coordinator.waiting.delays import Delays
 from oncekeeper.node.coordinator.waiting.second_copies import SecondCopies
 
 SLOW_PART = 16
-"""A slow stream gets 1 / SLOW_PART of the unused room. The same part of all room is the least share of a stream
-that is not slow and has no priority."""
+"""A slow stream gets 1 / SLOW_PART of the unused room, for all partitions together. The same part of ``ready_max``
+is the least share of a stream that is not slow and has no priority."""
 PRIORITY_PART = 256
-"""The least share of a stream with a priority is only 1 / PRIORITY_PART of all room. A handler may have many such
-streams, and together they must not fill the room."""
+"""The least share of a stream that has a priority, and is not slow, is only 1 / PRIORITY_PART of ``ready_max``. A
+handler may have many such streams, and together they must not fill the room."""
 SLOW_TASKS_MIN = 2
 """A slow stream's least share in each partition: one task to claim, and one more for the limit to refuse. The node
 needs that refusal, because only a refused claim gives it a place among those who wait for the limit."""
 OLD_MS = 86_400_000  # tasks are old after this wait, or sooner if the ledger forgets early (``take_old``)
 OLD_LOOKS = 288
-"""How many times a node looks for old tasks during the wait that makes a task old: usually every five minutes."""
+"""How many times a node looks for old tasks in the wait that makes a task old: with a day, every five minutes."""
 OLD_LOOK_MS_MIN = 100  # the least time between two such looks
 
 
@@ -94,13 +95,13 @@ class Backlog:
     """The node's access to the store. Its ``left`` lists the rows that wait there only for room. None while the
     ledger's version is so old that other nodes might not fetch such rows."""
     _old_ms: int = field(default=0, init=False)
-    """Tasks that have been ready to run since before this time (wall clock) are old. 0: none are, as after the
-    node's start."""
+    """Tasks that have been ready to run since before this time (wall clock) are old. 0: none are, from the
+    node's start until its second look for old tasks."""
     _old_look_ms: int | None = field(default=None, init=False)
     """When to look for old tasks again (monotonic clock). None before the first call of ``take_old``."""
     _stored_bytes: dict[StreamName, int] = field(factory=dict, init=False)
     """For each stream whose heavy tasks were fetched and found no room: the average bytes of one such task. It says
-    how many to fetch next time."""
+    how many to fetch next time. The entry goes when a fetch brings tasks of the stream that are not heavy."""
 
     @property
     def _may_store(self) -> bool:
@@ -315,8 +316,8 @@ class Backlog:
         return 0 < since_ms < self._old_ms and self._may_store
 
     def take_old(self, now_ms: int, wall_ms: int) -> list[TaskSlice]:
-        """Takes the old tasks out of ``_lanes``, and returns them for the store. It looks only at intervals
-        (OLD_LOOKS)."""
+        """Takes the old tasks that must go to the store out of ``_lanes``, and returns them. It looks only at
+        intervals (OLD_LOOKS)."""
         if self._old_look_ms is not None and now_ms < self._old_look_ms:
             return []
         kept = self._ledger.settings

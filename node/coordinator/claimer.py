@@ -18,7 +18,7 @@ rate or concurrency.
 A node holds its claims under its *session*, and a *remote worker* (one that connects over the network) under its
 *lease*. Both are registrations in the ledger, which end unless they are renewed. A *slot* is a worker's room for
 one running task. The *fleet* knows the slots of the remote workers, and a piece's *seat* names the one that gets
-it. A *span* is the ledger's answer for several ids in a row.
+it. A *span* is the ledger's answer for several ids in a row. A node is *draining* when it is about to stop.
 """
 
 from __future__ import annotations
@@ -54,7 +54,10 @@ EXPIRED_MAX = 256
 """About how many tasks one proposal cancels because they have waited longer than their handler's ``expires``. A
 whole backlog at once would stall every node."""
 _Claims = dict[tuple[int, Scopes, bool, int, int | None, int, bool, bool], Claiming]
-"""The claims of one proposal, by all that their tasks must have in common (``alike`` in ``_add_to``)."""
+"""The claims of one proposal, by all that their tasks must have in common: the lane's number (0 without scopes),
+the scopes, whether the ids have 16 bytes, the lease (0: this node's own workers), the window of their value's rate
+(0: no rate; None: no ``per``), ``grace_ms``, ``is_compared`` and ``has_fingerprints`` (``_add_to`` explains the
+last three)."""
 
 
 class Claimer:
@@ -86,7 +89,7 @@ class Claimer:
         next."""
         self._learned: list[PutClass] = []
         """What this node has found out about handlers: whether their tasks are short or long, and whether they
-        compute. The next proposal tells the ledger."""
+        compute. The next proposal tells the ledger, once this node may claim."""
         self._stuck_look_ms = 0
         """When to look again for handlers whose tasks do not come back from the workers (monotonic clock). Such a
         handler's tasks are claimed only for free slots, as long tasks are, and not ahead."""
@@ -122,8 +125,8 @@ class Claimer:
         if self._borrower.has_business:
             return True
         # If this node has met a rule of ``per``: lines may want permits, and the ledger may have to hear of
-        # *strays*. These are ordered tasks whose submitter lacked the handler's rule, so they may be in another
-        # partition of the log than the rest of their value. The note makes all nodes search for them
+        # *strays*. These are ordered or debounced tasks whose submitter lacked the handler's rule, so they may be
+        # in another partition of the log than the rest of their value. The note makes all nodes search for them
         # (node/coordinator/waiting/strays.py).
         if self._state.lines.has_met_rules and (
             self._state.admissions.has_business or self._state.strays.notes
@@ -178,6 +181,8 @@ class Claimer:
             commands.append(rule)
             ticket.rulings.append(pieces)
         if self._may_claim:
+            # Each claim names the state of the limits that this node knows. If they have changed since, the ledger
+            # refuses it.
             revision = self._ledger.limits.revision
             self._state.fleet.begin(self._state.now_ms)
             claims, expired = self._gather_claims()
@@ -263,7 +268,7 @@ class Claimer:
         return replace(admit, fingerprints=self._state.later_submits.fingerprints(admitting.pieces))
 
     def _gather_claims(self) -> tuple[list[Claiming], list[list[TaskSlice]]]:
-        """Takes from the lanes what may be claimed now, and what has expired.
+        """Takes from the lanes what may be claimed now, and what has expired: a list of pieces for each command.
 
         A task's id is a number (a *range id*), or 16 bytes, such as the hash of its idempotency key. The two kinds
         are in separate claims. ``Ids`` puts all range ids first, so in a mixed claim the answers would not be in
@@ -377,8 +382,10 @@ class Claimer:
         if not (expires_ms := self._expires_ms(piece)):
             return False
         before_ms = self._state.wall_ms - expires_ms
+        # The wait counts from the submit, or from the due time if that is later. 0: the message has no time.
         if not 0 < expires_from_ms(piece) < before_ms:
             return False
+        # A task that tells the application of a dead letter counts from that failure, which may be later still.
         if tells_of_recent_death(piece.batch, self._ledger, expires_ms):
             return False
         # If a newer task was merged into this one, this one must still run, unless the newer one has expired, too.
@@ -449,8 +456,9 @@ class Claimer:
             # go on without it. So it must not wait elsewhere.
             self._line_up.add(piece)
         elif answer is m.LOG_UNCONFIRMED and self._state.partitions.is_ours(piece):
-            # The claim has waited in vain for the log to confirm that it belongs to this ledger. The next claim
-            # waits for that, too, so add no pause, in which less urgent tasks would pass.
+            # This node has waited in vain for proof that the task log belongs to this ledger. So it has not sent
+            # the claim, or has given it back. The next claim waits for that proof, too, so add no pause, in which
+            # less urgent tasks would pass.
             self._intake.back(piece)
         else:
             self._intake.wait(piece, self._settings.held_look_ms, Outcome.HELD)
@@ -468,9 +476,10 @@ class Claimer:
                 self._closed(piece)
                 self._refused(claiming, piece, answer)
             return
-        asked_ms = self._state.wall_ms - (self._state.now_ms - claiming.asked_ms)
+        asked_ms = self._state.wall_ms - (self._state.now_ms - claiming.asked_ms)  # by the wall clock
         for piece, span in share_out(claiming.pieces, answer.spans):
             if span.outcome is Outcome.GRANTED:
+                # ``past``: what the ledger remembers of the earlier attempts of the tasks in ``part``.
                 for part, past in by_past(self._ledger, piece):
                     self._dispatcher.granted(part, span, past, session, claiming, asked_ms)
                 continue

@@ -11,7 +11,8 @@ The *log* has the submitted tasks, and the *store* beside it those that wait on 
 the offset at which its next owner would begin to read. The *ledger* (the cluster's replicated record of tasks)
 grants the *claim* to run a task, under a number, the *fence*. To *settle* is to tell the ledger how the attempt has
 ended; until then the task is *closing*. A task is *deferred* while it is written to the store. A *piece* or *slice*
-is some neighbouring tasks of one batch. A *session* is this node's registration in the ledger.
+is some neighbouring tasks of one batch. A *session* is this node's registration in the ledger. A *ticket* is the
+number by which an answer names its request, such as a *proposal*: the commands that go to the ledger together.
 
 A *suspect* is a task that may or may not have taken effect. A *ruling* decides that, by the lost node's record of
 what it ran (*testimony*), or by the handler's ``on_doubt`` (*policy*), which may call the user's *check*. A task
@@ -69,7 +70,8 @@ from oncekeeper.raft.ledger.commands import Result
 
 _ROUTINE = frozenset({m.WasRead, m.Answers, m.Reported})
 """The events that come all the time while tasks flow. To keep them cheap, ``_poll`` skips some timers after
-them. It checks those at the next Tick, or at the ``MoreToRead`` for all partitions that comes every second."""
+them. It checks those after the next event of another kind, such as a Tick. At the latest, that is the
+``MoreToRead`` for all partitions, which comes every second."""
 
 
 class Coordinator:
@@ -345,7 +347,8 @@ class Coordinator:
 
     @property
     def has_dependents(self) -> bool:
-        """Whether tasks wait here for others, so that the node must send ``TasksEnded`` events."""
+        """Whether tasks of this node wait for others (``after``), in memory or in the store. If so, the node must
+        send ``TasksEnded`` for the ids for which ``awaits_any`` holds."""
         return bool(self._state.dependents)
 
     @property
@@ -354,10 +357,12 @@ class Coordinator:
         return self._state.dependents.awaits_other_nodes
 
     def awaits_any(self, ids: Ids) -> bool:
+        """Whether a task may be waiting for one of these. For more than one id, this is always True."""
         return self._state.dependents.awaits_any(ids)
 
     @property
     def flows(self) -> Flows:
+        """What is known of the *flows* for which tasks wait: each is a task with all that it has submitted."""
         return self._state.dependents.flows
 
     def waits_for(self, keys: tuple[bytes, ...]) -> bool:
@@ -429,6 +434,9 @@ class Coordinator:
             yield from holder.pieces()
 
     def partition_views(self) -> list[PartitionView]:
+        """Counts the tasks of each partition by state, for people. ``ready`` and ``further`` count as waiting, and
+        ``kept`` as delayed. *In hand* here means the tasks of the store that this node has taken up, in memory or
+        not. *Untimed* ones wait in the store for something other than a time, such as a paused queue."""
         ready = [piece for holder in self._queued for piece in holder.pieces()]
         for ticket in self._claimer.tickets.values():
             ready += [piece for admitting in ticket.admits for piece in admitting.unclaimed()]

@@ -6,11 +6,13 @@ decision. Log entries that cannot be decoded are parked here, too, and so are ta
 their ids. A *notice* is a task that tells the application of a parked one. A *piece* is some neighbouring tasks of
 one batch. A task that has failed is parked while the node still has its *claim*, the grant of the *ledger* (the
 cluster's replicated record of tasks) to run it; a ``Closing`` is such a claim. A *fence* is a claim's number.
+An application gets notices only if it has the handler for them: ON_DEAD for dead letters, ON_HELD for suspects.
 
 A dead letter's notice is stored before the ledger hears of the failure, so that no crash can lose it. But after
 such a crash the task may still end well. So the notice waits for the task's end (``after``), and its handler is not
 called if the task was executed or cancelled. It is called anyway with older ledgers (``may_wait``), or if that
-handler has ``unique`` or ``debounce``: there, not calling it could hide a real dead letter.
+handler has ``unique`` or ``debounce``, by which one task runs in place of several. In both cases, not calling it
+could hide a real dead letter.
 """
 
 from __future__ import annotations
@@ -34,7 +36,8 @@ from oncekeeper.raft.ledger.lost_fences import LOST_FENCES_SINCE
 from oncekeeper.runs.names import STEP_KEY
 from oncekeeper.worker.messages import HandlerInfo
 
-# The reasons that ``refused`` takes as ``why``. People read them in the dead letter.
+# The reasons that ``refused`` takes as ``why``. People read them in the dead letter. A *key* is an idempotency key.
+# A task without one may have a number as its id, which the ledger gives out.
 KEY_TAKEN = "this submit was refused, because task {id} has its key and asks for something else"
 ID_TAKEN = "this task was refused, because id {id} belongs to another task"
 ID_USED = (
@@ -62,7 +65,7 @@ class UndecodableBatch(TaskBatch, frozen=True, kw_only=True):
     """
 
     raw: bytes
-    """The bytes that are parked."""
+    """The bytes that are parked: those of the log entry, or a new message for the ``refused`` task."""
     reason: str
     """Why they are no task, or why the task was refused."""
     refused: TaskBatch | None = None
@@ -119,12 +122,12 @@ def occasions_of(put: Closing | TaskSlice, fence: int, ledger: m.LedgerReads) ->
     """Returns for each task a text that names this occasion of parking it. The text becomes a part of the notice's
     idempotency key, so a task that is parked twice on one occasion causes only one notice.
 
-    For a suspect, the occasion is the claim that was lost, whose number is ``fence``.
+    For a suspect (``put`` is a piece), the occasion is the claim that was lost, whose number is ``fence``.
 
-    For a dead letter, a new occasion begins only when a person retries it. A node may also park it and then lose
-    its claim before the ledger knows, so that the next node parks it again. So the occasion is the first claim that
-    was lost or given back, or else the present one (raft/ledger/lost_fences.py). Older ledgers do not remember
-    that, so there the task's place in the log counts.
+    For a dead letter (a ``Closing``), a new occasion begins only when a person retries it. A node may also park it
+    and then lose its claim before the ledger knows, so that the next node parks it again. So the occasion is the
+    first claim since the submit or that retry which was lost or given back, or else the present one
+    (raft/ledger/lost_fences.py). Older ledgers do not remember that, so there the task's place in the log counts.
     """
     if not isinstance(put, Closing):
         return [str(fence)] * put.count
@@ -177,7 +180,7 @@ def notices(
             submitted_ms=wall_ms,
             submitted_by="the cluster",
             after=ids_of([ids[at]] if waits else []),
-            if_fails="run" if waits else "",
+            if_fails="run" if waits else "",  # so the notice runs although the task has failed
             per=info.per,
         )
 
@@ -224,7 +227,8 @@ def _left_to_runs(piece: TaskSlice, handlers: Mapping[str, HandlerInfo]) -> set[
 
 
 def told_handler(handler: str, told: str, handlers: Mapping[str, HandlerInfo]) -> HandlerInfo | None:
-    """Returns the handler for notices, such as ON_DEAD (``told``), in the application of ``handler``, if any."""
+    """Returns the handler that is told about tasks of ``handler``; None if its application has none. ``told``: the
+    name of that handler within the application, such as ON_DEAD."""
     app, _, name = handler.rpartition(".")
     if name in (ON_DEAD, ON_HELD, told):  # a notice that fails must not cause the next one
         return None

@@ -97,7 +97,8 @@ class Dispatcher:
             and piece.batch.handler
             and self._other_apps.wait_ms(piece.batch.handler, self._state.now_ms)
         ):
-            # The application has lost the handler since we asked for the claim, and another node may have it.
+            # This node lacks the handler, and another may have it. Since we asked for the claim, our application
+            # has lost the handler, or the other nodes' answer that they lack it has become outdated.
             self._closings.append(closing.ended(Result.RELEASED))
         elif piece.seat is None and piece.batch.handler in self._lanes.remote:
             # Since we asked for the claim, it has turned out that only remote workers have the handler.
@@ -110,7 +111,7 @@ class Dispatcher:
             self._dead(closing, reason)
         elif span.detail == 1 and is_false_alarm(piece.batch, self._ledger):
             # This is the notice of a dead letter whose task was executed or cancelled after all. Skip it only at
-            # the first attempt, because a handler that has begun may finish its work.
+            # the first attempt, because a handler that has begun may finish its work. It then counts as executed.
             self._closings.append(closing.ended(Result.DONE))
         elif reason := end_before_start(span.detail, past, info, self._settings.lost_attempts_max):
             self._dead(closing, reason)
@@ -127,8 +128,9 @@ class Dispatcher:
             self._dispatch_or_doubt(closing, info, asked_ms)
 
     def _dispatch_or_doubt(self, claim: Closing, info: HandlerInfo, asked_ms: int) -> None:
-        """Hands the tasks to workers. But steps of a workflow that was restored from a backup are put in doubt,
-        unless they are safe to repeat, because they may have run before the restore."""
+        """Hands the tasks to workers. But a step of a workflow that was restored from a backup may have run before
+        the restore. So its first attempt is put in doubt, unless its handler has ``on_doubt="rerun"``, or a person
+        has said to trust the restored workflows."""
         at = 0
         for count, is_restored in restored_steps(self._ledger, claim.piece, claim.fence, claim.attempt, info):
             part = claim.part(at, count)
@@ -152,6 +154,7 @@ class Dispatcher:
         holder = claim.session
         s = self._settings
         lane = self._lanes.of(piece)
+        # ``chunk``: the most tasks in one Work. By default, as many as run in about ``work_ms``.
         chunk = lane.chunk(info.name, s.work_ms, s.work_tasks_max, self._state.now_ms)
         runs_apart = info.kind != "pulled" and past_of(self._ledger, piece).runs_apart
         if runs_apart:
@@ -217,6 +220,7 @@ class Dispatcher:
     # --- what workers report ------------------------------------------------------------------------------------
 
     def reported(self, report: Report) -> None:
+        # A worker also reports on *checks*: the user's functions that tell whether a suspect took effect.
         if self._suspects.reported(report, self._state.now_ms):
             return
         self._lanes.ended(self._working.piece(report), report, self._state.now_ms)
@@ -260,6 +264,8 @@ class Dispatcher:
     def _fits_others(self, piece: TaskSlice) -> bool:
         """Whether tasks whose arguments were refused may fit the code of another worker that this node reaches."""
         fleet = self._state.fleet
+        # ``takes`` is a digest of a handler's parameter types. ``own`` is "" if this node's own workers cannot run
+        # the tasks. ``refused`` notes the types that have refused them, and returns whether a worker has others.
         own = self._lanes.own_takes(piece)
         if piece.seat is None:
             return fleet.refused(piece, own, own)
@@ -321,7 +327,7 @@ class Dispatcher:
         if isinstance(stored, Closing):
             self._closings.append(stored)
         # A suspect stays in memory until the ledger has recorded that it waits for a person. If it is no suspect of
-        # ours any more, nothing is left to do for it.
+        # ours any more, as after the loss of its partition, nothing is left to do for it.
         elif not self._suspects.parked(stored):
             self._intake.settled(stored)
 
@@ -344,7 +350,7 @@ class Dispatcher:
         for closing in closings:
             parts = reader.take(closing.piece)
             self._claimed_ids.leave(closing.piece)
-            if closing.number:
+            if closing.number:  # that of their Work, which the worker's journal may now forget
                 self._state.effects.append(m.Release(closing.number, closing.number_at, closing.piece.count))
             else:  # no worker has run it, so ``_ended`` has not freed its slots
                 self._lanes.left(closing.piece)
@@ -365,5 +371,5 @@ class Dispatcher:
             self._intake.retry_after(piece, closing.delay_ms)
         elif self._partitions.is_ours(piece):
             # The task is in doubt, or never started, or the ledger has refused the settlement because the claim was
-            # lost. So look it up in the ledger again.
+            # lost. So look it up in the ledger again. If its partition is not ours, the owner does that.
             self._intake.back(piece)

@@ -2,9 +2,10 @@
 *lease*, its registration in the cluster (pure).
 
 A *claim* is the grant of the *ledger* (the cluster's replicated record of tasks) to run tasks. A longer grace lets
-more tasks finish while the cluster pauses. But if their node is dead and does not come back, the tasks wait for the
-end of the grace before they are *in doubt* (they may or may not have taken effect), and can be decided. So it is
-long only where that delay costs little. docs/internals/pauses.md gives the reasons."""
+more tasks finish while their node is only slow, or cannot reach the ledger. But if their node is dead and does not
+come back, the tasks wait for the end of the grace before they are *in doubt* (they may or may not have taken
+effect), and can be decided. So it is longer than the usual ``settings.grace_ms`` only where that delay costs
+little. docs/internals/pauses.md gives the reasons."""
 
 from __future__ import annotations
 
@@ -26,11 +27,12 @@ def grace_ms_of(state: CoordinatorState, piece: TaskSlice, scopes: Scopes, rule:
     info = state.lanes.info(piece)
     if ledger.version < GRACES_SINCE or info is None:
         return 0
+    # ``began_alone``: no other node was configured when this one started. ``sessions``: the live nodes.
     if settings.began_alone and piece.seat is None and len(ledger.sessions) == 1:
         return settings.grace_ms_max  # a cluster of one node: no other could take the tasks over
     # With ``on_doubt="hold"``, a task in doubt would only wait for a person. So it may as well get its whole time
-    # limit (``ttr_ms``) to finish, up to ``grace_ms_max``. Not under a limit of concurrency (a scope's
-    # ``running``), where a dead node's task would keep others from starting for that long.
+    # limit (``ttr_ms``; 0: none) to finish, up to ``grace_ms_max``. Not under a limit of concurrency (the rule's,
+    # or a scope's ``running``), where a dead node's task would keep others from starting for that long.
     if info.on_doubt != "hold" or (rule is not None and rule.concurrency):
         return settings.grace_ms
     if scopes and any(ledger.limits.by_scope[scope].running for scope in scopes):

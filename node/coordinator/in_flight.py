@@ -24,7 +24,8 @@ from oncekeeper.raft.ledger.limits import Scopes
 
 class ClaimedIds:
     """The ids that this node has claimed or is claiming. Each is in here at most once. That includes tasks which
-    another node has claimed for a remote worker, once this node has taken over the wait for their result.
+    another node has claimed for a remote worker, once this node has taken over the wait for their result. An id
+    also leaves before its settlement, if this node gives up the wait for a remote worker's result.
 
     If a node repeats a claim for its own workers, the ledger grants it again. So if the log has a task twice, both
     copies would be granted and run at the same time; this class lets only one of them be claimed.
@@ -73,7 +74,8 @@ class Claiming(msgspec.Struct):
     """When the claim was proposed (monotonic clock)."""
     start_within_ms: int
     """Under a limit of rate, a task that starts late would add to the starts of the next window. So it is given
-    back unless it starts within this time after ``asked_ms``. 0: it may start at any time."""
+    back unless it starts within this time after ``asked_ms``. That includes a rate of ``per``, which is not in
+    ``scopes``. 0: no rate holds, and it may start at any time."""
     lane: int = 0
     """The number of the pool of workers for which the tasks are claimed. If a limit refuses the claim, the ledger
     queues this pool up for that limit. It is 0 and unused without limits."""
@@ -105,8 +107,8 @@ class Claiming(msgspec.Struct):
 
 class Ticket(msgspec.Struct):
     """What one proposal asked of the ledger, in the order of its commands: settlements, rulings, the permits of
-    tasks that it claims at once or that are ``unique``, claims, other permits, declared limits. Further commands
-    may follow, whose answers do not matter."""
+    tasks that it claims at once or that are ``unique`` (they may still be merged into a task that it claims),
+    claims, other permits, declared limits. Further commands may follow, whose answers do not matter."""
 
     session: int
     """This node's session, its registration in the ledger, when it made the proposal; 0: it had none, and so
@@ -119,7 +121,7 @@ class Ticket(msgspec.Struct):
     is, the node then looks them up in the ledger again."""
     claims: list[Claiming] = msgspec.field(default_factory=list)
     admits: list[Admitting] = msgspec.field(default_factory=list)
-    """The tasks of each request for permits."""
+    """The tasks of each request for permits, whether it stands before the claims (``goes_first``) or after them."""
     declares: int = 0
     """How many commands it has that set or remove limits which the application declares. Their answers are not
     read. But the node claims no task under these limits until the proposal is answered, so it must know whether
