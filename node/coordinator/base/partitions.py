@@ -196,7 +196,7 @@ class Partitions:
         """Records that the ledger may have forgotten a run of these tasks, and of all earlier ones.
 
         The ledger reports a task whose idempotency key it has forgotten as new. So the node does not run such a
-        task, but puts it in doubt."""
+        task, but puts it *in doubt*: it may or may not have taken effect."""
         partition = self._owned[item.partition]
         partition.old_end = max(partition.old_end, item.end)
 
@@ -221,8 +221,10 @@ class Partitions:
         ``why`` names the reason by an answer of the ledger. HELD: a node or remote worker may have their *claim*,
         the sole right to run them, or our request for it was refused as a whole. EARLY: the ledger gives that right
         only later, because of a retry's delay or a reschedule (the command ``Hold`` leads to EARLY, not to HELD).
-        NEW: they wait for their due time, a debounce or a limit of their value. None: only another node can run
-        them. ``value``: the *key* (a hash) of their value, if ``take_freed`` may end the wait early."""
+        NEW: they wait for their due time, a debounce or a limit of their value. None: this node does not serve
+        their queue, or its code lacks their handler or has refused their arguments.
+
+        ``value``: the *key* (a hash) of their value, if ``take_freed`` may end the wait early."""
         piece.enter(_WAITING.get(why, SliceState.TIMED))
         if self.is_ours(piece):
             self._waiting.add(piece, until_ms, why, value)
@@ -251,6 +253,7 @@ class Partitions:
         return [piece for piece, _ in self._waiting]
 
     def due(self, now_ms: int) -> Iterable[TaskSlice]:
+        """Takes out and yields the pieces whose wait has ended (monotonic clock)."""
         return self._waiting.due(now_ms)
 
     def next_due_ms(self) -> int | None:
@@ -303,9 +306,9 @@ class Partitions:
         wanted: Callable[[StreamName, int, LeftStream], int],
         in_overflows: Callable[[int], int] = lambda partition: 0,
     ) -> list[m.Read]:
-        """Returns what to read next, for at most about ``room`` tasks.
+        """Returns what to read next, for at most about ``room`` tasks. These reads then count as under way.
 
-        ``may_read_on``: whether further tasks of a partition may be read. ``wanted``: how many tasks a stream
+        ``may_read_on``: whether a partition may be read at ``next_offset``. ``wanted``: how many tasks a stream
         wants back, of those that it has left in a partition. ``in_overflows``: how many tasks of a partition wait
         in whole batches behind very many others of their value. Their memory has its own bound
         (node/coordinator/waiting/value_overflows.py), so they do not count for ``window_max``, the bound on a
@@ -368,7 +371,8 @@ class Partitions:
         return True
 
     def had_rules(self, number: int, tasks: int) -> None:
-        """Notes how many tasks of the last read had a rule of ``per``, which decides the size of the next read."""
+        """Notes how many tasks of the last read were handled one by one under a rule of ``per``. That decides the
+        size of the next read."""
         self._owned[number].reads_little = 2 * tasks >= self._settings.values.read_max
 
     def read_to(self, number: int) -> int:
@@ -388,8 +392,8 @@ class Partitions:
         in_hand: Mapping[int, int],
         further_ready: Mapping[int, int],
     ) -> list[PartitionView]:
-        """Counts the tasks of each partition. Unsettled ones that are not ready, delayed or in doubt count as
-        running.
+        """Counts the tasks of each partition. Left tasks, and those in the state ELSEWHERE, count as ready.
+        Unsettled ones that are not ready, delayed or in doubt count as running, also those that wait as HELD.
 
         ``kept``: tasks that count as delayed, because they are being stored with a due time, looked up in the
         store, or checked after a write. ``in_hand``: by partition, how many tasks of the store this node has taken

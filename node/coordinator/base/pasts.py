@@ -1,5 +1,7 @@
 """Divides pieces (groups of neighbouring tasks) by their tasks' *past*: what the *ledger* (the cluster's replicated
-record of tasks) remembers of their earlier attempts (dedup/pasts.py; pure)."""
+record of tasks) remembers of their earlier attempts besides their number, such as how many were lost (pure).
+
+Nearly all tasks have none, which is NO_PAST. ``ledger.has_pasts`` says whether any task in the cluster has one."""
 
 from __future__ import annotations
 

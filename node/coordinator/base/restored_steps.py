@@ -4,11 +4,14 @@ A *run* is one call of a workflow, and its *steps* are the tasks that it starts.
 run goes on from an older state, and may start steps that it has started before. The restored *ledger* (the
 cluster's replicated record of tasks) has no trace of these (raft/ledger/run_doubts.py). So the node puts the steps
 of such a run *in doubt* (it is unknown whether they took effect) instead of starting them, unless they are safe to
-repeat. That ends when a person *trusts* the runs (``oncekeeper workflow trust``).
+repeat (``on_doubt="rerun"``). That ends when a person *trusts* the runs (``oncekeeper workflow trust``).
 
-Such a step may get another id than before: a run that begins again has another birth, and on another path a
-step's number belongs to another step. A strategy with ``stops_repeats`` or ``checks_by_id`` knows a task by its
-id. So its "no" may repeat an effect, and its "yes" may lose one, and a person must decide.
+Such a step may get another id than before. Its id is the hash of its *key*, which has the step's number and the
+run's *birth*: the second of the run's submit, and a random part. A run that begins again has another birth, and on
+another path through the workflow the same number belongs to another step.
+
+A handler's *check* looks whether a task in doubt took effect. With ``stops_repeats`` or ``checks_by_id``, it looks
+by the task's id. Then a wrong "no" would repeat an effect, and a wrong "yes" lose one, so a person must decide.
 """
 
 from __future__ import annotations
@@ -34,8 +37,8 @@ def restored_steps(
 ) -> list[tuple[int, bool]]:
     """Divides the claimed tasks of ``piece``, in order, into (count, whether they may have run before a restore).
 
-    The answer depends on ``fence``, the number of the *claim* (the ledger's grant to run them). So it stays the
-    same for this claim when a person trusts the runs afterwards."""
+    ``fence``: the number of the *claim* (the ledger's grant to run them). It tells whether the claim was granted
+    before a person trusted the runs, so a later trust does not change the answer for this claim."""
     if not _is_doubted(ledger, fence, attempt, info):
         return [(piece.count, False)]
     found = groupby(is_of_older_run(key, ledger.run_doubt.before_ms) for key in piece.keys)

@@ -20,7 +20,8 @@ class ValueSettings(msgspec.Struct, frozen=True):
     ``unique`` or ``debounce``, a line that is asking for a permit may keep up to a quarter of ``tasks_max``."""
     ready_max: int = 4_096
     """Lines of one partition, handler and queue that wait in memory to ask for a permit. Further ones go to the
-    store. Reading the log also pauses while more new lines than this wait for their first look into the store."""
+    store. Reading the log also pauses while more of the node's lines than this are new, and have not yet looked
+    for their earlier tasks in the store."""
     admitted_max: int = 512
     """Tasks of one partition, handler and queue that have a permit, and were not claimed yet. At this number,
     the node asks for no further permits for them."""
@@ -62,7 +63,7 @@ class CoordinatorSettings(msgspec.Struct, frozen=True):
     handler this node lacks waits only about ``check_wait_ms`` for a node that has it."""
     has_links: bool = True
     """Whether this node reaches the remote workers that are connected to other nodes. Containers do not. If it
-    does, it borrows another node's tasks for a remote worker only if they are more urgent than its own."""
+    does, it borrows another node's tasks for a remote worker only if they would pass its own waiting tasks."""
     claim_max: int = 32_768  # tasks that are claimed for one of this node's own pools, and have not ended
     work_ms: int = 20
     """About how long the tasks run that a worker gets in one message (a Work)."""
@@ -75,7 +76,7 @@ class CoordinatorSettings(msgspec.Struct, frozen=True):
     # little more than a busy node usually waits between two reads of the log (node/effects/wake_pacer.py).
     next_claim_ms: int = 40
     ready_max: int = 65_536  # tasks in memory that wait for a worker; further ones stay on disk
-    bodies_bytes_max: int = 512 << 20  # of all large tasks in memory (node/coordinator/base/body_room.py)
+    bodies_bytes_max: int = 512 << 20  # arguments in memory, of batches with over 1 KiB per task
     read_max: int = 8_192  # tasks of one read
     window_max: int = 500_000
     """Tasks of one partition that were read, and are in memory only: they have not ended, and were not stored
@@ -85,14 +86,15 @@ class CoordinatorSettings(msgspec.Struct, frozen=True):
     """How long a task in doubt waits for its former holder to come back and report on it, from when this node
     meets the doubt. 0 in a container."""
     check_wait_ms: int = 300_000
-    """How long a handler's check is asked again if it cannot tell whether a task in doubt took effect. It counts
-    from the start of the doubt, but a check that begins late still gets a tenth of it. Then a person is asked."""
+    """A handler's *check* looks whether a task in doubt took effect. If it cannot tell, it is asked again until
+    this long after the start of the doubt, and at least for a tenth of this time. Then a person is asked."""
     grace_ms: int = 0
-    """How long a task may usually run on after its silent holder's registration in the ledger has expired, before
-    it is in doubt. 0: not at all."""
+    """A task's *grace*: how long it may run on after its silent holder's registration in the ledger has expired,
+    before it is in doubt. 0: not at all. Two kinds of tasks get more (the next two fields)."""
     grace_ms_max: int = 0
-    """The longest such time. A task gets more than ``grace_ms`` only if no other node would run it meanwhile
-    (node/coordinator/graces.py)."""
+    """The longest grace. With ``on_doubt="hold"``, a task in doubt would only wait for a person. So unless a limit
+    of concurrency holds for it, its grace is its time limit, kept between ``grace_ms`` and this. A task without a
+    time limit then gets this."""
     began_alone: bool = False
     """Whether no other node was configured when this one started; False in a container. If so, the tasks of its own
     workers get ``grace_ms_max`` while it is the only live node."""

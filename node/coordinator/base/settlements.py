@@ -75,13 +75,15 @@ class Closing:
     run them. Before ``ended`` is called: that time as the worker has reported it. If that is 0, a retry gets the
     usual backoff (``retry_delay_ms``)."""
     culprit: Culprit = Culprit.ITSELF
-    """If the worker was lost: what may have caused that. These tasks, any task in their process, the node, or
-    a later task, which began after these had returned and before their outcome was reported."""
+    """If the worker was lost or a time limit was hit: what may be to blame. These tasks, any task in their process,
+    the node, or a later task, which began after these had returned and before their outcome was reported."""
     ran_on: bool = False
     """Whether the tasks still ran a second or more after the end of ``grace_ms``, as on a frozen machine. The
     ledger is told, because it may have let them run again meanwhile."""
     doubt: Lost = Lost.STARTED
-    """Why the tasks are in doubt, if ``result`` is DOUBT."""
+    """Why the tasks are in doubt, if ``result`` is DOUBT. STARTED: their end is unknown. SHARED: any task in their
+    process may be to blame, so from now on each gets its own. RAN_ON: ``ran_on``. UNKNOWN: nobody knows whether
+    they ever started."""
 
     def ended(self, result: Result, delay_ms: int = 0) -> Closing:
         self.result = result
@@ -231,12 +233,15 @@ def _failed(closing: Closing, info: HandlerInfo, past: Past | None) -> Iterator[
 def is_unfit(closing: Closing, ended: Ended, info: HandlerInfo) -> bool:
     """Whether the worker refused the tasks before it called their handler, because their arguments do not fit its
     code. An error that a handler raises has a ``cause``, and a refusal has none. Programs in other languages report
-    no causes at all (their ``takes`` is empty, or their kind "pulled"), so for them this returns False."""
+    no causes at all, so for them this returns False. They tell no parameter types (``takes``), or fetch their tasks
+    from outside of the cluster (kind "pulled")."""
     return ended is Ended.INVALID and closing.cause is None and bool(info.takes) and info.kind != "pulled"
 
 
 def end_before_start(attempt: int, past: Past, info: HandlerInfo, lost_attempts_max: int) -> str:
-    """Returns why a task that was granted this attempt is a dead letter instead; "" if it may run."""
+    """Returns why a task that was granted this attempt is settled as DEAD instead; "" if it may run.
+
+    ``past.is_given_up``: its last allowed attempt has failed, but was in doubt first, so no node has ended it."""
     if past.is_given_up(info.retries):
         how = "its handler gave up" if past.gave_up else "it failed, and had no retry left"
         return f"{how}; the error was lost with the node"
@@ -273,6 +278,7 @@ def make_work(
     If the tasks are steps of a workflow, the worker itself may tell the workflow's run of their end. That needs new
     enough nodes and workers, which only ``ledger`` can show. Without it, the worker is not allowed to."""
     traceparents = piece.traceparents
+    # ``run_keys``: the tasks' idempotency keys, if they belong to a workflow. GUEST: borrowed from another node.
     run_keys = run_keys_of(piece.keys, info.starts_runs) if is_keyed(piece) else ()
     return Work(
         number=number,

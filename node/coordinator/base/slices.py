@@ -47,6 +47,7 @@ class SliceState(Enum):
     """What this node does with the tasks of a slice now. Each text ends a sentence for people: "The node ..."."""
 
     SORTING = "has just read it"
+    """Also after a wait. The node *sorts* the tasks: it looks them up in the ledger, and decides what is next."""
     READY = "has read it, and claims it when a worker is free"
     LENT = "has read it, and has lent it to a node with a free worker"
     CLAIMING = "is claiming it"
@@ -160,7 +161,8 @@ class TaskSlice(msgspec.Struct, eq=False):
     1 KiB on average: such tasks are bounded by their number."""
     sort_key: tuple[int, int] | None = None
     """Orders the tasks that wait for a claim, the lowest first: a time (ms, monotonic clock), and a number that
-    breaks ties. A refused claim keeps the key, and an attempt clears it.
+    breaks ties. None until they are queued. A refused claim keeps the key, and an attempt clears it. Just before a
+    retry is queued, it gets a placeholder that means "as if submitted now".
 
     The time is when this node queued them. Under a limit of rate or concurrency, except for retries, it is
     ``ready_ms`` (if 0: the submit or due time), converted to that clock. After a *debounce* (a wait in which a
@@ -173,13 +175,15 @@ class TaskSlice(msgspec.Struct, eq=False):
     """If the level was raised: the tasks' own level, and the raised one. ``sort_key`` has only the second, and a
     debounced task gets a new key each time that it comes back. Means nothing without a ``sort_key``."""
     overtaking: tuple[int, float, object] | None = None
-    """The fields of the tasks' ``Overtaking`` (their credit towards a lift) when they were taken for a claim or a
-    borrower. If they come back, they must not wait all over again. Means nothing without a ``sort_key``."""
+    """The tasks' progress towards a ``lift`` when they were taken for a claim or a borrower, so that they need not
+    earn it again if they come back: (since when more urgent tasks pass them, in the time of ``sort_key``; their
+    credit, in microseconds of those tasks' running; a mark of the last that passed). None: none had passed, or the
+    piece is queued again. Means nothing without a ``sort_key``."""
     is_sure: bool = False
     """Whether our replica of the ledger was confirmed to be up to date for these tasks. Only then does the node
     believe that they, or those that they wait for, are dead or cancelled: somebody may have retried them. It also
     waits for this if the replica may be wrong about a permit. For example, a task that was cancelled and retried
-    has lost its permit, and would overtake its line by using it. ``Intake.sort`` resets the flag."""
+    has lost its permit, and would overtake its line by using it. The flag holds until the next sorting."""
     is_apart: bool = False
     """Whether each task needs a process of its own, because it may have killed a shared one. It is set before the
     piece waits for a claim."""
@@ -229,7 +233,7 @@ class TaskSlice(msgspec.Struct, eq=False):
     @property
     def first_submit_ms(self) -> int | None:
         """The earliest submit time (wall clock) of the tasks without ``may_be_repeat``, so a claim on all of these
-        came later. None: there is no such task."""
+        came later. None: there is no such task. 0: a message has no submit time."""
         return None if self.may_be_repeat else self.batch.submitted_ms
 
     @property

@@ -124,10 +124,10 @@ class LoadLines(msgspec.Struct, frozen=True):
     """The present time (wall clock). Of each line's reservations that are due after it, only the soonest is
     wanted: until its time, none of them is due, so later tasks of the line may overtake them."""
     holders: tuple[tuple[TaskId, int], ...] = ()
-    """Tasks that hold a permit, and that the node does not have in memory, so that they may block their value. None
-    of them still waits for a debounce (node/coordinator/waiting/value_holders.py checks that). The store looks for
-    them by id, in this partition. A row that waits in a line or for other tasks is always wanted; one that waits
-    for a paused queue or for room in memory never.
+    """Tasks that hold a permit but are not in the node's memory, and so may be blocking their value. None of them
+    still waits for a *debounce*, the time in which a newer task may replace it. The store looks for them by id, in
+    this partition. A row that waits in a line or for other tasks is always wanted; one that waits for a paused
+    queue or for room in memory never.
 
     A row that waits for a time is wanted only if it is due by the time beside the id (wall clock). The node then
     makes it due at once. That time is:

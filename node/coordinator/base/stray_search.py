@@ -6,7 +6,7 @@ to the *store*, a table beside the log, so a search may read that, too.
 
 Usually there is no stray, but there may be millions of other tasks. So a search first looks only at the *rule* that
 each message carries (the option ``per``, as its submitter knew it), and reports nothing. If it meets a stray, it
-begins again, and reports all tasks."""
+begins again at the committed offsets, also reads the store, and reports all tasks of these handlers."""
 
 from __future__ import annotations
 
@@ -29,21 +29,24 @@ STEP_PAGES = 16
 
 
 class DeclaredOrder(NamedTuple):
-    """What a handler declares whose tasks must run in order."""
+    """What a handler declares whose tasks must run in order: it has ``ordered`` or ``debounce``."""
 
-    name: str  # the name that several handlers share, else the handler's own
+    name: str  # of the order, which several handlers may share; with ``debounce``, the handler's name
     rule: str  # the handler's rule of ``per``, as text
     queue: str
     """The handler's queue. If queues have partitions of their own, a search reads only the partitions of such
     queues."""
 
     def rule_of(self, batch: TaskBatch) -> ValueRule:
-        """Returns the rule that these tasks obey: the handler's, or a stricter one in their message."""
+        """Returns the rule that these tasks obey: the handler's, unless that is a debounce and their message has
+        ``ordered``, which is stricter."""
         rule = parse_rule(rule_in_force(self.rule, batch.per))
         assert rule is not None
         return rule
 
     def is_stray(self, batch: TaskBatch) -> bool:
+        """Whether the message has no rule, or one that groups or orders tasks otherwise than the rule that they
+        obey. Other numbers, such as a longer debounce, make no stray."""
         if batch.per == self.rule:
             return False
         carried = parse_rule(batch.per)
@@ -115,7 +118,8 @@ class StraysSearched(msgspec.Struct, frozen=True):
     rest: StraySearch
     """The next step. The search is over if it has no cursors."""
     found: tuple[Entry, ...] = ()
-    """The tasks of the wanted handlers that this step has read, if the search ``reports_tasks``."""
+    """The tasks of the wanted handlers that this step has read, if the search ``reports_tasks``. Each entry has
+    some neighbouring tasks, and their row if they wait in the store."""
     rows: Mapping[LogPosition, list[WaitRow]] = {}
     """For each of the step's ``look_ups``: the rows that the store has there."""
 
