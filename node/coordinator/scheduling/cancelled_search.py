@@ -33,7 +33,7 @@ class CancelledSearch:
         """The next such search is not made before this time (monotonic clock)."""
 
     def note(self, ids: Ids | None) -> None:
-        """The ledger has cancelled these tasks; None: perhaps any."""
+        """The ledger has cancelled these tasks; None: perhaps any, because a snapshot has replaced its state."""
         self._cancelled.append(ids)
 
     def next_look_ms(self) -> int | None:

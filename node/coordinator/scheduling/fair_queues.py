@@ -20,9 +20,10 @@ priorities count between queues, and perhaps the queues have a fixed order, whic
 that *strict* mode the highest level of all queues is next, and only queues whose first tasks have the same level
 share the workers. Going ahead does not count between queues.
 
-A task usually counts as ready since it came here (``push``), and a debounced one since its due time. Under a limit
-the others are ready since they could first have run, because then the nodes compare their tasks with each other
-(raft/ledger/limit_queue.py). Retries are not: they come with the key AS_NEW, and count from ``push``.
+A task counts as ready since it came here (``push``), with two exceptions. A *debounced* one, which has waited in
+case a newer task replaces it, counts from the end of that wait. Under a limit, a first attempt counts from when it
+could first have run, because then the nodes compare their tasks with each other (raft/ledger/limit_queue.py). A
+retry comes with the placeholder AS_NEW as its key, so that it counts from ``push`` under a limit, too.
 
 The tasks of each handler and level wait in a list of their own (``Stream``). If no task of a handler may be claimed
 now, the others go on. A task that higher levels keep passing is *lifted* to their level, so that it does not
@@ -69,9 +70,10 @@ class Stream(msgspec.Struct, eq=False):
     pieces: deque[TaskSlice] = msgspec.field(default_factory=deque)
     overtaking: Overtaking | None = None
     """The first task's credit towards a lift, in slot time. The slot time of a passing task is shared among the
-    streams that it passes. The credit begins at -PASSES times the first such share. Once the passing has gone on
-    for PATIENCE_MS per step of priority (urgency.py), each further share is added. At 0 the first task is lifted,
-    and the next one begins at -PASSES times the lifted tasks' slot time. None: no task has passed it."""
+    streams that it passes. The credit begins at -PASSES (-9) times the first such share. Once the passing has gone
+    on for 10 s per step of priority (urgency.py), each further share is added. At 0 the first task is lifted, and
+    the next one begins at -PASSES times the lifted tasks' slot time. So the passed tasks get about a tenth of the
+    slot time. None: no task has passed the stream since it began, or since it got a turn without a lift."""
 
     @property
     def sort_key(self) -> SortKey:

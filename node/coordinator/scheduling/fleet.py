@@ -17,9 +17,10 @@ other how many slots they use, and for which queues they find no room: for those
   from another one may exceed its share (``Lanes.seat_guest``).
 
 A handler's tasks become *short* below an average of 50 ms, and *long* above 100 ms; in between they stay what they
-were (learned_classes.py). They also count as long if they are declared so, not measured yet, or stuck, or must run
-alone after a crash. A long task takes a whole slot. A short one takes a part, so that the worker has the next ones
-at hand. A wrong guess about room only costs time, because the ledger decides whether a task may run.
+were (learned_classes.py). They also count as long if they are declared so, are not measured yet, or must run alone
+after a crash, and while some of them do not come back from the workers in time. A long task takes a whole slot. A
+short one takes a part, so that the worker has the next ones at hand. A wrong guess about room only costs time,
+because the ledger decides whether a task may run.
 """
 
 from __future__ import annotations
@@ -112,9 +113,9 @@ class Fleet:
         """A worker that has returned tasks without starting them *rests*: it gets no more until this time
         (monotonic clock), or until one of this node's tasks ends there. By lease."""
         self._refused: RunMap[frozenset[str]] = RunMap()
-        """During a deploy, remote workers may have a handler with different parameters. If a worker refuses a
-        task's arguments, this notes the worker's text for the parameter types (``_Group.takes``) under the task's
-        id. The task then goes to a worker with other types."""
+        """During a deploy, workers may have a handler with different parameters. For each task's id: the texts for
+        the parameter types (``_Group.takes``) of the workers that have refused its arguments, be they remote or
+        this node's own. The task then goes to a worker with other types. Emptied when a group is gone."""
         self._now_ms = 0
         """The time of the last ``begin`` (monotonic clock)."""
 
@@ -233,8 +234,8 @@ class Fleet:
         """Returns a seat for the first tasks of the piece, and how many get it; None if no worker has room,
         or this look has reached WORKERS_A_LOOK. ``parts``: of a slot, for each task.
 
-        ``reserved``: for each queue, the slots that long tasks of other queues must not take. ``beyond_share``:
-        the tasks may also take free slots of other nodes' shares."""
+        ``reserved``: for each queue, how many slots of each worker that serves it long tasks of other queues must
+        not take. ``beyond_share``: the tasks may also take free slots of other nodes' shares."""
         if len(self._seated[lane]) >= WORKERS_A_LOOK:
             return None
         queue = piece.batch.queue
@@ -289,6 +290,7 @@ class Fleet:
         """Returns how many parts of the worker's slots this node may still take. ``rivals``: the nodes that share
         them. ``kept``: the slots that other queues have reserved, which long tasks must not take."""
         slots = worker.rooms[lane]
+        # The rivals' order begins at ``first``, which rotates. ``before``: the nodes ahead of this one.
         first = -(worker.lease + self._ledger.now_ms // ROTATE_MS) % len(rivals)
         before = (rivals[first:] + rivals[:first])[: (rivals.index(self._node) - first) % len(rivals)]
         share = _share(slots, len(rivals), len(before))

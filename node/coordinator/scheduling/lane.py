@@ -22,11 +22,11 @@ Handlers with ``on_doubt="rerun"`` get a longer horizon, because their tasks in 
 check.
 
 A handler's tasks count as *short* or *long* by their measured times (learned_classes.py). Long tasks are claimed
-only for a slot that no other long task has, and not for the last slots of a pool: these are kept for short tasks,
-so that they need not wait behind long ones. A pool of one slot keeps none, nor does a pool that the application has
-limited to fewer than 16 threads, nor the isolated pool if ``App(processes=...)`` sets its size. While a task is
-*stuck*, which means that it does not come back from the workers in time (node/coordinator/working.py), its handler
-counts as long, too.
+only for a slot that no other long task has, and not for the *last slots* of a pool, a tenth of all. These are kept
+for short tasks, so that they need not wait behind long ones. A pool of one slot keeps none. Nor does the I/O pool
+if the application or the node's settings limit it to fewer than 16 threads, nor the isolated pool if
+``App(processes=...)`` sets its size. While a task is *stuck*, which means that it does not come back from the
+workers in time (node/coordinator/working.py), its handler counts as long, too.
 """
 
 from __future__ import annotations
@@ -50,8 +50,8 @@ RATE_MS = 50.0  # time constant of the exponentially weighted rate, unless a rou
 GROWTH = 2.0  # a node claims this many times the tasks that it has finished in the last horizon
 RUN_US_UNKNOWN = 10_000.0  # a first guess of a task's running time, until a worker has reported one
 AHEAD_US = 1_000_000
-"""A task that is claimed ahead (``Lane._ahead``) waits for a running one to end. So no long task is claimed ahead
-if its handler, or one that has tasks in the pool, runs longer than this on average, or was not measured yet."""
+"""A task in a slot that runs nothing (``Lane._ahead``) waits for a running one to end. So no long task gets such a
+slot if its handler, or one that has tasks in the pool, runs longer than this on average, or is not measured yet."""
 ISOLATED_WORK_US = 10_000  # running time of one Work of isolated tasks
 ISOLATED_TASKS_MAX = 32  # in one Work
 HELD_UP_MS = 1_000
@@ -224,7 +224,7 @@ class Lane:
     def idle_slots(self, name: str, ready: int, is_claimed_ahead: Callable[[str], bool]) -> int:
         """Returns in how many slots a task of the handler would start at once; 0 or less: in none. ``ready``: the
         slots in processes that have started. ``is_claimed_ahead``: whether a handler's tasks are claimed before a
-        slot is idle.
+        slot is idle, which they are with ``on_doubt="rerun"``.
 
         Short tasks that are claimed ahead do not count as taking a slot. There are so many that no slot would ever
         seem idle, and yet a new task need not wait for them, because the workers take the handlers in turns.
@@ -252,7 +252,7 @@ class Lane:
         return any(other != name and not self.handler(other).outstanding for other in self.waiting.handlers())
 
     def _would_wait(self, name: str) -> bool:
-        """Whether a task that is claimed ahead may wait longer than AHEAD_US, because the tasks before it are slow
+        """Whether a task in a slot of ``_ahead`` may wait longer than AHEAD_US, because those before it are slow
         or not measured. It would meanwhile count against a limit of ``concurrency``, and keep another node from
         starting a task."""
         running = (stats for other, stats in self._handlers.items() if stats.outstanding or other == name)

@@ -134,7 +134,7 @@ class Lanes:
         )
 
     def size(self, slots: Mapping[str, int], without_spare: Container[str] = ()) -> None:
-        """Sets how many slots each lane has. A pool keeps its last slots for short tasks, unless its lane is in
+        """Sets how many slots these lanes have. Each keeps its last slots for short tasks, unless it is in
         ``without_spare``. If a lane was pausing its claims because its workers were busy, that pause ends."""
         for kind, count in slots.items():
             if kind not in self._lanes:
@@ -300,10 +300,12 @@ class Lanes:
         remote: RemoteSlots = RemoteSlots.SHARE,
     ) -> tuple[Seat | None, int]:
         """Returns who runs ``first`` and the tasks behind it (None: this node's own pool), and how many of them may
-        be claimed."""
+        be claimed. If it finds no slot, it notes that in ``crowded`` and tells the fleet, as far as these apply."""
         assert first.sort_key is not None
         queue = first.batch.queue
         is_guest = first.epoch == GUEST
+        # ``gate.room`` may allow one task beyond a limit, whose refused claim gets the lane a place among those
+        # that wait for the limit. Guests do not wait here, so they must take no such place.
         allows = gate.free if is_guest else gate.room
         room = 0
         if lane.name == UNKNOWN_KIND or self.is_own(first):
@@ -341,8 +343,8 @@ class Lanes:
         there is none.
 
         If each node reaches the remote workers of all others (``has_links``), the lending node finds idle ones by
-        itself. Then guests go to a remote worker only if they are more urgent than this node's own tasks
-        (``is_urgent``)."""
+        itself. Then guests go to a remote worker only with ``is_urgent``: tasks of this node wait that could run,
+        and the offered ones are more urgent."""
         remote = RemoteSlots.NONE if self._settings.has_links and not is_urgent else RemoteSlots.SHARE
         return self._seated(piece, gate, now_ms, remote)
 
@@ -399,7 +401,8 @@ class Lanes:
 
     def takes_now(self, pieces: list[TaskSlice], gate: LimitGate, now_ms: int) -> bool:
         """Whether this node's own pool has room for all these tasks of one handler, and no other task waits for
-        that pool. Always False if there are remote workers or reserved slots: then the usual choice decides."""
+        that pool. Always False if there are remote workers, or a queue has reserved slots: then ``claims``
+        decides."""
         first = pieces[0]
         handler = pieces[0].batch.handler
         lane = self._lane_of(handler)
@@ -417,7 +420,8 @@ class Lanes:
         return Seat(worker.lease, worker.name, lane.name, self._parts(lane, piece.batch.handler))
 
     def is_own(self, piece: TaskSlice) -> bool:
-        """Whether this node's own workers may get the tasks."""
+        """Whether this node's own workers may get the tasks. For a queue that they do not serve, they may only if
+        no remote worker serves it either: the caller has then decided that the tasks cannot go to another node."""
         if piece.batch.handler in self.remote:
             return False
         served = self._settings.served

@@ -1,10 +1,11 @@
 """How the tasks of a handler are classed, learned from how long they run and compute (pure).
 
-**Short or long.** A pool of workers has a *slot* for each task that it can hold. Long tasks usually do not get the
-last slots (lane.py), so short ones need not wait for them. A handler is long if its last tasks took more than
-LONG_US on average, and short if they took less than SHORT_US. A handler that was declared ``length="long"`` is
-long, whatever is measured. Any other is UNKNOWN until some node has measured SURE_TASKS of its tasks: it counts as
-long, but while none of its tasks runs, one may take one of the last slots.
+**Short or long.** A pool of workers has a *slot* for each task that it can hold. Unless the user has chosen a small
+or fixed size for the pool, it keeps a tenth of them, its *last slots*, for short tasks, so that these need not wait
+for long ones (lane.py). A handler is long if its last tasks took more than LONG_US on average, and short if they
+took less than SHORT_US. A handler that was declared ``length="long"`` is long, whatever is measured. Any other is
+UNKNOWN until some node has measured SURE_TASKS of its tasks: it counts as long, but while none of its tasks runs,
+one may take one of the last slots.
 
 **I/O or CPU.** A handler on threads is a CPU handler if its tasks need more than CPU_US of processor time on
 average (unless it was declared ``kind="io"``). If the node has processes for such handlers, its tasks then run
@@ -199,7 +200,8 @@ class LearnedClasses:
     def corrections(self, now_ms: int) -> list[PutClass]:
         """Returns the classes to propose, for handlers whose class in the ledger differs from this node's
         finding. A handler with ``kind="pulled"`` needs no class: programs outside of the cluster fetch and run its
-        tasks, so they take no slot of a pool."""
+        tasks, so they take no slot of a pool. Nothing is proposed while the length is UNKNOWN. A handler that does
+        not run on threads or as a coroutine gets the kind CPU."""
         found = []
         for handler, times in self._times.items():
             info = self.handlers.get(handler)
@@ -229,7 +231,7 @@ class LearnedClasses:
 
 
 def is_learned(info: HandlerInfo) -> bool:
-    """Whether measurements decide if the handler is an I/O or a CPU handler. Not if it was declared with
-    ``kind="io"`` (``stays``). Nor for coroutines: they share one thread, so how long each of them computes is not
-    known."""
+    """Whether measurements decide if the handler is an I/O or a CPU handler. Not if it was declared with a
+    ``kind`` or ``isolate``. Without these, ``info.kind`` is IO, so only ``stays`` shows a declared ``kind="io"``.
+    Nor for coroutines: they share one thread, so how long each of them computes is not known."""
     return info.kind == IO and not info.is_async and not info.stays
