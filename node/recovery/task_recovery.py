@@ -96,6 +96,7 @@ CLAIM_IDS = 16_000
 A larger entry would be refused every time."""
 PAGE_BYTES = 64 << 20
 PAGE = 1000  # how many stored, parked or doubtful tasks are read at once
+LONG_AGO_MS = 1  # a wall-clock time that has passed; in a Hold, 0 would keep the time of a reschedule
 BY: Final = "restore"
 WAS_PARKED: Final = "it was a dead letter, or waited for a person, when the cluster was recovered"
 
@@ -180,7 +181,7 @@ class TaskRecovery:
         copies = self._among((begun for _, begun in passed), is_found=True)
         await self._doubt(
             part
-            for ids in copies
+            for ids in await self._without_postponed(copies, lost)
             for part, _, is_parked in cut(ids, self._parked.spans(ids))
             if not is_parked
         )
@@ -266,7 +267,23 @@ class TaskRecovery:
                     doubtful.append(ids_of(task for task in part if not self._is_late_retry(task, lost)))
                 else:
                     doubtful.append(part)
-        await self._doubt(doubtful)
+        await self._doubt(await self._without_postponed(doubtful, lost))
+
+    async def _without_postponed(self, found: Iterable[Ids], lost: UnrecordedTime) -> list[Ids]:
+        """Leaves out the tasks that were rescheduled to after the lost time, and whose row still has that time. The
+        ledger's time alone proves nothing: somebody may have moved the task again."""
+
+        async def is_postponed(task: TaskId) -> bool:
+            due_ms = self.ledger.rescheduled_to_ms(task)
+            return due_ms > lost.due_ms and await self.log.run(partial(_has_row, task, due_ms))
+
+        rest = []
+        for ids in found:
+            if self.ledger.has_due_times(ids):
+                rest.append(ids_of([task for task in ids if not await is_postponed(task)]))
+            else:
+                rest.append(ids)
+        return rest
 
     def _is_late_retry(self, task: TaskId, lost: UnrecordedTime) -> bool:
         """Whether the task waits for a retry that was not due before the lost cluster stopped."""
@@ -425,14 +442,16 @@ class TaskRecovery:
         await self.proposer.propose((Settle(session, (Settlement(fence, ids, result),)), Leave(session)))
 
     async def _claim(self, ids: Ids, *before: Command) -> tuple[int, int]:
-        """Returns the session and the fence. Also claims tasks that wait for a retry: it may have been due."""
+        """Returns the session and the fence. Also claims tasks that wait for a retry, or for the time of a
+        reschedule: they may have been due."""
         config = self.config
         join = Join(config.node_id, self.incarnation, SESSION_MS, False, str(config.http), self.ledger.speaks)
         (joined,) = (await self.proposer.propose((join,))).answers
         if not isinstance(joined, Joined):
             raise TypeError(f"a Join was answered by {joined!r}")
         claim = Claim(joined.session, ids, revision=ANY_REVISION)
-        answer = (await self.proposer.propose((*before, Hold(ids, 0), claim))).answers[-1]
+        make_due = Hold(ids, 0, LONG_AGO_MS)
+        answer = (await self.proposer.propose((*before, make_due, claim))).answers[-1]
         if not isinstance(answer, Answered):
             raise TypeError(f"a Claim was answered by {answer!r}")
         if any(span.outcome is Outcome.LAPSED for span in answer.spans):
@@ -454,3 +473,7 @@ def _merged(found: Iterable[Ids]) -> Iterator[Ids]:
 
 def _park(tasks: Sequence[ParkedTask], log: TaskLog) -> None:
     log.park(tasks)
+
+
+def _has_row(task: TaskId, due_ms: int, log: TaskLog) -> bool:
+    return any(row.due_ms == due_ms for row in log.delays.find(task))

@@ -30,10 +30,12 @@ class Driver:
         self.index = 0
         self.events: tuple[Event, ...] = ()
 
-    def apply(self, *commands: Command, proposer: int = 1, sequence: int | None = None) -> Effects:
+    def apply(
+        self, *commands: Command, proposer: int = 1, sequence: int | None = None, wall_ms: int = 0
+    ) -> Effects:
         self.index += 1
         token = self.index if sequence is None else sequence
-        effects = self.ledger.apply_proposal(self.index, Proposal(proposer, token, commands))
+        effects = self.ledger.apply_proposal(self.index, Proposal(proposer, token, commands, wall_ms))
         self.events = effects.events
         self.ledger.check_invariants()
         return effects

@@ -103,7 +103,7 @@ class Restored:
             return work(self.log)
 
         async def propose(commands: tuple[Command, ...]) -> Effects:
-            return self.driver.apply(*commands)
+            return self.driver.apply(*commands, wall_ms=RESTORED_MS + 5000)
 
         async def answers(commands: tuple[Command, ...]) -> Any:
             return self.driver.apply(*commands).answers
