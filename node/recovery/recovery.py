@@ -83,6 +83,9 @@ class Recovery:
     """Asks the history in PostgreSQL, if there is one, which of these tasks have finished."""
     has_outbox: bool = False
     """Whether workers have just emptied an outbox into the log (outbox_rows.py)."""
+    progress_every_ms: float = inf
+    """How often nodes that claim tasks write their ledger's time into the log. So a ledger that is further ahead
+    of that time lacks no claim that this log has seen."""
 
     async def run(self, now_ms: int) -> None:
         """Returns when the cluster has recovered, by this node's work or another's."""
@@ -135,6 +138,7 @@ class Recovery:
         # A ledger that lacks more than the last moment may also lack that a person has let a retry run earlier.
         # After an interrupted recovery the ids have leapt, and the comparison says nothing.
         is_recent = not former.is_recovering and progress_of(self.ledger) >= former.progress
+        is_log_older = is_recent and self.ledger.now_ms > former.progress.now_ms + self.progress_every_ms
         await self._close_sessions()
         data = await self._former_data()
         ids_ms = max(noted_ms, now_ms) if data is None else data.ids_ms
@@ -145,13 +149,14 @@ class Recovery:
         if has_reach and not self.note.is_exact:
             retries_ms = former.progress.now_ms + LEASE_MS if is_recent else inf
             lost = UnrecordedTime(at_ms, due_ms, begun.reach, retries_ms)
+        lost = dataclasses.replace(lost, is_log_older=is_log_older)
         await tasks.recover(lost, now_ms)
         # If the server was restarted meanwhile, its tasks have moved up, and old ones may have seemed new.
         while lost.former is not None:
             data = await self._former_data()
             if data is not None and data.life == lost.former.life:
                 break
-            lost = UnrecordedTime(at_ms, lost.due_ms, None, former=data)
+            lost = UnrecordedTime(at_ms, lost.due_ms, None, former=data, is_log_older=is_log_older)
             await tasks.recover(lost, now_ms)
         done = replace(
             begun,

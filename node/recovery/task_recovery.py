@@ -38,7 +38,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from math import inf
 from typing import Final
@@ -117,6 +117,9 @@ class UnrecordedTime:
     former: FormerData | None = None
     """For containers: which tasks the database had already when it went back to an older state. If that is known,
     it decides in place of ``until_ms`` and ``reach``."""
+    is_log_older: bool = False
+    """Whether the log shows no claim that came after the ledger's last entry. Then the ledger knows better than
+    the log to which time a task was rescheduled."""
 
     def reached(self, item: Fetched) -> Ids:
         """Returns those of the tasks that are within the reach."""
@@ -241,7 +244,7 @@ class TaskRecovery:
         """Puts stored tasks in doubt if they were due in the lost time, or if their queue was paused: it may have
         been resumed in the lost time. For the other stored tasks, see ``_timed_by_rule``."""
         # If a row was due, ignore the ledger's due time for the retry: somebody may have rescheduled the retry.
-        by_rows = UnrecordedTime(lost.until_ms, lost.due_ms, lost.reach, former=lost.former)
+        by_rows = replace(lost, retries_ms=inf)
         due = StoreCursor(PAGE, partitions, until_ms=lost.due_ms)
         untimed = StoreCursor(PAGE, partitions, after=WaitRow(WHEN_RESUMED_MS, 0, 0), any_order_from_ms=0)
         for cursor, period in (due, by_rows), (untimed, lost):
@@ -270,12 +273,16 @@ class TaskRecovery:
         await self._doubt(await self._without_postponed(doubtful, lost))
 
     async def _without_postponed(self, found: Iterable[Ids], lost: UnrecordedTime) -> list[Ids]:
-        """Leaves out the tasks that were rescheduled to after the lost time, and whose row still has that time. The
-        ledger's time alone proves nothing: somebody may have moved the task again."""
+        """Leaves out the tasks that the ledger has as rescheduled to after the lost time. Unless the log is older,
+        their rows must not be due either: somebody may have moved them again."""
 
         async def is_postponed(task: TaskId) -> bool:
-            due_ms = self.ledger.rescheduled_to_ms(task)
-            return due_ms > lost.due_ms and await self.log.run(partial(_has_row, task, due_ms))
+            if self.ledger.rescheduled_to_ms(task) <= lost.due_ms:
+                return False
+            if lost.is_log_older:
+                return True
+            rows = await self.log.run(lambda log: log.delays.find(task))
+            return bool(rows) and all(lost.due_ms < row.due_ms < WHEN_RESUMED_MS for row in rows)
 
         rest = []
         for ids in found:
@@ -473,7 +480,3 @@ def _merged(found: Iterable[Ids]) -> Iterator[Ids]:
 
 def _park(tasks: Sequence[ParkedTask], log: TaskLog) -> None:
     log.park(tasks)
-
-
-def _has_row(task: TaskId, due_ms: int, log: TaskLog) -> bool:
-    return any(row.due_ms == due_ms for row in log.delays.find(task))

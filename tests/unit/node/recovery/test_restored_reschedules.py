@@ -8,9 +8,11 @@ import pytest
 
 from oncekeeper.dedup.ids import Ids
 from oncekeeper.log.delay_port import RUN, Deferral, when_resumed
+from oncekeeper.log.generation import Generation
 from oncekeeper.log.memory import MemoryLog
 from oncekeeper.log.port import ParkedTask
-from oncekeeper.raft.ledger.commands import Hold
+from oncekeeper.node.session.generation import progress_of
+from oncekeeper.raft.ledger.commands import Advance, Hold
 from oncekeeper.raft.ledger.versions import NEWEST
 from tests.unit.node.recovery.test_restored import COPIED_MS, RESTORED_MS, Restored, batch
 
@@ -36,10 +38,11 @@ def rescheduled_to_next_week(folder: Path, row_ms: int | None, is_passed: bool) 
 
 
 @pytest.mark.parametrize("is_passed", [False, True])
-def test_a_task_goes_on_waiting_if_its_row_has_the_time_of_the_ledger(
-    tmp_path: Path, is_passed: bool
+@pytest.mark.parametrize("row_ms", [NEXT_WEEK_MS, NEXT_WEEK_MS + 3, NEXT_WEEK_MS + 86_400_000])
+def test_a_task_goes_on_waiting_if_its_row_is_not_due_either(
+    tmp_path: Path, row_ms: int, is_passed: bool
 ) -> None:
-    restored = rescheduled_to_next_week(tmp_path, NEXT_WEEK_MS, is_passed)
+    restored = rescheduled_to_next_week(tmp_path, row_ms, is_passed)
     restored.recover()
     ledger = restored.driver.ledger
     assert (ledger.describe(TASK).state, ledger.rescheduled_to_ms(TASK)) == ("waiting", NEXT_WEEK_MS)
@@ -59,6 +62,19 @@ def test_a_task_that_was_moved_earlier_in_the_lost_time_is_in_doubt_or_has_ended
     tmp_path: Path, row_ms: int | None, is_passed: bool, state: str
 ) -> None:
     restored = rescheduled_to_next_week(tmp_path, row_ms, is_passed)
+    restored.recover()
+    assert restored.driver.ledger.describe(TASK).state == state
+
+
+@pytest.mark.parametrize(("ahead_ms", "state"), [(3000, "waiting"), (500, "suspect"), (-500, "suspect")])
+def test_a_log_from_before_the_reschedule_does_not_undo_it(tmp_path: Path, ahead_ms: int, state: str) -> None:
+    """``ahead_ms``: how far the ledger is ahead of the log's record. A log that is only a moment behind may have
+    seen a later claim."""
+    restored = rescheduled_to_next_week(tmp_path, COPIED_MS + 60_000, True)
+    for _ in range(4):
+        restored.driver.do(Advance("n1", 1000))
+    ours = progress_of(restored.driver.ledger)
+    restored.log.put_generation(Generation(progress=ours._replace(now_ms=ours.now_ms - ahead_ms)))
     restored.recover()
     assert restored.driver.ledger.describe(TASK).state == state
 
