@@ -12,7 +12,10 @@ between.
 
 To store a snapshot of the ids of executed tasks, the event loop makes such a view, and a thread writes it to the
 snapshot's file. We do not fork for that, because Python's reference counts would double the memory, and a fork is
-unsafe in a process with threads. We do not store old tables of keys in separate files, because the newest table
+unsafe in a process with threads.
+
+The executed keys are in one table for each period of time (dedup/key_generation.py), and only the newest table gets
+keys. So each older table could be written once, to a file of its own. We do not do that, because the newest table
 would still need a view, and such files would need a second format and could go missing.
 """
 

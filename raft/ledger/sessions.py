@@ -12,8 +12,9 @@ time has passed. One ``Advance`` adds a limited time at most. The first ``Advanc
 nothing, because the time that it measured may overlap with time that its predecessor has added already. If ledger
 time ran too fast, a session could lapse before its node has stopped working. If it runs a little slow, a session
 only lapses later. Nodes without disks keep the ledger in a database, and so share that one's clock. Only there does
-ledger time catch up after a *standstill*, over five seconds without an ``Advance`` (from version 8 on). The
-deadlines of the sessions move with it.
+ledger time catch up after a *standstill*, over five seconds without an ``Advance`` (from version 8 on).
+Otherwise retries and rate limits would not count that time. The jump has a limit (raft/ledger/standstills.py). The
+deadlines of the sessions move by at least as much, because their nodes may still run tasks.
 
 Ledger time moves in steps of up to a second, so it ends a session a step or two late, and later still if the leader
 has died. From version 5 on, the leader does not wait for that: it measures by itself how long a node has been
@@ -162,7 +163,8 @@ def advance(state: LedgerState, command: Advance) -> Advanced:
             # The clock stays as it is, but this counts as a step for the rate limits (at most N starts in a window
             # of time), because the next step measures from here. A task's window begins only at the second step
             # after the ledger has let it start: the timekeeper may have read its clock for the first step before
-            # that, and the second step adds the time since that reading.
+            # that, and the second step adds the time since that reading. The same holds for ``values``, which has
+            # the rate limits for each value of a handler's option ``per``, such as for each customer.
             state.limits.tick(state.now_ms, state.sessions)
             state.values.tick(state.now_ms)
             return Advanced(state.now_ms)

@@ -47,7 +47,8 @@ class Closing:
     attempt: int  # the number of the attempt, from 1
     claimed_ms: int
     """With ``started_ms`` and ``ended_ms``: the times for the history (wall clock). This one is when the tasks went
-    to the worker, or else when the node got the claim. The other two are 0 if no worker has reported them."""
+    to the worker, or else when the node got the claim. The other two are the first start and the last end in the
+    worker's whole report, which may cover other tasks, too. They are 0 if no worker has reported them."""
     started_ms: int = 0
     ended_ms: int = 0
     run_us: float = 0  # how long each task ran: the mean of the worker's report; 0: unknown
@@ -59,7 +60,10 @@ class Closing:
     cause: Cause | None = None  # what similar failures have in common, so that they can be grouped
     number: int = 0
     """The number of the Work that had the tasks. The worker's journal, which records starts and ends, keeps that
-    Work until the ledger has the settlement. 0: there was no Work, or the journal was told to forget it already."""
+    Work until the ledger has the settlement. 0: there was no Work, or the journal was told to forget it already.
+
+    0 also means that the tasks have not run, and still take up room in their pool of workers. The dispatcher then
+    frees that room when the ledger has answered. With any other number, it has freed the room at the report."""
     number_at: int = 0
     """The index of the first of these tasks in that Work."""
     start_by_ms: int = 0
@@ -278,7 +282,10 @@ def make_work(
     If the tasks are steps of a workflow, the worker itself may tell the workflow's run of their end. That needs new
     enough nodes and workers, which only ``ledger`` can show. Without it, the worker is not allowed to."""
     traceparents = piece.traceparents
-    # ``run_keys``: the tasks' idempotency keys, if they belong to a workflow. GUEST: borrowed from another node.
+    # ``run_keys``: the tasks' idempotency keys, if they belong to a workflow.
+    # ``near``: a partition of this node. The log may put the workflow's next step there, so that the step comes to
+    # this node, whose worker has the run in memory. Tasks that this node has borrowed from another node (their
+    # ``epoch`` is GUEST) are in that node's partition, so they name none.
     run_keys = run_keys_of(piece.keys, info.starts_runs) if is_keyed(piece) else ()
     return Work(
         number=number,

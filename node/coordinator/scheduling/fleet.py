@@ -13,14 +13,16 @@ other how many slots they use, and for which queues they find no room: for those
   leaves it alone for REST_MS.
 - While several nodes are hungry, each takes only its share of a worker's slots. Otherwise the node whose task has
   just ended would always be first, and the tasks of the other partitions would wait. The shares rotate with the
-  ledger's clock, so that a worker with one slot serves all nodes, too. Only tasks that the node has just borrowed
-  from another one may exceed its share (``Lanes.seat_guest``).
+  ledger's clock, so that a worker with one slot serves all nodes, too.
+- A node with room may *borrow* waiting tasks from another node. Its share may rotate away before they arrive. So
+  these tasks, and no others, may take free slots beyond its share (``Lanes.seat_guest``).
 
 A handler's tasks become *short* below an average of 50 ms, and *long* above 100 ms; in between they stay what they
 were (learned_classes.py). They also count as long if they are declared so, are not measured yet, or must run alone
-after a crash, and while some of them do not come back from the workers in time. A long task takes a whole slot. A
-short one takes a part, so that the worker has the next ones at hand. A wrong guess about room only costs time,
-because the ledger decides whether a task may run.
+after a crash. And they count as long while one of them is *stuck*: a worker got it at least 250 ms ago, and since
+then later ones have overtaken it, or none has come back for that long (``Working.stuck``). A long task takes a
+whole slot. A short one takes a part, so that the worker has the next ones at hand. A wrong guess about room only
+costs time, because the ledger decides whether a task may run.
 """
 
 from __future__ import annotations
@@ -115,7 +117,8 @@ class Fleet:
         self._refused: RunMap[frozenset[str]] = RunMap()
         """During a deploy, workers may have a handler with different parameters. For each task's id: the texts for
         the parameter types (``_Group.takes``) of the workers that have refused its arguments, be they remote or
-        this node's own. The task then goes to a worker with other types. Emptied when a group is gone."""
+        this node's own. The task then goes to a worker with other types. Emptied when the number of groups
+        falls."""
         self._now_ms = 0
         """The time of the last ``begin`` (monotonic clock)."""
 
@@ -288,7 +291,8 @@ class Fleet:
 
     def _free(self, worker: RemoteWorker, lane: str, is_long: bool, rivals: list[str], kept: int) -> int:
         """Returns how many parts of the worker's slots this node may still take. ``rivals``: the nodes that share
-        them. ``kept``: the slots that other queues have reserved, which long tasks must not take."""
+        them. ``kept``: the slots that other queues have reserved, which long tasks must not take. But long tasks
+        may use one slot even if all are reserved."""
         slots = worker.rooms[lane]
         # The rivals' order begins at ``first``, which rotates. ``before``: the nodes ahead of this one.
         first = -(worker.lease + self._ledger.now_ms // ROTATE_MS) % len(rivals)
