@@ -313,6 +313,8 @@ class Backlog:
         return is_old and not self._partitions.is_paused(piece.partition)
 
     def _is_old(self, since_ms: int) -> bool:
+        """Whether tasks that could run since this time (wall clock; 0: unknown) are old. None are while no more
+        tasks may wait in the store."""
         return 0 < since_ms < self._old_ms and self._may_store
 
     def take_old(self, now_ms: int, wall_ms: int) -> list[TaskSlice]:

@@ -199,7 +199,7 @@ class Coordinator:
             case m.TasksCancelled(ids):
                 state.lanes.cancelled.note(ids)
                 state.dependents.ended(ids)
-                if ids is None:
+                if ids is None:  # a snapshot has replaced our replica, so any permit may be free now
                     state.lines.freed(None)
             case m.PermitsFreed(keys):
                 intake.freed(keys)
@@ -367,7 +367,7 @@ class Coordinator:
 
     def waits_for(self, keys: tuple[bytes, ...]) -> bool:
         """Whether tasks may wait here for a permit of one of these values of ``per``, so that the node must send
-        ``PermitsFreed``."""
+        ``PermitsFreed``. ``keys``: the hashes of the values."""
         return self._state.partitions.waits_for(keys) or self._state.lines.waits_for(keys)
 
     @property

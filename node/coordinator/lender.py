@@ -83,7 +83,8 @@ class Lender:
         return Loan(tuple(tasks), state.offering.for_loan(state.paused, state.now_ms))
 
     def _take(self, wish: Wish) -> Iterator[TaskSlice]:
-        """Takes the tasks to lend out of their lane, in their order."""
+        """Takes the tasks to lend out of their lane, in their order. With ``wish.waited_ms``, only those that have
+        waited at least so long. The wait counts from ``sort_key[0]``, which a higher priority makes earlier."""
         now_ms = self._state.now_ms
         count = wish.count
         room = LOAN_BYTES_MAX

@@ -31,8 +31,8 @@ class Stops:
         return any(piece.holds(task_id) for task_id in self._stopped)
 
     def poll(self) -> None:
-        """Forgets the tasks whose claim has ended, which the ledger shows by another outcome than HELD. Call it at
-        each event."""
+        """Forgets the tasks whose claim has ended, so that the ledger no longer has them as HELD (claimed). Call it
+        at each event."""
         self._stopped = {
             task_id
             for task_id in self._stopped

@@ -5,8 +5,9 @@ tasks of one batch; its *seat* names the remote worker that gets them, if any. A
 *ledger* (the cluster's replicated record of tasks) to run them, and a *fence* is its number. To *follow* tasks is
 to wait for their report, in order to tell the ledger how they ended.
 
-The node claims short tasks ahead, so they queue at the workers. A handler is *stuck* if some of its tasks do not
-come back in time. The node then claims its tasks only for free workers, as it does for long tasks."""
+The node claims short tasks (under about 0.1 s) ahead, so they queue at the workers. A handler is *stuck* if some of
+its tasks do not come back (``Working.stuck`` has the measure). The node then claims its tasks only for free
+workers, as it does for long tasks."""
 
 from __future__ import annotations
 
@@ -70,7 +71,8 @@ class Working:
         self, piece: TaskSlice, whole: Work, session: int, chunk: int, now_ms: int, wall_ms: int
     ) -> Iterator[m.Dispatch]:
         """Splits a claimed piece into Works of up to ``chunk`` tasks, and yields the effect that sends each.
-        ``whole``: one Work for all of it. ``session``: as in ``_Running``."""
+        ``whole``: one Work for all of it. ``session``: as in ``_Running``. At a first attempt, the effect also
+        tells the metrics since when the tasks could run, if that is known (``ready_ms`` is not 0)."""
         for at in range(0, piece.count, chunk):
             part = piece.part(at, min(chunk, piece.count - at))
             part.enter(SliceState.RUNNING)

@@ -56,8 +56,8 @@ def holds_back(state: LedgerState, overlap: Overlap) -> bool:
 
 def leave_out(state: LedgerState, name: str, overlap: Overlap, at_ms: int) -> None:
     """Counts the firing that was due at ``at_ms`` (wall clock) as left out, ``behind`` the last task. ``skipped``
-    counts all such firings, and ``in_a_row`` those behind this task, which began at ``held_since_ms`` by the
-    ledger's own clock."""
+    counts all such firings, and ``in_a_row`` those behind this task. The first of the latter was left out at
+    ``held_since_ms``, by the ledger's own clock."""
     state.overlaps[name] = replace(
         overlap,
         in_a_row=overlap.in_a_row + 1,
@@ -69,7 +69,8 @@ def leave_out(state: LedgerState, name: str, overlap: Overlap, at_ms: int) -> No
 
 
 def note_task(state: LedgerState, name: str, overlap: Overlap, at_ms: int) -> None:
-    """Notes the task of this firing as the schedule's last one."""
+    """Notes the task of this firing as the schedule's last one. Its id depends on the *era*: how often the schedule
+    has followed a clock that was set back to before a firing."""
     task = firing_id(name, at_ms, clock_of(state, name).era)
     state.overlaps[name] = replace(
         overlap, task=task, task_ms=at_ms, has_ended=False, in_a_row=0, held_since_ms=0

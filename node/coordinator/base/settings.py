@@ -30,11 +30,12 @@ class ValueSettings(msgspec.Struct, frozen=True):
     sweep_rows: int = 128  # rows of one step of a sweep (node/coordinator/waiting/hash_range.py)
     sweep_ms: int = 15_000  # the least time between two periodic sweeps
     idle_ms: int = 5_000
-    """A blocked line goes to the store if it has got no permit for this long. Also how often the node looks for
-    such lines, and for tasks that have held a permit for this long, in case they are only in the store."""
+    """A blocked line goes to the store if it has got no permit for this long. And if a task has held a permit
+    for this long, the node takes it out of its line or fetches it from the store, in case it is stuck there. Also
+    how often the node looks for both."""
     read_max: int = 512
-    """Tasks of one read, while many tasks have a rule of ``per``. Each may need a new line, and a large read would
-    keep the event loop from Raft for too long."""
+    """Tasks of one read, if the partition's last read put at least half as many tasks into lines one by one. Each
+    may need a new line, and a large read would keep the event loop from Raft for too long."""
     overflow_row: int = 16
     """A batch can go into an overflow if it has at least so many tasks, all of one value."""
     overflow_copies: int = 128
@@ -55,15 +56,15 @@ class CoordinatorSettings(msgspec.Struct, frozen=True):
     node: str
     """This node's name."""
     horizon_ms: int = 50
-    """The node claims twice as many short tasks as its workers have lately finished in this time, or in the time
-    that the ledger takes to answer, if that is longer (node/coordinator/scheduling/lane.py)."""
+    """The node claims twice as many short tasks (under about 0.1 s) as its workers have lately finished in this
+    time, or in the time that the ledger takes to answer, if longer (node/coordinator/scheduling/lane.py)."""
     rerun_horizon_ms: int = 200  # the same for on_doubt="rerun", whose tasks in doubt just run again
     keeps_journals: bool = True
     """Whether workers' records of tasks survive a crash. False marks a container. There, a task in doubt whose
-    handler this node lacks waits only about ``check_wait_ms`` for a node that has it."""
+    handler this node lacks waits only about ``check_wait_ms`` for a node that has it. Then a person is asked."""
     has_links: bool = True
     """Whether this node reaches the remote workers that are connected to other nodes. Containers do not. If it
-    does, it borrows another node's tasks for a remote worker only if they would pass its own waiting tasks."""
+    does, it borrows another node's tasks for a remote worker only if they are more urgent than its waiting ones."""
     claim_max: int = 32_768  # tasks that are claimed for one of this node's own pools, and have not ended
     work_ms: int = 20
     """About how long the tasks run that a worker gets in one message (a Work)."""

@@ -7,7 +7,8 @@ that has a key or a due time:
 
 1. among the tasks that it has read, and that the partition's *position* (its committed offset) may not pass yet;
 2. then in the *store* of waiting tasks, beside the log. A waiting task that the position has passed is there;
-3. if keys may stand in any partition, also in the others (node/effects/key_probes.py).
+3. in the queue's other partitions, if ``per`` (a rule such as one task at a time for each customer) or another
+   producer may have chosen the partition, and not the key (node/effects/key_probes.py).
 
 A long backlog is *left* in the log, to be read again, and other *streams* (the tasks of one queue, handler and
 priority) overtake it (node/coordinator/backlog.py). So the owner notes the ids at the first read, which goes in the
@@ -256,13 +257,14 @@ class SecondCopies:
         for task_id in ids:
             if (offset := read.first_offsets.get(task_id)) is not None:
                 read.forget(offset, ids_of([task_id]))
+        # For copies whose look-up is still open, no earlier one is noted now. So their own answer decides.
         for other in self._looks.values():
             if other.pieces[0].partition == number:
                 other.firsts |= ids.intersection(other.fingerprints)
 
     def confirmed(self, piece: TaskSlice) -> Iterable[tuple[TaskSlice, Fate]]:
         """Call it after a Confirm. Divides a piece by what becomes of its tasks: those that are no second copies go
-        on."""
+        on. If an earlier submit was found, the piece is marked ``may_be_repeat``, also where it goes on."""
         if (firsts := self._unconfirmed.pop(piece, None)) is None:
             return ((piece, Fate.GOES_ON),)
         piece.may_be_repeat = True
@@ -280,7 +282,7 @@ class SecondCopies:
         return divided(piece, in_spans(fates))
 
     def _is_untouched(self, task_id: TaskId) -> bool:
-        # The ledger *binds* an id to a fingerprint when a node asks to run the task, or asks for its turn.
+        # The ledger *binds* an id to a fingerprint when a node asks to run the task, or for a permit of ``per``.
         if task_id in self._ledger.firsts.bound:
             return False
         standing = self._ledger.describe(task_id)
