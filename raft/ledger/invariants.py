@@ -58,7 +58,7 @@ def check_invariants(state: LedgerState) -> None:
     _check_schedules(state)
     _check_limits(state)
     _check_permits(state)
-    # The notes about a task's earlier attempts, and about its first claim that was lost, must go with its value.
+    # Only a task with a value may have notes of its earlier attempts, or of its first lost or returned claim.
     for ids, past in state.pasts.items():
         known = all(value is not None for _, value in state.states.spans(ids))
         _require(known, f"{ids} is new or executed, and has {past}")
@@ -114,6 +114,7 @@ def _check_indexes(state: LedgerState, by_home: dict[tuple[int, int], int]) -> N
 
 
 def _check_sessions(state: LedgerState) -> None:
+    # ``absent`` has the silent holders whose tasks may still run. They keep their claims.
     _require(
         sorted((*state.sessions, *state.leases, *state.absent)) == sorted(state.open),
         "each holder must have its index of claims",
@@ -132,6 +133,7 @@ def _check_sessions(state: LedgerState) -> None:
 
 
 def _check_leases(state: LedgerState) -> None:
+    # A lease's ``node`` is the name of its worker, and its ``code`` names the list of that worker's handlers.
     by_name = {lease.node: number for number, lease in state.leases.items()}
     _require(
         state.lease_of == by_name and len(by_name) == len(state.leases), "a worker has one lease at most"
@@ -144,8 +146,10 @@ def _check_leases(state: LedgerState) -> None:
 
 
 def _check_schedules(state: LedgerState) -> None:
-    """A deleted schedule may be *set aside*, in case its code comes back. Otherwise only its *era* may stay,
-    which is a part of its tasks' ids. A *firing* is a due time whose task may not be in the task log yet."""
+    """A deleted schedule may be *set aside*, in case its *code* (a version of the application) comes back.
+    Otherwise only its *era* may stay, which is a part of its tasks' ids. Its *leaps* (jumps of the wall clock) and
+    its *overlap* (whether its tasks may run side by side) must go. A *firing* is a due time whose task may not be
+    in the task log yet."""
     for name, schedule in state.schedules.items():
         _require(schedule.revision <= state.index, f"schedule {name} is from after index {state.index}")
         _require(schedule.fired_ms >= 0 and schedule.since_ms >= 0, f"schedule {name} has no times")

@@ -63,7 +63,8 @@ class LimitQueue:
         return any(scope in ticket.waiter.scopes for ticket in self.tickets)
 
     def share(self, waiter: Waiter, sort_key: SortKey, free: Callable[[str], int]) -> int:
-        """Returns how many tasks the waiter may start now. ``free``: what a scope has left for all waiters."""
+        """Returns how many tasks the waiter may start now. ``free``: how many a scope allows now, for all waiters
+        together."""
         if not all(map(free, waiter.scopes)):
             return 0
         known: dict[str, int] = {}  # what each scope has free
@@ -79,7 +80,7 @@ class LimitQueue:
         return min(free(scope) // (rivals.get(scope, 0) + 1) for scope in waiter.scopes)
 
     def enter(self, new: LimitTicket) -> None:
-        """Gives the waiter this ticket instead of the one that it had."""
+        """Gives the waiter this ticket instead of its former one. With the same sort key, it keeps its place."""
         for at, ticket in enumerate(self.tickets):
             if ticket.waiter == new.waiter and ticket.sort_key == new.sort_key:
                 self.tickets[at] = new

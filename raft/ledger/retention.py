@@ -1,6 +1,7 @@
 """Forgets ended tasks after a time, their *retention*: executed idempotency keys, and *failed* (dead or cancelled)
 tasks. A forgotten id counts as new again. Executed ids that are numbers are never forgotten. The retention is
-``keyed_retention_ms`` for executed keys, and ``closed_retention_ms`` for failed and for waiting tasks.
+``keyed_retention_ms`` for executed keys, and ``closed_retention_ms`` for failed tasks. The latter also holds for
+the state of a waiting task that was never claimed. Such a task stays in the task log, and still runs.
 
 The *ledger* is the replicated record of tasks, and *ledger time* is its clock, which the command ``Advance`` moves.
 A task that was claimed (allowed to run) before and waits again has not ended: its queue may be paused for months.
@@ -25,8 +26,9 @@ from oncekeeper.raft.ledger.state import FAILED_APART_SINCE, LedgerState, TaskVa
 RETRIES_KEPT_SINCE = 6
 """The first version of the ledger that never forgets a task that waits for another attempt."""
 FORGOTTEN_AT_ONCE = 256
-"""From version 7 on, one ``Advance`` forgets at most so many failed tasks; consecutive ids count as one. A million
-tasks may have expired in one minute, and forgetting them together would stall all nodes at the same moment."""
+"""From version 7 on, one ``Advance`` forgets at most so many failed tasks. Consecutive ids with an equal state
+count as one. A million tasks may have expired in one minute, and forgetting them together would stall all nodes at
+the same moment."""
 
 
 def retire(state: LedgerState, before_ms: int) -> None:
@@ -38,10 +40,10 @@ def retire(state: LedgerState, before_ms: int) -> None:
         shrink(state)  # the retention of keys, if the nodes want a shorter one
         note_ends(state)  # of the schedules' last tasks, before these may be forgotten
         state.executed.retire(state.now_ms)
-        state.values.retire(state.executed.generation_starts)  # its counts of merged tasks among those keys
+        state.values.retire(state.executed.generation_starts)  # counts of forgotten keys that never ran
         _retire_lost_leads(state)
         _retire_waiting(state, step)
-        retire_late(state)  # the notes about attempts that may have gone on after their doubt was resolved
+        retire_late(state)  # notes of attempts that were declared "not executed", but may have run on
         state.firsts.retire(state.now_ms)  # the checksums of executed tasks' submits
     if state.version >= FAILED_APART_SINCE:
         _retire_failed(state, step, FORGOTTEN_AT_ONCE)
@@ -59,9 +61,9 @@ def _retire_lost_leads(state: LedgerState) -> None:
 
 
 def _retire_waiting(state: LedgerState, step: int) -> None:
-    """Goes through the waiting tasks whose retention, counted from their ``due_ms``, ended before this step. From
-    version 6 on, a task that has been claimed gets a new retention. The others (such as a task that was only
-    rescheduled) are forgotten unless they have a permit, and so count as new tasks again."""
+    """Goes through the waiting tasks whose retention, counted from their ``due_ms`` (ledger time), ended before
+    this step. A task gets a new retention if it has a permit, or (from version 6 on) if it has been claimed. The
+    others, such as a task that was only rescheduled, are forgotten, and so count as new tasks again."""
     for expired in state.retiring.numbers():
         if expired >= step:
             return

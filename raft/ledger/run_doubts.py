@@ -2,9 +2,10 @@
 
 A *run* is one call of a workflow, and its *steps* are the tasks that it starts. A run goes on from its history in
 the task log. If that log was restored from a backup (a *recovery*), the run starts steps that it may have started
-before. These steps were not in the backup, so the recovery cannot put them in doubt. The recovery notes a time in
-the *ledger* (the cluster's replicated state) instead. Nodes then put each step of an older run in doubt when they
-are about to run its first attempt, unless it has ``on_doubt="rerun"`` (node/coordinator/base/restored_steps.py).
+before. Such a step should be *in doubt*: it does not run until it is decided whether it took effect. But the backup
+lacks these steps. So the recovery notes a time in the *ledger* (the cluster's replicated state) instead. If a run
+was submitted before that time, nodes put each of its steps in doubt when they are about to run its first attempt,
+unless it has ``on_doubt="rerun"`` (node/coordinator/base/restored_steps.py).
 
 Nothing tells how far a run had come. Even if a check finds that a step had no effect, the step may have failed, and
 the run may have gone on to later ones. So the doubt stays *open* until a person *trusts* the runs. The ledger notes

@@ -9,8 +9,9 @@ until no newer one of its value has come for ``debounce_ms``, but at most until 
 
 The ledger keeps no list of the tasks that wait for a permit: the nodes do. A *lead* is a task that runs in place of
 others, which were *merged* into it (``unique``: the first of them runs; ``debounce``: the last). It *stands for*
-them. Each merged task has a state in the ledger, but no permit. *Ledger time* is the ledger's own clock. A
-*recovery* rebuilds the ledger after its last changes were lost. *The log* is the task log, not Raft's.
+them. It normally takes in new tasks until its first claim, or with ``unique="unfinished"`` until it has ended. Each
+merged task has a state in the ledger, but no permit. *Ledger time* is the ledger's own clock. A *recovery* rebuilds
+the ledger after its last changes were lost. *The log* is the task log, not Raft's.
 
     the rule has       the task keeps its permit until
     only limits        its attempt has ended or is in doubt; a retry needs a new permit
@@ -109,8 +110,8 @@ class Permit(msgspec.Struct, array_like=True, gc=False):
     task can take them all over at once. 0: there are none."""
     first_ms: int = 0
     """With debounce: the earliest time at which this task, or one that it has replaced, was submitted, or became
-    ready if that was later (wall clock). An older task that is merged into this one afterwards does not count.
-    Otherwise 0."""
+    ready if that was later, as after a delay or a wait for other tasks (wall clock). An older task that is merged
+    into this one afterwards does not count. 0 without debounce."""
     last_ms: int = 0
     """The latest of these times; 0 without debounce."""
 

@@ -1,7 +1,8 @@
 """Divides pieces (groups of neighbouring tasks) by their tasks' *past*: what the *ledger* (the cluster's replicated
-record of tasks) remembers of their earlier attempts besides their number, such as how many were lost (pure).
+record of tasks) remembers of their earlier attempts besides their number (pure).
 
-Nearly all tasks have none, which is NO_PAST. ``ledger.has_pasts`` says whether any task in the cluster has one."""
+For example, it counts the attempts that were lost in crashes (dedup/pasts.py). Nearly all tasks have no past,
+which is NO_PAST. ``ledger.has_pasts`` says whether any task in the cluster has one."""
 
 from __future__ import annotations
 
@@ -29,5 +30,5 @@ def by_past(ledger: LedgerReads, piece: TaskSlice) -> Iterable[tuple[TaskSlice, 
 
 
 def past_of(ledger: LedgerReads, piece: TaskSlice) -> Past:
-    """Returns the past of a piece that ``by_past`` has returned, or of a part of it."""
+    """Returns the past of the piece's first task. Use it for a piece that ``by_past`` returned, or a part of it."""
     return ledger.pasts(piece.ids)[0][1] if ledger.has_pasts else NO_PAST

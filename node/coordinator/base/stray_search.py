@@ -6,7 +6,8 @@ to the *store*, a table beside the log, so a search may read that, too.
 
 Usually there is no stray, but there may be millions of other tasks. So a search first looks only at the *rule* that
 each message carries (the option ``per``, as its submitter knew it), and reports nothing. If it meets a stray, it
-begins again at the committed offsets, also reads the store, and reports all tasks of these handlers."""
+begins again at the *committed offsets*, below which all waiting tasks are in the store. It then reads the store,
+too, and reports all tasks of these handlers."""
 
 from __future__ import annotations
 
@@ -61,15 +62,17 @@ class StraySearch(msgspec.Struct, frozen=True):
     """The handlers whose tasks are wanted, each with what it declares."""
     ends: Mapping[int, int]
     """An offset for each partition. Before the first step: where earlier searches have stopped, and this one
-    begins (no entry: at the committed offset). After it: where this one stops."""
+    begins (no entry: at the committed offset). After it: the end at which this one stops (exclusive)."""
     with_store: bool
-    """Whether the store of waiting tasks is read, too."""
+    """Whether the store is read, too. The caller asks for that if strays may wait there, and it lacks an earlier
+    search of the store. A search that meets the first stray sets it itself."""
     reports_tasks: bool
     """Whether this search, or an earlier one that it continues, has met a stray. Only then are tasks reported."""
     cursors: tuple[PageCursor[list[Entry]], ...] | None = None
     """What is left to read; None before the first step."""
     look_ups: tuple[LogPosition, ...] = ()
-    """Places of tasks that may have been rescheduled. The first step reads their rows in the store."""
+    """Places in the log of delayed tasks that may have been rescheduled since a search found them. The first step
+    reads their rows in the store, which have the present due times."""
 
     def step(self, log: TaskLog) -> StraysSearched:
         """Reads the log, so the node calls it, and never the coordinator. Raises LogUnusable."""
@@ -121,12 +124,12 @@ class StraysSearched(msgspec.Struct, frozen=True):
     """The tasks of the wanted handlers that this step has read, if the search ``reports_tasks``. Each entry has
     some neighbouring tasks, and their row if they wait in the store."""
     rows: Mapping[LogPosition, list[WaitRow]] = {}
-    """For each of the step's ``look_ups``: the rows that the store has there."""
+    """For each of the step's ``look_ups``: the rows that the store has there. Empty: no task waits there."""
 
 
 def _timed(item: Fetched, log: TaskLog) -> Iterator[Fetched]:
     """Yields the tasks with the time of their submit, by which strays are ordered. Another Kafka producer may leave
-    that time out. Then each task gets the time at which its record was stored."""
+    that time out. Then each task gets the time at which its record was stored; 0 if that record is gone."""
     if item.batch.submitted_ms:
         yield item
         return

@@ -118,6 +118,8 @@ class ValueLoads:
                     owned.incomplete[line.key] = line
 
     def _has_left(self, owned: OwnedLines, offset: int) -> bool:
+        """Whether the node no longer has this absent task, and will not get it by reading the log. Loads have found
+        tasks in the unread part of the log only below ``found_ahead_to``."""
         is_unread = self._partitions.read_to(owned.partition) <= offset < owned.found_ahead_to
         return not (is_unread or self._store.is_in_hand(owned.partition, offset))
 
@@ -196,6 +198,8 @@ class ValueLoads:
         for first, hash_range in owned.hash_ranges.items():
             if not hash_range.wants_sweep(now_ms):
                 continue
+            # ``crowded`` has each (handler, queue) whose lines have ever lacked room. ``heavy``: since the last
+            # step, memory for large arguments was short. True asks about lines that need a permit of their own.
             if not all(
                 has_room((owned.partition, *names, True), heavy)
                 for names, heavy in hash_range.crowded.items()
@@ -225,6 +229,7 @@ class ValueLoads:
         owned = self._lines.owned[event.load.partition]
         wanted = owned.loading or {}
         old_lines = len(owned.lines)
+        # *Bare*: the store has nothing for any line. ``missed`` has lines that may have got rows meanwhile.
         owned.is_bare = event.is_bare and not owned.missed
         owned.finds_rows = len(found) > LINES_MAX // 4
         unread = range(self._partitions.read_to(owned.partition) + 1, event.log_end)
@@ -239,6 +244,7 @@ class ValueLoads:
             if line.short_hash in event.swept:
                 line.is_swept = True
                 ends[line] = event.swept[line.short_hash]
+        # By hash: the first row whose encryption key is missing. A line that is stuck there leaves the memory.
         locked = {row.line: row.offset for row in event.locked}
         for line, end in ends.items():
             self._list_reservations(
@@ -247,8 +253,8 @@ class ValueLoads:
             lines.changed[line] = None
             if line.known_to == locked.get(line.short_hash) and line.needs_load():
                 self._cache.evict(line, needs_sweep=False)
-        # A hash in ``locked`` has a row whose encryption key is missing, so sweep for it again soon. Not if the row
-        # was wanted only by its id, because its task has a permit.
+        # Sweep for a locked hash again soon, because its encryption key may come. Not if the row was wanted only by
+        # its id, because its task has a permit.
         for short_hash in locked.keys() & (event.ends | event.swept):
             hash_range = self._cache.hash_range(owned.partition, short_hash)
             hash_range.next_sweep_ms = min(hash_range.next_sweep_ms, lines.now_ms + self._settings.sweep_ms)
@@ -279,7 +285,8 @@ class ValueLoads:
                     known_to = min(known_to, each.offset)
             elif self._lines.is_waiting(each) or event.load.until_ms < each.row.due_ms < WHEN_RESUMED_MS:
                 # At the load it still waited, for its time or for other tasks. Before the line asks for a permit,
-                # it checks both kinds of wait anew, and loads again if one may be over.
+                # it checks both kinds of wait anew, and loads again if one may be over. ``until_ms`` is the time of
+                # the load. Due times from WHEN_RESUMED_MS on are no real times, but stand for other waits.
                 passed.append(each)
             elif is_ours:
                 self._store.hurry(each.row)
