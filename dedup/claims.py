@@ -52,9 +52,9 @@ class Waiting(msgspec.Struct, frozen=True, array_like=True, tag="w", gc=False):
     attempt: int
     due_ms: int
     """No claim is granted before this time. A reschedule moves it ahead, to block claims while it works, and then
-    back to the present. If the task still waits weeks after it, the ledger sets it to the present time. Only a task
-    that was never claimed, and has no turn under its handler's option ``per``, is forgotten then
-    (raft/ledger/retention.py)."""
+    back to the present. If the task still waits ``closed_retention_ms`` (weeks) after it, the ledger sets it to the
+    present time. Only a task that was never claimed, and has no permit to start under its handler's option ``per``,
+    is forgotten instead (raft/ledger/retention.py)."""
     how: str
     """How it came to wait. "retry": an attempt has failed. "released": its holder gave the claim back unstarted.
     "testimony": it was in doubt, and its holder has reported that it never started, or failed. "ruled": it was in

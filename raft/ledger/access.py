@@ -13,12 +13,12 @@ from oncekeeper.raft.ledger.input_checks import check_name, check_number, check_
 from oncekeeper.raft.ledger.records import Access
 from oncekeeper.raft.ledger.state import LedgerState
 
-ACCESS_MAX = 1000  # people and programs together
-ROLE_CHARS_MAX = 40  # before version QUEUES_SINCE
+ACCESS_MAX = 1000  # people and programs together, also those whose key has expired
+ROLE_CHARS_MAX = 40  # counted in bytes of UTF-8; before version QUEUES_SINCE
 QUEUES_SINCE = 6
 """From this version of the ledger on, a role may be long enough to list the queues that a remote worker may
 serve."""
-ROLE_WITH_QUEUES_CHARS_MAX = 2000
+ROLE_WITH_QUEUES_CHARS_MAX = 2000  # in bytes, too; from that version on
 DIGEST_BYTES = 32  # of a key's hash; no node stores the key itself
 
 

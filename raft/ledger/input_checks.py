@@ -27,7 +27,8 @@ def check_name(field: str, name: str) -> None:
 
 
 def check_text(field: str, text: str, bytes_max: int = TEXT_BYTES_MAX) -> None:
-    """Raises BadInput if a free text is too long, or cannot be encoded: then no snapshot could be made."""
+    """Raises BadInput if a free text has more than ``bytes_max`` bytes in UTF-8, or cannot be encoded at all. With
+    a text that cannot be encoded, no snapshot of the ledger could be made."""
     if len(text) > bytes_max or len(text.encode(errors="replace")) > bytes_max:
         reject(f"{field} has {len(text)} characters: at most {bytes_max} bytes are allowed")
     if not text.isascii() and any("\ud800" <= char <= "\udfff" for char in text):

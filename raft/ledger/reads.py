@@ -79,7 +79,8 @@ class TaskState(msgspec.Struct, frozen=True):
     """From when a waiting task may be claimed. It must also wait for ``LedgerReads.rescheduled_to_ms``."""
     since_ms: int = 0
     """Since when a suspect, waiting, dead or cancelled task is in this state. For the last two, the time is set
-    anew while other tasks wait for them, so that the ledger does not forget them (raft/ledger/renewal.py)."""
+    anew while other tasks wait for them or for their permit, so that the ledger does not forget them (renewal.py,
+    retention.py)."""
     why: str = ""
     """Why the id is in this state.
 
@@ -94,7 +95,7 @@ class TaskState(msgspec.Struct, frozen=True):
     by: str = ""
     """Who cancelled the task, or what did, such as "its expiry"."""
     testified: tuple[int, ...] = ()
-    """The incarnations of ``node`` that have reported that the task was started, or may have been."""
+    """For a suspect: the incarnations of ``node`` that have reported that it was started, or may have been."""
     held_by: str = ""
     """With ``held_reason``: who ruled that a person must decide about the suspect, and why."""
     held_reason: str = ""
@@ -109,7 +110,8 @@ class TaskState(msgspec.Struct, frozen=True):
 
 
 class LedgerReads:
-    """What a ledger answers about its state. None of this changes it."""
+    """What a ledger answers about its state. None of this changes it. Only the subclass ``Ledger`` does: its
+    ``apply`` applies a Raft entry, and its ``restore`` loads a snapshot."""
 
     _state: LedgerState
     _listing: tuple[int, list[SuspectRun]] = (-1, [])
@@ -158,7 +160,8 @@ class LedgerReads:
 
     @property
     def database_ms(self) -> int:
-        """The time of the database's clock when ledger time last moved; 0 if the nodes are no containers."""
+        """The time of the database's clock at the last ``Advance`` (the command that moves ledger time) whose times
+        were not outdated (standstills.py). 0 before the first, and if the nodes are no containers."""
         return self._state.database_ms
 
     @property
@@ -344,7 +347,8 @@ class LedgerReads:
 
     def retry_waits(self, ids: Ids, after_index: int) -> list[tuple[int, int]]:
         """Returns (count, how many more real milliseconds their retry's delay may last) for the ids in their order.
-        It is 0 unless an entry after ``after_index`` has granted a claim, whose attempt has failed.
+        It is 0 unless the task waits after a failed attempt whose fence is above ``after_index``. So a node that
+        has lent tasks to another one finds those that have failed since.
 
         The ledger's clock moves in steps, and the first step after a failure includes time from before it. So a
         delay may last one step longer than that clock shows."""
@@ -362,7 +366,8 @@ class LedgerReads:
         return bool(self._state.pasts)
 
     def stops(self, ids: Ids) -> list[tuple[int, str | None]]:
-        """Returns (count, who has cancelled them while they ran, or None) for the ids in their order."""
+        """Returns (count, who has cancelled them while they ran, or None) for the ids in their order. The ledger
+        knows that only while they are claimed, or are suspects that are not held."""
         return self._state.stopped.spans(ids)
 
     def stopped_of(self, holder: int) -> tuple[TaskId, ...]:
@@ -421,6 +426,7 @@ class LedgerReads:
         for index in list(state.suspects.values()):
             for fence in index.numbers():
                 yield from index.parts(fence)
+        # ``retiring`` lists each waiting task under the minute of its due time plus ``closed_retention_ms``.
         last_step = (until_ms + state.settings.closed_retention_ms) // state.FORGET_STEP_MS
         for step in state.retiring.numbers():
             if step <= last_step:
@@ -438,6 +444,7 @@ class LedgerReads:
         return tuple(SuspectRun(ids, claim.suspect) for ids, claim in claims.items()) if claims else ()
 
     def late_effect(self, task_id: TaskId) -> LateEffect | None:
+        """Like ``late_effects``, for one task, but also if a person has dismissed it."""
         return self._state.late_effects.get(task_id)
 
     def late_effects(self) -> list[tuple[Ids, LateEffect]]:

@@ -33,14 +33,15 @@ Holder = TypeVar("Holder", bound=Session | WorkerLease)
 
 STANDSTILLS_SINCE: Final = 8  # the first version of the ledger's rules whose clock catches up
 STANDSTILL_MS: Final = 5_000
-"""Only a longer gap between two ``Advance`` commands is a standstill. A change of the leader usually takes less."""
+"""Only a longer gap between two ``Advance`` commands, by the database's clock, is a standstill. A change of the
+leader usually takes less."""
 RETURN_MS_MAX: Final = 60_000
 """After an outage of the database, other containers may come back later than the first. So all holders get as much
 extra time as the outage lasted, but this much at most."""
 RETENTION_PARTS: Final = 4
 """The ledger remembers for a time, the *retention*, how tasks have ended. One standstill counts for at most the
-retention (of executed keys or of failed tasks, whichever is shorter) divided by this number. Other tasks may wait
-for ended ones, and the leader must be able to renew their memory before it is forgotten
+retention (of executed keys or of dead and cancelled tasks, whichever is shorter) divided by this number. Other
+tasks may wait for ended ones, and the leader must be able to renew their memory before it is forgotten
 (node/leader/memory_renewer.py)."""
 
 
@@ -50,18 +51,19 @@ def catch_up(state: LedgerState, command: Advance) -> None:
     if state.version < STANDSTILLS_SINCE or not command.database_ms or command.after_ms != state.database_ms:
         return
     away_ms = command.database_ms - state.database_ms if state.database_ms else 0  # by the database's clock
-    passed_ms = min(away_ms, state.wall_ms - state.worked_ms)  # worked_ms: the second rule above
+    # The first two rules above. ``wall_ms`` is the proposer's wall clock, and ``worked_ms`` that at the last work.
+    passed_ms = min(away_ms, state.wall_ms - state.worked_ms)
     state.database_ms = command.database_ms
     state.worked_ms = state.wall_ms
     if away_ms <= STANDSTILL_MS:
         return
     leap_ms = _leap_ms(state, passed_ms)
     # If the proposer (``timekeeper``) is still registered from before the standstill, containers were running, and
-    # the database was away.
+    # the database was away. *Absent*: its session has expired, but its tasks may still run.
     has_outlived = command.timekeeper in state.session_of or absent_named(state, command.timekeeper)
     _prolong_holders(state, leap_ms + (min(away_ms, RETURN_MS_MAX) if has_outlived else 0))
     # A limit of N starts per window begins to count a start's age only at the second step of the clock after it.
-    # Take both steps now, so that the standstill counts.
+    # Take both steps now, so that the standstill counts. ``values`` has such limits for each customer or the like.
     for _ in range(2):
         state.limits.tick(state.now_ms, state.sessions)
         state.values.tick(state.now_ms)

@@ -21,8 +21,8 @@ from oncekeeper.node.coordinator.base.slices import SliceState, TaskSlice
 
 LOOK_MS = 1_000
 """How long a piece waits in memory if ``forward`` has found no node for it. Its queue counts as paused from then
-on, so the piece goes to the store next. It waits so long again instead if its queue has partitions of its own, or
-if the cluster's version is too old to store tasks of paused queues."""
+on, so the piece goes to the store next. It stays in memory, and waits so long again, if each queue has partitions
+of its own (Kafka), or if the cluster's version is too old to store tasks of paused queues."""
 
 
 class Forwarder:

@@ -8,9 +8,10 @@ new rule.
 
 A holder that could start is usually on its way to a worker, or the first of its *line* (the waiting tasks of its
 value). But it can be stuck, and then its value would wait for ever or too long. The partition's former owner may
-have asked for the permit, and an earlier task may have joined the line since. Or the holder's debounce is over, but
-its row in the *store* of waiting tasks has a later time, from an older rule or a wrong clock. So the node takes a
-holder out of its line, or looks for it by id in the store if it is not in memory.
+have asked for the permit, and an earlier task may have joined the line since. The holder then stands behind a task
+that waits for its permit. Or the holder's debounce is over, but its row in the *store* of waiting tasks has a later
+time, from an older rule or a wrong clock. So the node takes a holder out of its line, or looks for it by id in the
+store if it is not in memory.
 
 A *round* goes through all permits once, in *steps*.
 """
@@ -64,7 +65,8 @@ class ValueHolders:
     """The same for the round before. An entry that this round does not take over is forgotten."""
 
     def next_look_ms(self) -> int | None:
-        """Returns when the running round's next step is due. None between rounds, which set no timer."""
+        """Returns when the running round's next step is due. None between rounds: a round sets no timer for
+        the next one, which begins at the first ``poll`` after the pause."""
         return self._look_ms if self._rest else None
 
     def poll(self, now_ms: int, wall_ms: int) -> None:
@@ -89,8 +91,8 @@ class ValueHolders:
 
     def _waiting_for(self, permit: Permit) -> list[OwnedLines]:
         """Returns our partitions in which the holder may be: the one that the permit names, and each one with a
-        line of its value, because the holder may have been moved to that partition, whose owner serves its
-        queue."""
+        line of its value, in memory or moved to the store (``blocked``). The holder may have been forwarded to such
+        a partition, because its owner serves the holder's queue."""
         key = permit.key
         owned = self._lines.owned.values()
         return [
@@ -117,8 +119,8 @@ class ValueHolders:
         return permit.was_claimed or not self._ledger.values.wait_ms(permit)
 
     def _seek(self, permit: Permit, now_ms: int) -> None:
-        """Looks for the holder if the pause since the last look is over. Not if it is dead, or not due yet
-        (EARLY)."""
+        """Looks for the holder if the pause since the last look is over. Not if it is dead, or waits for a
+        retry's delay or a running reschedule (EARLY)."""
         first_ms, last_ms = self._sought[permit.id] = self._sought_before.get(permit.id, (now_ms, now_ms))
         if now_ms - last_ms < last_ms - first_ms:
             return
