@@ -1,5 +1,5 @@
-"""The tasks that have ended without being executed: dead letters, and cancelled, expired and closed tasks. A
-*closed* task is a dead letter that a person, its workflow or a recovery has given up.
+"""The tasks that have ended without success: dead letters, and cancelled, expired and closed tasks. A *closed* task
+is a dead letter that a person, its workflow or a recovery from a backup has given up.
 
 The ledger (the cluster's replicated state) remembers them for weeks, so there may be millions. This map from ids to
 states therefore keeps its entries as sorted bytes (dedup/sorted_records.py). An entry is a *key* (a 16-byte id: the
@@ -70,7 +70,8 @@ class FailedMap:
         return self.spans(ids_of((task_id,)))[0][1]
 
     def spans(self, ids: Ids) -> list[tuple[int, Failure | None]]:
-        """Returns the states of ``ids`` in their order, as (count, state). Neighbouring spans differ."""
+        """Returns the states of ``ids`` as (count, state), first of the runs, then of the keys. None: these ids are
+        not here. Neighbouring spans differ."""
         spans = self._read_runs(ids.runs) if ids.runs else []
         at = 0
         for position in (

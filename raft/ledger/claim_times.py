@@ -20,7 +20,7 @@ STEP_MS: Final = 20
 always does."""
 NOTES_MAX: Final = 8192
 """Older notes are dropped. With synchronised clocks, these cover about 160 seconds of constant claims. A note is
-needed until a silent node's tasks are put in doubt and checked. Without it, the time of the submit counts."""
+needed until a lost node's tasks have been checked for an effect. Without the note, the submit's time counts."""
 
 
 class ClaimTimes:

@@ -81,8 +81,8 @@ _CHECKED = (
 """The text that ``checksum`` fills in and hashes for a large state. Nodes of different releases compare the result,
 so it must not change."""
 CHECKSUM_ITEMS_MAX = 4000
-"""A state with more items than this is large. Its checksum covers only its counts, because a digest of everything
-would hold up the node."""
+"""A state is large if its tables have more *items* (entries, or runs of ids) than this together. Its checksum then
+covers only its counts, because a digest of everything would hold up the node."""
 CONTAINER_ITEMS = 32
 """Executed ids that are numbers are stored in blocks of 65,536. One block counts as this many items, because its
 digest may take as long as theirs."""
@@ -281,7 +281,7 @@ class Ledger(ScheduleReads):
         """Returns a digest that takes some milliseconds at most, so that nodes can compare their ledgers often.
 
         For a large state it covers only numbers, such as the index and the counts, and not the ids. It is empty for
-        a large state before version 6."""
+        a large state before the ledger's version VALUES_SINCE."""
         state = self._state
         items = state.states.unended.runs + state.states.failed.entries + state.executed.keyed_count
         items += state.tokens.spans + len(state.leases)
@@ -289,7 +289,7 @@ class Ledger(ScheduleReads):
         items += len(state.values.permits) + state.values.starts.total
         items += len(state.firsts)
         items += len(state.values.last_runs) + len(state.values.lost_leads)
-        # Programs that know only earlier versions do not count these. All must agree on whether a state is large.
+        # Older programs do not count the blocks of executed ids. All nodes must agree on whether a state is large.
         if state.version >= FAILED_APART_SINCE:
             items += state.executed.range_containers * CONTAINER_ITEMS
         if items <= CHECKSUM_ITEMS_MAX:

@@ -82,7 +82,7 @@ class BodyRoom:
         return self._bytes_max - self.total
 
     def takes(self, stream: StreamName, partition: int) -> bool:
-        """Whether the stream has room for another heavy batch."""
+        """Whether the stream has room for a heavy batch that was just read. ``wants`` says whether to read more."""
         return self._streams[stream] < self.free or self._is_left_out(stream, partition)
 
     def wants(self, stream: StreamName, partition: int) -> bool:

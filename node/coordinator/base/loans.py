@@ -22,7 +22,8 @@ from oncekeeper.worker.messages import HandlerInfo
 LOAN_TASKS_MAX: Final = 256  # in one wish
 LOAN_MS: Final = 300
 """The borrower drops a lent task that it has not asked to claim within this time after the loan arrived. The owner
-also allows for the claim's answer. If the task is still unclaimed then, it queues it for its own workers again."""
+waits this long from the loan, plus a multiple of the time that a claim takes. If the task is still unclaimed then,
+the owner queues it for its own workers again."""
 ASK_MS: Final = 2_000
 """How long a node waits for the answer to a wish."""
 OLDER_MS: Final = 1_000
@@ -96,8 +97,8 @@ class LentTasks(msgspec.Struct, frozen=True):
     key_places: tuple[int, ...] = ()
     parents: Ids = NO_IDS
     """With ``key_places``: the parts of ``batch.after`` (the tasks that these wait for) that its encoding drops.
-    ``key_places`` restores the order in which those tasks were named. ``parents`` are those whose children are
-    awaited, too."""
+    ``key_places`` restores the order in which those tasks were named: for each 16-byte id, how many runs of numeric
+    ids came before it; empty if all runs came first. ``parents`` are those whose children are awaited, too."""
 
     @classmethod
     def of(cls, piece: TaskSlice, waited_ms: int) -> LentTasks:

@@ -62,7 +62,8 @@ LEARNED_LOOK_MS = 50  # how often ``learn`` reads the handlers' classes from the
 
 
 class RemoteSlots(Enum):
-    """Which slots of remote workers a node may take for some tasks."""
+    """Which slots of remote workers a node may take for some tasks. While several nodes lack room, a worker's slots
+    are divided among them, and each node's part is its *share* (fleet.py)."""
 
     NONE = auto()
     SHARE = auto()  # free ones, but no more than its share while other nodes lack room, too
@@ -235,7 +236,8 @@ class Lanes:
 
     def push(self, piece: TaskSlice, now_ms: int, since_ms: int | None = None) -> None:
         """Lets the piece wait in its lane. ``since_ms`` is given only under a limit: since when the tasks could run
-        (monotonic clock). A piece without a ``sort_key`` then queues as of that time, and not as of now."""
+        (monotonic clock). A piece that has no place in the order yet (``sort_key``) then queues as of that time,
+        and not as of now."""
         priority = piece.batch.priority
         if priority is None:
             info = self.info(piece)
@@ -279,7 +281,7 @@ class Lanes:
             before = stream
             if self._was_crowded:
                 self._was_crowded.pop((queue, handler), None)
-            slot_us = lane.handler(handler).run_us
+            slot_us = lane.handler(handler).run_us  # what one task uses of its queue's share of the pool
             if lane.name in self.ready and not self._is_rerun(handler):
                 # On a node without a disk, the slot also stands idle until the ledger has answered the claim.
                 slot_us += 1000 * gate.answer_ms
@@ -385,7 +387,8 @@ class Lanes:
         return found
 
     def _own_room(self, lane: Lane, handler: str, now_ms: int, reserved: int = 0) -> int:
-        """Returns how many tasks of the handler may be claimed for this node's own pool.
+        """Returns how many tasks of the handler may be claimed for this node's own pool; 0 or less: none.
+        ``reserved``: slots that long tasks must leave free for other queues.
 
         When a node without a disk dies, no record shows which of its claimed tasks had not begun, so all of them
         are in doubt. Therefore it claims only for idle slots of processes that have started. Handlers with
@@ -506,8 +509,8 @@ class Lanes:
             self.push(piece, now_ms)
 
     def stuck(self, handlers: frozenset[str]) -> None:
-        """Exactly these handlers now have tasks that do not come back from the workers in time. They count as long
-        meanwhile."""
+        """Exactly these handlers now have a stuck task, and count as long meanwhile. A worker has had the task for
+        STUCK_MS, and later ones have overtaken it, or none has come back for that long (``Working.stuck``)."""
         for lane in self:
             lane.note_stuck(handlers)
 

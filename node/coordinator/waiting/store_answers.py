@@ -1,8 +1,10 @@
 """Performs the coordinator's effects on the store of waiting tasks, and makes the events that answer them.
 
-The *store* is a table beside the log, in which tasks have *rows*. An *effect* is a request that the coordinator
-returns. The coordinator never calls these functions, because they wait for the store. Whoever drives it does. A
-node uses a thread, but reads the embedded log and its index of Kafka on its event loop. Tests call them directly.
+The *store* is a table beside the log. A task's *place* is its partition and offset in the log. A *row* has tasks at
+neighbouring places that are due at the same time. An *effect* is a request that the coordinator returns.
+
+The coordinator never calls these functions, because they wait for the store. The node calls them in a thread. But
+it reads on its event loop if the rows are local: in the embedded log, or in its own index of the rows in Kafka.
 """
 
 from __future__ import annotations
@@ -39,25 +41,26 @@ def answer_of_store(
             for places, due_ms, was_ms in moves:
                 store.move(places, due_ms, was_ms)
             return m.DelayedMoved(ticket)
-        # Append due tasks to their queues. The rows that a fetch still finds afterwards could not be decoded.
+        # Append due tasks to their queues, and drop their rows. Those that remain could not be decoded.
         case m.EnqueueDue(rows):
             appended = store.enqueue(rows)
             partitions = frozenset(place.partition for place in appended)
             return m.DueEnqueued(effect, partitions, tuple(store.fetch(rows)))
         case m.LoadDue(partition, _, until_ms, after, limit):
             return m.DueLoaded(effect, tuple(store.due((partition,), until_ms, after, limit)))
-        # The answer names the ``count`` rows that fit into one page, and gives the others back unread.
+        # The answer names the ``count`` rows that were read until PAGE_BYTES, and gives the others back unread.
         case m.FetchDue(rows):
             found, count = fetch_page(store, rows)
             return m.DueFetched(FetchDue(rows[:count]), tuple(found), rows[count:])
         case m.LoadLines():
             return load_lines(store, effect)
-        # Do these ids have rows at any place? Also: which rows stand from the first task's offset to the last's?
+        # Do these ids have rows at any place? Also name all rows from the first task's offset to the last's: they
+        # may hold other tasks (see ``_standing``), and ours then need new offsets to be stored.
         case m.LookUp(ticket, read, by_id=True):
             whole = LogPosition(read[0].partition, read[0].base, read[-1].end - read[0].base)
             stored = store.having_rows([task_id for tasks in read for task_id in tasks.batch.ids])
             return m.LookedUp(ticket, tuple(store.standing(whole)), fingerprints_in(store, stored))
-        # Do these tasks have rows at their own places? Only a row shows that a task was rescheduled.
+        # Do these tasks have rows at their own places? A reschedule makes a row, and leaves the log as it is.
         case m.LookUp(ticket, read):
             return m.LookedUp(ticket, tuple(row for tasks in read for row in _standing(store, tasks)))
 

@@ -11,12 +11,14 @@ permit, or has an earlier task in another partition) and have made no progress f
 a handler that has many already. None of this can change the order in which a value's tasks start. Lines are
 shortened or evicted only if the ledger's version shows that all nodes can load them from the store (``may_store``).
 
-A *sweep* finds the lines that are only in the store. It goes through the range of hashes under which one handler's
-lines are stored. A line's *overflow* has whole batches that hold only its value, and are not listed task by task
-yet. A task's *piece* is the part of its batch that has the task and its neighbours. Tasks with large arguments are
-*heavy*, and ``piece.weight`` is 0 for all others. A *group* is the lines that take turns to ask: (partition,
-handler, queue, whether their next task needs a permit of its own). It needs none if it is *merged* with a task that
-has one: with ``unique`` or ``debounce``, one task runs in place of several.
+A line's ``key`` is a hash of its value. The store finds it by a *short hash*, which two values may share. A *sweep*
+finds the lines that are only in the store, by going through the range of one handler's short hashes. A line's
+*head* is its next task; None if that is not in memory, or an earlier one may exist. Its *overflow* has whole
+batches that hold only its value, and are not listed task by task yet. A task's *piece* is the part of its batch
+that has the task and its neighbours. Tasks with large arguments are *heavy*, and ``piece.weight`` is 0 for all
+others. A *group* is the lines that take turns to ask: (partition, handler, queue, whether their next task needs a
+permit of its own). It needs none if it is *merged* with a task that has one: with ``unique`` or ``debounce``, one
+task runs in place of several.
 """
 
 from __future__ import annotations
@@ -74,7 +76,8 @@ class ValueCache:
     """When to look for idle lines again (monotonic clock)."""
 
     def examine(self) -> None:
-        """Decides for each line that has changed what it does next, and how much of it stays in memory."""
+        """Decides for each line that has changed what it does next, and how much of it stays in memory. A line that
+        lists tasks without their messages goes into ``incomplete``, so that the node checks where those are."""
         lines = self._lines
         changed = lines.changed
         lines.changed = {}
@@ -94,6 +97,8 @@ class ValueCache:
                 self._forget(owned, line)
 
     def _go_on(self, owned: OwnedLines, line: ValueLine) -> None:
+        """Queues the line to ask (``ready``) or for a load (``wanted``). Evicts it instead if it is blocked while
+        memory is short, or if its group has no room."""
         lines = self._lines
         if line.overflow and line.needs_overflow():
             lines.use_overflow(line, self.kept_tasks(line))
@@ -176,13 +181,14 @@ class ValueCache:
             lines.pop(line.key, None)
         if line.known_to != ALL:
             hash_range = self.hash_range(line.partition, line.short_hash)
-            # If the value has a permit or a recent start, the ledger reports its end, which brings the line back.
+            # If the value has a permit, or a start that still counts for its rate, the ledger reports when that
+            # ends. The report brings back the lines in ``blocked``.
             if self._ledger.values.is_in_use(line.key):
                 owned.blocked.add(line.key)
             # Ask for the sweep only now that the line is in the store. An earlier one could have missed it.
             if line.state is LineState.LEAVING_FOR_SWEEP:
                 hash_range.is_due = True
-            # A sweep reads only the first rows of such a hash, so it must bring this line back by its key.
+            # A *long* hash has more rows than a sweep reads, so the sweep must bring this line back by its key.
             if line.short_hash in hash_range.long_hashes:
                 hash_range.long_hashes[line.short_hash][line.key] = None
 
@@ -193,8 +199,8 @@ class ValueCache:
         return hash_ranges[first]
 
     def evict_idle(self) -> None:
-        """Evicts lines that make no progress. The partition's committed offset cannot pass a task that is only in
-        memory, so they would hold it back."""
+        """Evicts lines that make no progress. Otherwise they would hold back the offset at which the partition's
+        next owner would begin to read, because it cannot pass a waiting task that is not in the store."""
         lines = self._lines
         idle_ms = self._settings.idle_ms
         if lines.now_ms < self._idle_check_ms or not lines.may_store:
