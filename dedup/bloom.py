@@ -49,7 +49,7 @@ class Hashes(NamedTuple):
     b: Sequence[int]
 
     def pick(self, selectors: Iterable[int]) -> Hashes:
-        """Returns the hashes of the keys for which ``selectors`` is true."""
+        """Returns the hashes of the keys for which ``selectors`` is true. It is read twice: pass no iterator."""
         return Hashes(list(compress(self.a, selectors)), list(compress(self.b, selectors)))
 
 
@@ -218,7 +218,7 @@ def _copy(source: memoryview, target: bitarray) -> None:
 
 
 def clear_bits(size: int) -> bitarray:
-    """Returns ``size`` bits, all 0, in memory that the kernel clears page by page on first use.
+    """Returns ``size`` bits (a multiple of 8), all 0, in memory that the kernel clears page by page on first use.
 
     Memory from the heap would be cleared at once: for megabytes that is a stall of tens of milliseconds.
     """

@@ -106,9 +106,11 @@ class Claiming(msgspec.Struct):
 
 
 class Ticket(msgspec.Struct):
-    """What one proposal asked of the ledger, in the order of its commands: settlements, rulings, the permits of
-    tasks that it claims at once or that are ``unique`` (they may still be merged into a task that it claims),
-    claims, other permits, declared limits. Further commands may follow, whose answers do not matter."""
+    """What one proposal asked of the ledger, in the order of its commands: settlements, rulings, some permits,
+    claims, other permits, declared limits. Further commands may follow, whose answers do not matter.
+
+    Permits stand before the claims if the proposal also claims their tasks. So do those of tasks with ``unique``,
+    so that the ledger can still merge such a task into one that the proposal claims."""
 
     session: int
     """This node's session, its registration in the ledger, when it made the proposal; 0: it had none, and so

@@ -44,8 +44,8 @@ def declare(state: LedgerState, command: Declare) -> Done:
     state.code_of = {node: code for node, code in state.code_of.items() if node in running}
     state.code_of[command.node] = command.code
     state.node_codes[command.code] = NodeCode(command.app, command.handlers, _rank(state, command.code))
-    # The newest version of an application stays even if no node runs it, so that the leader can tell that it is
-    # missing.
+    # An application's newest version stays even if no node runs it, until its rank is forgotten (RANKS_MAX). Its
+    # nodes may only be restarting, so the leader must know its schedules, to set them aside.
     by_rank = sorted(state.node_codes.items(), key=lambda each: each[1].rank)
     newest = {code.app: digest for digest, code in by_rank if digest in state.ranks}
     kept = {*state.code_of.values(), *newest.values()}
@@ -61,8 +61,8 @@ def running_nodes(state: LedgerState) -> set[str]:
 
 
 def rank_of_worker(state: LedgerState, code: bytes, source: str) -> int:
-    """Returns the rank of a remote worker's version, and remembers it. The version is the digest of its handlers
-    (``code``) together with that of its ``source``."""
+    """Returns the rank of a remote worker's version, and remembers it. Its key in ``state.ranks`` is the digest of
+    its handlers (``code``), followed by that of its ``source``."""
     for lease in state.all_leases():  # a worker that joined before version 8 has no rank here yet
         state.ranks.setdefault(lease.code + lease.source.encode(), state.codes[lease.code].rank)
     rank = _rank(state, code + source.encode())
@@ -72,6 +72,7 @@ def rank_of_worker(state: LedgerState, code: bytes, source: str) -> int:
 
 def _rank(state: LedgerState, version: bytes) -> int:
     if version not in state.ranks:
+        # A worker's code from before version 8 may have its rank only in ``state.codes``.
         known = (*state.ranks.values(), *(code.rank for code in state.codes.values()))
         state.ranks[version] = max(known, default=0) + 1
     return state.ranks[version]

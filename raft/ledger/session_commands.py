@@ -4,9 +4,10 @@ The *ledger* is the replicated record of who may run which task, and how tasks h
 its *session*, and a remote worker's is its *lease*. The field ``session`` has the number of either, and ``node`` is
 a node's name. Both hold *claims*, the rights to run tasks.
 
-A session or lease is *live* while it is renewed in time, and *lapses* if it goes silent. While its tasks may still
-run it is only *absent*, and can come back. When it closes, its claimed tasks become *suspects*: nobody knows
-whether they took effect. *Ledger time* is the ledger's own clock, which the leader moves.
+A session or lease is *live* while it is renewed within its ``timeout_ms``, and *lapses* otherwise. A claim may let
+its task run on for an extra time (``grace_ms``). Until the last such time is over, the session or lease is only
+*absent*, and can come back. When it closes, its claimed tasks become *suspects*: nobody knows whether they took
+effect. *Ledger time* is the ledger's own clock, which the leader moves.
 
 raft/ledger/commands.py lists all commands. "Version N" says from which version of the ledger's rules on a command
 or field counts.
@@ -38,7 +39,7 @@ class Heartbeat(msgspec.Struct, frozen=True, array_like=True, tag="H"):
 
     session: int
     speaks: int = 1
-    """As in Join. It is repeated here, because a replica that starts from a snapshot does not have the Join."""
+    """As in Join. It is repeated here, because snapshots do not keep it."""
     checked: int = 0  # the last Raft index that the node had applied when it computed ``checksum``; 0: none
     checksum: bytes = b""
     """A digest of its ledger, by which the nodes notice if their ledgers differ."""
@@ -60,8 +61,9 @@ class Enlist(msgspec.Struct, frozen=True, array_like=True, tag="EN"):
     incarnation: int  # grows with each lease that the worker loses
     timeout_ms: int  # the lease lapses after this much ledger time without a renewal
     continues: int = 0
-    """The lease that the worker has; 0: it asks for a new one. A renewal of a lease ignores ``timeout_ms`` and
-    the fields from ``queues`` to ``source``."""
+    """The lease that the worker has. If that is closed, the answer is ``Gone``. 0: the worker asks for a new one,
+    but if this incarnation has a lease already, that one is renewed. A renewal ignores ``timeout_ms`` and the
+    fields from ``queues`` to ``source``."""
     queues: tuple[str, ...] = ()  # whose tasks the worker takes; empty: those of all queues
     code: bytes = b""  # a digest of ``handlers`` and ``scope``
     handlers: bytes = b""
@@ -86,8 +88,8 @@ class Keep(msgspec.Struct, frozen=True, array_like=True, tag="KP"):
 
 
 class Lapse(msgspec.Struct, frozen=True, array_like=True, tag="Z"):
-    """The leader has found a node silent for too long. Its session becomes absent, or closes if none of its
-    tasks may still run. Version 5.
+    """By its own clock, the leader has seen no heartbeat for the session's ``timeout_ms``, less one step of ledger
+    time (``advance_ms_max``). The session becomes absent, or closes if none of its tasks may still run. Version 5.
 
     ``expires_ms`` is the session's expiry (ledger time), as far as the leader knows. Each renewal changes it, and
     so does a catch-up of ledger time after an outage. If the ledger has another value, the session goes on."""

@@ -21,10 +21,10 @@ class PartitionView(msgspec.Struct, frozen=True):
     """The next offset to be read."""
     waiting: int = 0
     """With the next three: how many of the tasks that were read from the log, or are ``in_hand``, are in each
-    state. Other tasks in the store are not counted. ``waiting``: for a worker, other tasks, a permit or a node that
-    can run them, or on disk for lack of room. ``delayed``: they wait for a time, as before a retry. ``suspect``:
-    they may or may not have run. ``running``: all other unsettled ones, also if they are being claimed or settled,
-    run on another node, or are being fetched from the store."""
+    state. Other tasks in the store are not counted. ``waiting``: for a worker, other tasks, a permit, a paused
+    queue or a node that can run them, or on disk for lack of room. ``delayed``: they wait for a time, as before a
+    retry. ``suspect``: they may or may not have run. ``running``: all other unsettled ones, also if they are being
+    claimed or settled, run on another node, or are being fetched from the store."""
     delayed: int = 0
     running: int = 0
     suspect: int = 0

@@ -22,7 +22,8 @@ class Confirmations:
         self.unasked: list[TaskSlice] = []
         """The pieces that wait for the next Confirm."""
         self._asked: dict[int, list[TaskSlice]] = {}
-        """The pieces of the Confirm that is under way, by its ticket."""
+        """The pieces of the Confirm that is under way, by its ticket. A Confirm never fails: the node tries again
+        until it has the answer."""
         self.unasked_tasks = 0  # how many tasks ``unasked`` has
 
     def wait(self, piece: TaskSlice) -> None:

@@ -97,8 +97,8 @@ class StoreWriter:
 
     def hand_on(self, piece: TaskSlice, due_ms: int) -> None:
         """Lets the piece wait in the store until ``due_ms`` (wall clock). If this node has lost the partition, it
-        does nothing: the new owner reads and stores the tasks. If the piece is from the log, and the store has a
-        row for it already, that row keeps its time."""
+        does nothing: the new owner reads and stores the tasks. If the piece is from the log (``piece.row`` is
+        None), and the store has a row for it already, that row keeps its time."""
         piece.enter(SliceState.STORING)
         if not self._partitions.is_ours(piece):
             return
@@ -123,7 +123,7 @@ class StoreWriter:
 
         ``may_have_run``: the tasks are so old that they may have run, and the ledger has forgotten it. The row must
         record that now, because after a long pause all tasks are old, also those that surely have not run. So it
-        gets the queue's ``due_ms``, which is even, plus 1.
+        gets the queue's ``due_ms``, an even number made from a hash of its name, plus 1.
         """
         self._without_time(piece, when_resumed(piece.batch.queue) + int(may_have_run))
 
@@ -146,7 +146,7 @@ class StoreWriter:
             self._defer(piece, due_ms)
         elif piece.row.due_ms == due_ms:
             # The row has the right ``due_ms`` already, for example because the queue was resumed and is paused
-            # again. So only forget that the tasks are in memory.
+            # again. So only forget that the tasks are in memory, and tell ``_dependents`` as after a write.
             for offset, count in piece.places():
                 self._due_queue.release(piece.row, offset, count)
             self._note_dependents([(piece, due_ms)])

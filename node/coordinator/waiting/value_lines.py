@@ -106,16 +106,16 @@ class OwnedLines(msgspec.Struct, eq=False):
     writing: dict[TaskSlice, bytes] = {}
     """The pieces that are on their way to the store, each with the key of its value."""
     incomplete: dict[bytes, ValueLine] = {}
-    """Lines that have absent tasks, by key. The node checks at intervals whether it still has those tasks. If not,
-    they are in the store or have ended, and the line needs a load. A line may be missing here while it asks for a
-    permit, or its tasks are written to the store."""
+    """Lines that have absent tasks, by key. Every ABSENT_MS (value_loads.py), the node checks for some of them
+    whether it still has those tasks. If not, they are in the store or have ended, and the line needs a load. A line
+    may be missing here while it asks for a permit, or its tasks are written to the store."""
     found_ahead_to: int = 0
     """A former owner may have stored the later tasks of a line, while the first ones are only in the log. So a load
     may find tasks at offsets to which this node has not read yet. They wait until it has. This offset is above all
     such tasks; 0: none was found."""
     finds_rows: bool = True
-    """Whether the last load found many rows. If not, loads are cheap, and the next one asks about more lines at
-    once."""
+    """Whether the last load found more than LINES_MAX / 4 rows (value_loads.py). If not, loads are cheap, and the
+    next one asks about more lines at once."""
     missing_holders: dict[TaskId, int] = {}
     """A task may hold its value's permit while this node does not have it in memory, for example because a former
     owner asked for that permit. The whole value might then wait for ever. So the next loads look for these tasks in
@@ -155,7 +155,7 @@ class ValueLines:
     entered = 0
     """A running total of the tasks that ``enter`` and ``keep_places`` have gone through one by one. A task may
     count several times, and one that joins an overflow does not count. That work takes time. So if one read of the
-    log raises this total by much, the node makes its next read smaller."""
+    log raises this total by half of ``_settings.read_max`` or more, the node makes its next read smaller."""
     now_ms = 0
     """With ``wall_ms``: the monotonic clock and the wall clock at the present event."""
     wall_ms = 0
@@ -228,9 +228,9 @@ class ValueLines:
             self.queues_of_orders.setdefault(rule.ordered, set()).add(piece.batch.queue)
         owned = self.owned[piece.partition]
         permits = [*map(self._ledger.values.permits.get, piece.ids)]
-        # An ordered task may come from the store, where it has waited for a time, a queue or other tasks. Its line
-        # may have earlier tasks there. So it goes back to the store under its value's hash, and is loaded in its
-        # turn.
+        # An ordered or debounced task may come from the store, where it has waited for a time, a queue or other
+        # tasks. Its line may have earlier tasks there. So it goes back to the store under its value's hash, and is
+        # loaded in its turn.
         has_waited = piece.row is not None and piece.row.reason is not WaitsFor.VALUE
         joins_in_store = has_waited and rule.keeps_order and self.may_store
         keys = value_keys(rule, piece.batch.handler, piece.bodies)
@@ -251,6 +251,7 @@ class ValueLines:
         for offset, key, permit in zip(piece.offsets, keys, permits, strict=True):
             if permit is not None:
                 holders.append((piece.part(offset - piece.offset, 1), permit))
+                # Our replica may lag, and show a permit from before a cancel and a retry. Then keep the place.
                 if may_be_stale(permit, piece, offset):
                     self.open(owned, key).put(offset, None)
                 else:
@@ -455,8 +456,8 @@ class ValueLines:
         return free or head.piece.id_at(offset) in values.permits
 
     def may_replace(self, permit: Permit) -> bool:
-        """With ``debounce``, a newer task replaces the one that has the permit. Whether newer tasks may be
-        waiting in the line to do so, and ``debounce_max`` is not over yet."""
+        """With ``debounce``, a newer task replaces the one that has the permit. Whether it still may
+        (``is_open``, and ``debounce_max`` is not over), and the line may have newer tasks, also in the store."""
         left_ms = permit.first_ms + permit.rule.debounce_max_ms - self.wall_ms
         if not (permit.is_open and 0 < left_ms <= permit.rule.debounce_max_ms):
             return False
@@ -469,8 +470,8 @@ class ValueLines:
         values = self._ledger.values
         batch = head.piece.batch
         permit = values.open_permit(line.key) if head.rule.merges else None
-        # A debounced task takes over the permit of the task that it replaces. If that permit counts against another
-        # queue's bound on permits, the task needs room in its own queue.
+        # A debounced task takes over the permit of the task that it replaces. Each queue has a bound on permits
+        # without a claim (``merging_max``). If this one counts for another queue, the task needs room in its own.
         adds = permit is None or (
             head.rule.debounce_ms > 0 and values.unclaimed_queues.get(permit.id, batch.queue) != batch.queue
         )
