@@ -99,8 +99,11 @@ class Intake:
         for piece in self._backlog.take_old(now_ms, self._state.wall_ms):
             self.line_up.add(piece)
         self._look_at_dependents()
+        # ``strays`` keeps the order of a value whose tasks stand in several partitions. The node sends its searches
+        # of the log only once ``has_met_rules`` is set.
         self._state.strays.poll(now_ms, self._state.wall_ms, self._lines.wake_value)
         self._lines.has_met_rules |= self._state.strays.wants_search
+        # ``permit_watch`` finds tasks that are stuck in their line although they have a permit.
         self._state.permit_watch.poll(now_ms, self._state.wall_ms)
         self.sort_now(self._state.permit_watch.found.take())
 
@@ -126,7 +129,7 @@ class Intake:
         for piece in waiting:
             self.back(piece)
         self.sort_now(taken := self._lines.take_all())
-        self._lines.list_absent(taken)
+        self._lines.list_absent(taken)  # ordered tasks that now wait outside their line keep their places
 
     def reached(self, event: m.WorkerReached) -> None:
         """This node can now reach a remote worker, or no longer can, although the worker may still be running. Or
@@ -174,7 +177,7 @@ class Intake:
         self.line_up.stores_paused = stores
         self._backlog.store = self._delays if stores else None
         self._delays.pause(paused)
-        if moves_partitions:
+        if moves_partitions:  # queues have partitions of their own, whose lines load nothing during a pause
             self._lines.freed(None)
         if stores:
             for piece in self._lanes.take_out(lambda piece: piece.batch.queue in paused):
@@ -213,7 +216,7 @@ class Intake:
         return self._going_on(self._later_submits.fates(piece, span.outcome, self._state.wall_ms))
 
     def _going_on(self, fates: Iterable[tuple[TaskSlice, Fate]]) -> list[TaskSlice]:
-        """Skips or refuses the later submits, and returns the other parts."""
+        """Skips or refuses the later submits, or has them compared with the first. Returns the other parts."""
         rest = []
         for part, fate in fates:
             if fate is Fate.GOES_ON:
@@ -279,12 +282,13 @@ class Intake:
                 for part in self._suspects_with_turn(piece):
                     # The tasks may be so old that the ledger has forgotten an earlier run. Only a first submit
                     # tells their age, and only to the partition's owner. This node may lose the partition soon, so
-                    # it looks now.
+                    # it notes now whether they may be that old, and whether they are known to be.
                     knows_age = part.first_submit_ms is not None and self._partitions.is_ours(part)
                     is_old = self._partitions.may_have_run(part)
                     self._suspects.add(part, span.fence, self._state.now_ms, is_old or not knows_age, is_old)
             case Outcome.EARLY:
                 due_ms = self._state.now_ms + self._next_look_ms(piece, max(1, span.detail))
+                # Round up, so that the node looks at many such tasks together.
                 look_ms = -(-due_ms // EARLY_LOOK_MS) * EARLY_LOOK_MS
                 self._partitions.wait(piece, look_ms, Outcome.EARLY)
             case Outcome.HELD if span.detail in self._state.fleet.workers:
@@ -297,8 +301,8 @@ class Intake:
 
     def _next_look_ms(self, piece: TaskSlice, early_ms: int) -> int:
         """Returns in how long to look again at tasks that the ledger grants only after ``early_ms``, as for a
-        retry. A reschedule may cut that time short. It also has the ledger refuse its tasks while it works, which
-        usually takes only milliseconds."""
+        retry. A reschedule may cut that time short. A reschedule also has the ledger refuse its tasks while it
+        works, which usually takes only milliseconds."""
         if is_far_retry(early_ms):
             return DUE_LOOK_MS
         if self._ledger.has_reschedules(piece.ids):
@@ -318,6 +322,7 @@ class Intake:
             yield piece
             return
         for some in piece.unjoined():
+            # A dependent first waits for other tasks, unless it has a permit already.
             if some.batch.after and not any(self._ledger.values.of(some.ids)):
                 if self._dependents.holds(some, self._state.now_ms):
                     continue
@@ -462,6 +467,7 @@ class Intake:
     def confirmed(self, ticket: int) -> None:
         """Sorts pieces after a Confirm: our replica now has all that the ledger decided before we read them."""
         pieces = self._confirmations.answered(ticket)
+        # Pieces that were just written to the store go no further: the writer lets the position pass them.
         pieces = [piece for piece in pieces if not self._store_writer.confirmed(piece)]
         for piece in [rest for each in pieces for rest in self._going_on(self._copies.confirmed(each))]:
             piece.enter(SliceState.SORTING)

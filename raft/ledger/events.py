@@ -6,9 +6,10 @@ proposed it, and events for all nodes. Many changes have no event, such as the g
 
 A *claim* is the right to run a task, and its *fence* is the index of the entry that granted it. Its *holder* is a
 node's *session* or a remote worker's *lease*; the field ``session`` has the number of either. A holder that has
-gone silent is *absent* while its tasks may still run. A *suspect* is a task in doubt, and *testimony* is its
-holder's report on it. A task's *value* is the arguments that its handler's option ``per`` names, and it needs a
-*permit* under that value's limits. Of *merged* tasks one runs, and *stands for* the others.
+gone silent is *absent* while its tasks may still run, each for its claim's *grace*. A *suspect* is a task in doubt,
+and *testimony* is its holder's report on it. A task's *value* is the arguments that its handler's option ``per``
+names, and it needs a *permit* under that value's limits. Of *merged* tasks one runs, and *stands for* the others:
+the first with the option ``unique``, the last with ``debounce``.
 
 These fields mean the same wherever they occur:
 
@@ -70,7 +71,7 @@ class Suspected(msgspec.Struct, frozen=True, array_like=True, tag="su"):
     node: str  # the node that had the claim
     incarnation: int
     why: str
-    """As in SessionClosed. With "lapsed" the holder may still be absent, and only this claim's time is over. Or
+    """As in SessionClosed. With "lapsed" the holder may still be absent, and only this claim's grace is over. Or
     "doubt": the holder itself has reported that it does not know the result."""
 
 
@@ -130,8 +131,8 @@ class QueueChanged(msgspec.Struct, frozen=True, array_like=True, tag="qc"):
 
 
 class LimitChanged(msgspec.Struct, frozen=True, array_like=True, tag="li"):
-    """The limit of this queue or handler was changed, or a claim under it has closed while a session waits for
-    room."""
+    """The limit of rate or concurrency of this queue or handler was changed, or a claim under it has closed while a
+    session waits for room."""
 
     scope: str  # "queue:NAME" or "handler:NAME"
 
@@ -140,7 +141,8 @@ class ValuesFreed(msgspec.Struct, frozen=True, array_like=True, tag="vf"):
     """These values may have a free permit now."""
 
     keys: tuple[bytes, ...]
-    """For each value, a 16-byte hash of it and of its handler (for ordered tasks: of their order's name)."""
+    """For each value, a 16-byte hash of it and of its handler. For ordered tasks, the name of their order takes the
+    handler's place, because several handlers may share one order."""
 
 
 class TasksMerged(msgspec.Struct, frozen=True, array_like=True, tag="tm"):

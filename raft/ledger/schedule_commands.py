@@ -28,8 +28,8 @@ class Timetable(msgspec.Struct, frozen=True, array_like=True):
     body: bytes  # the task's arguments, as JSON, which may be encrypted
     ttr_ms: int = 0  # the task's time limit; 0: the handler's own
     catch_up: str = "latest"
-    """Which *missed* firings still happen: "none", "latest" or "all". A firing is missed if it is overdue by more
-    than the leader's setting ``schedule_late_ms``."""
+    """Which overdue firings still happen if the first of them is *missed*: "none", the "latest", or "all" up to a
+    bound. A firing is missed if it is overdue by more than the leader's setting ``schedule_late_ms``."""
 
 
 class PutSchedule(msgspec.Struct, frozen=True, array_like=True, tag="P"):
@@ -47,8 +47,8 @@ class PutSchedule(msgspec.Struct, frozen=True, array_like=True, tag="P"):
     overlap: str = "allow"
     """"skip": a firing is left out while the task of the last one has not ended. Version 6."""
     seen_index: int = 0
-    """The last entry that the proposing leader has applied. The answer is Stale if the application's schedules were
-    changed after it; 0: no such condition. Version 8."""
+    """The last entry that the proposing leader has applied. The answer is Stale if a later entry has put or deleted
+    any schedule of the owner "code"; 0: no such condition, as in a person's command. Version 8."""
     sets_aside: bool = False
     """Whether the ledger keeps the former schedule for a day if it gets other times or is deleted, because the code
     that declared it may come back, as in a rollback. It can then catch up on its times. Version 8."""
@@ -57,7 +57,8 @@ class PutSchedule(msgspec.Struct, frozen=True, array_like=True, tag="P"):
 class DeleteSchedule(msgspec.Struct, frozen=True, array_like=True, tag="D"):
     """Deletes a schedule. Rejected if it has another ``owner``; Done if there is no such schedule.
 
-    Tasks that are in the task log already still run. Other firings are dropped, unless it ``sets_aside``."""
+    Tasks that are in the task log already still run. Firings that wait for ``Launched`` are dropped. With
+    ``sets_aside`` they stay, and the leader still appends their tasks."""
 
     name: str
     owner: str

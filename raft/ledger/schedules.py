@@ -18,9 +18,10 @@ The ledger does not decide when a firing is due, because it has no wall clock an
 does decide whether a firing is left out because the last one's task has not ended (the option ``overlap``,
 raft/ledger/overlaps.py).
 
-From version 8 on, a deletion or a change of its times may *set a schedule aside*, because the code that declares it
-may come back. If the next ``PutSchedule`` comes within ``ASIDE_MS`` and has the former owner and times, the
-schedule goes on where it was, and its option ``catch_up`` decides which of the missed times still fire.
+From version 8 of the ledger's rules on, a deletion or a change of its times (``when`` or ``zone``) may *set a
+schedule aside*, because the code that declares it may come back. If the next ``PutSchedule`` comes within
+``ASIDE_MS`` and has the former owner and times, the schedule goes on where it was, or after its last firing if it
+has fired meanwhile. Its option ``catch_up`` decides which of the missed times still fire.
 
 The answer ``Stale`` means that a command rests on an outdated view of the schedule, and has changed nothing.
 """
@@ -56,7 +57,7 @@ from oncekeeper.raft.ledger.records import Firing, Schedule, ScheduleClock, SetA
 from oncekeeper.raft.ledger.state import LedgerState
 
 CATCH_UPS: Final = ("none", "latest", "all")
-"""Which missed times still fire. A time is *missed* if no leader has fired it within ``schedule_late_ms``."""
+"""Which overdue times still fire if the first is *missed*: no leader has fired it within ``schedule_late_ms``."""
 OWNERS: Final = ("code", "hand")
 """Who has made a schedule: the application's code, or a person. Neither may replace or delete the other's.
 Anybody may pause it."""

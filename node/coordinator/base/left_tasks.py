@@ -20,7 +20,7 @@ RANGES_MAX = 20_000
 covers tasks of other streams."""
 ROWS_MAX = 200_000
 """With so many rows noted in all partitions (some 300 bytes each), the node leaves no more tasks in the store.
-Those that find no room stay in memory all the same, or in the log."""
+Those that find no room stay in memory all the same, unless they were just read and can be left in the log."""
 
 
 @dataclass(slots=True)
@@ -30,9 +30,9 @@ class LeftStream:
     code has ``per``, its tasks from that offset on are left like the others."""
 
     since_ms: int
-    """Since when the first of them could run (wall clock), or an earlier time; 0: unknown. After about a day they
-    are moved to the store. Otherwise the partition's next owner could read later tasks again when the cluster has
-    forgotten that they have run."""
+    """Since when the first of them could run (wall clock), or an earlier time. After about a day they are moved to
+    the store. Otherwise the partition's next owner could read later tasks again when the cluster has forgotten that
+    they have run. 0: unknown, and then they are not moved."""
     tasks: int = 0
     """How many tasks were left, and are not back in memory yet."""
     ranges: deque[tuple[int, int]] = field(default_factory=deque)

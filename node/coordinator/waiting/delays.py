@@ -256,6 +256,8 @@ class Delays:
         return parts
 
     def fetched(self, event: m.DueFetched) -> list[DueEntry]:
+        """Returns the tasks that a fetch has brought. The rows in ``event.rest`` did not fit into the answer, and
+        are fetched next. ``event.fetch`` names only the others."""
         self._fetching -= sum(row.count for row in (*event.fetch.rows, *event.rest))
         self._due_queue.put_off(event.rest)
         self._arrived = self._wanted.intersection(event.fetch.rows) if self._wanted else set()
@@ -263,8 +265,8 @@ class Delays:
         return [DueEntry(*each) for each in self._due_queue.fetched(event.fetch, event.found)]
 
     def enqueued(self, event: m.DueEnqueued) -> list[DueEntry]:
-        """Due tasks with the way ENQUEUE were appended to their queues. Returns the entries that could not be
-        decoded, and so not be appended: they become dead letters."""
+        """Due tasks with the way ENQUEUE were appended to ``event.partitions``, so this node reads on in those that
+        it owns. Returns the entries that could not be decoded, and so not be appended: they become dead letters."""
         self._partitions.more(event.partitions)
         return [
             DueEntry(*each)

@@ -45,8 +45,9 @@ class HashRange(msgspec.Struct):
     """How many hashes the running or last sweep has found."""
     crowded: dict[tuple[str, str], bool] = {}
     """Each (handler, queue) whose lines have ever found no room in memory. The sweep slows down while one of them
-    has no room, because it would only load more of them. True: the last such line came since the sweep's last step,
-    and memory for its large arguments was short. False: only the number of waiting lines decides about room."""
+    has no room, because it would only load more of them. False: room depends only on how many lines and tasks wait.
+    True: the last such line came since the sweep's last step, and memory for its large arguments was short. Then a
+    single waiting line, or a permit that its task has not used yet, means that there is no room."""
     long_hashes: dict[int, dict[bytes, None]] = {}
     """The hashes that have more rows than a sweep reads. Each has an ordered set of its values whose lines have
     left the memory since the last sweep, and may have tasks in the store. A value is named by its *key*, a longer

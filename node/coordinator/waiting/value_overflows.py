@@ -36,13 +36,13 @@ class ValueOverflows:
     it takes them."""
     _partitions: Partitions  # knows whether the log's store needs copies
     _lines: ValueLines
-    """All lines in memory. Its ``overflows`` lists those that have an overflow, in the order of their turns."""
+    """All lines in memory. Its ``overflows`` lists those that have an overflow. They take turns to send a batch."""
     _store: Delays  # says whether the writes to the store keep up
 
     _step_ms = 0
     """When the next step of writes may begin (monotonic clock). Too much memory starts writes at once."""
     _writing: TaskSlice | None = None
-    """The tasks that were sent to the store last; None before the first. The next step waits until they are
+    """The tasks that were sent to the store last; None before the first. Steps are skipped until they are
     written."""
 
     def next_look_ms(self) -> int | None:
