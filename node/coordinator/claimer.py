@@ -91,8 +91,9 @@ class Claimer:
         """What this node has found out about handlers: whether their tasks are short or long, and whether they
         compute. The next proposal tells the ledger, once this node may claim."""
         self._stuck_look_ms = 0
-        """When to look again for handlers whose tasks do not come back from the workers (monotonic clock). Such a
-        handler's tasks are claimed only for free slots, as long tasks are, and not ahead."""
+        """When to look again for handlers with *stuck* tasks (monotonic clock). These have been at the workers for
+        STUCK_MS, and later ones have overtaken them, or none has come back in that time. Such a handler's tasks are
+        claimed only for free slots, as long tasks are, and not ahead."""
         self.may_delay_settlements = False
         """Each proposal costs all nodes a write to the disk. So a settlement may wait a moment, and go with the
         next claim. That is allowed only while proposals come steadily, and nobody waits for a task's end. The Raft
@@ -111,8 +112,9 @@ class Claimer:
         if fleet.look_ms is not None and (
             self._state.draining or not (self._state.session and self._lanes.counts)
         ):
-            # This node has told the others that it lacks room at the remote workers, and so gets a share of these.
-            # Now it has nothing to claim. A round in which it asks for nothing gives up that share.
+            # ``look_ms`` is set while this node lacks room at the remote workers. It tells the others so, and gets
+            # a share of these workers. Now it has nothing to claim, or must not claim. A round in which it asks
+            # for nothing gives up that share.
             fleet.begin(self._state.now_ms)
             fleet.end()
 
@@ -163,6 +165,7 @@ class Claimer:
 
     @property
     def _may_claim(self) -> bool:
+        # ``session`` is 0 while this node has none, or is not sure that it is live.
         return bool(self._state.session) and not self._state.draining and self._may_propose
 
     @property

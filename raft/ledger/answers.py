@@ -16,9 +16,9 @@ A *range id* is a task's id that is a number; the others are 16 bytes. ``now_ms`
 
 A ``Hold`` keeps a task from starting while a person reschedules it. Only one reschedule at a time has the task's
 *turn*, which is a number, and expires. ``Admit`` asks for permits, and ``Revive`` lets a dead or cancelled task run
-again. ``Enlist`` opens or renews a lease. With ``Lapse`` the leader reports a silent session, and with ``Abandon``
-a person closes an absent holder. A command's *proposer* is its sender. A *read* asks what a claim would get,
-without a command.
+again. ``Close`` gives up a dead letter for good. ``Enlist`` opens or renews a lease. With ``Lapse`` the leader
+reports a silent session, and with ``Abandon`` a person closes an absent holder, which puts its tasks in doubt. A
+command's *proposer* is its sender. A *read* asks what a claim would get, without a command.
 """
 
 from __future__ import annotations
@@ -31,7 +31,9 @@ import msgspec
 class Outcome(IntEnum):
     """The answer about one id. The numbers are part of the stored format: never change them."""
 
-    GRANTED = 1  # fence = the claim's fence; detail = the attempt to run, from 1
+    GRANTED = 1
+    """fence = the claim's fence; detail = the attempt to run, from 1. A session that asks again for its own open
+    claim gets the same answer. A repeated claim for a lease gets HELD."""
     EXECUTED = 2  # it, or the task that stood for it, was executed
     HELD = 3
     """A session or lease has claimed it, even an absent one; detail = its number. With detail = 0, ``Admit`` says
@@ -51,7 +53,9 @@ class Outcome(IntEnum):
     """To a Claim: the holder, or the session that claims for it, is not live. To a Settle: the holder is closed, so
     this counts as testimony."""
     FENCED = 11  # the command is about another claim than the ledger has, or contradicts an earlier report
-    SETTLED = 12  # the command did what it asks for. To a Hold: fence = the reschedule's turn, or 0
+    SETTLED = 12
+    """What the command asks for is done, now or by an earlier command. To a ``Hold``: fence = the reschedule's
+    turn; 0 if the ``Hold`` takes no turn, as in a recovery from a backup."""
     NEW = 13
     """To a read: the task is new, or waits and is due. To a command: the task has no state that the command could
     change."""
@@ -74,7 +78,7 @@ class Span(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Joined(msgspec.Struct, frozen=True, array_like=True, tag="j"):
-    """The session or lease is open."""
+    """The session or lease is open. A renewal of a lease gets this, too."""
 
     session: int
     now_ms: int

@@ -5,8 +5,9 @@ the node or remote worker that has it. A claim is overruled if it was put in dou
 "not executed" while its holder was silent (dedup/overruled.py).
 
 A holder that cannot reach the ledger kills its task before the task is in doubt, but not if its whole machine is
-frozen. Then the task goes on for a moment when the machine wakes, perhaps long after a check or a person has said
-"not executed". The columns say what the holder reports of that old attempt:
+frozen. Then the task goes on for a moment when the machine wakes, perhaps long after a person or the handler's
+*check* (a function that looks for the task's effect) has said "not executed". The columns say what the holder
+reports of that old attempt:
 
     the task is now           it has finished                        it ran on, without a clear end
     waiting                   executed                               a late effect
@@ -43,17 +44,17 @@ registered anew, as after a restart."""
 
 
 def overrule(state: LedgerState, ids: Ids, suspect: Suspect, may_repeat: bool) -> None:
-    """Remembers the claim if its holder was silent. Call it when a check, a policy or a person resolves a suspect
-    as "not executed"."""
+    """Remembers the claim if its holder was silent. Call it when a suspect is resolved as "not executed": by a
+    check, the handler's policy for doubts (``on_doubt``), or a person."""
     if state.version >= OVERRULED_SINCE and suspect.why in _SILENT:
         state.overruled.add(ids, Overruled(replace(suspect, held_reason=""), state.now_ms, may_repeat))
 
 
 def hear_late(state: LedgerState, holder: int, fence: int, ids: Ids, fact: Fact) -> None:
     """Takes a holder's last report about those of the ids whose claim was overruled, and ignores all others.
-    ``holder`` is the number of its registration, and ``fence`` that of the claim. The fact RAN_ON means that the
-    task still ran when it should have been killed, without a clear end. Any fact but that and FINISHED only makes
-    the ledger forget the claim."""
+    ``holder`` is the number of its registration, and ``fence`` is the claim's number. The fact RAN_ON means that
+    the task still ran when it should have been killed, without a clear end. Any fact but that and FINISHED only
+    makes the ledger forget the claim."""
     for part, claim in state.overruled.find(holder, fence, merged([ids])):
         state.overruled.remove(part, claim)
         if fact in (Fact.FINISHED, Fact.RAN_ON):

@@ -8,9 +8,9 @@ that has fired begins a new *era* of the schedule, whose tasks have other ids: t
 fire again when they come.
 
 The *ledger* (the cluster's replicated state) remembers each schedule's latest *leaps*: its moves, and its gaps of
-missed times. A ``Leap`` has the last time before it (``left_ms``), the end of a gap (``missed_until_ms``), and the
-time of the ledger's own clock, which does not leap with the wall clock. From these the leader can compute what the
-wall clock would show without a leap, and so recognises a clock that was set right again.
+missed times. A ``Leap`` has the last time before it (``left_ms``), the end of a gap (``missed_until_ms``; 0 for a
+move), and the time of the ledger's own clock, which does not leap with the wall clock. From these the leader can
+compute what the wall clock would show without a leap, and so recognises a clock that was set right again.
 """
 
 from __future__ import annotations
@@ -63,12 +63,13 @@ def move_schedule(state: LedgerState, command: MoveSchedule) -> Done | Stale:
         return Stale()
     clock = clock_of(state, name)
     # A move back into the times that the last leap has missed shows that the clock was ahead since that leap.
+    # The leader then undoes this move only if the wall clock catches up with that clock to within a second.
     was_ahead = any(gap.left_ms <= command.to_ms < gap.missed_until_ms for gap in clock.leaps[-1:])
     _note(state, name, Leap(known.last_ms, state.now_ms, was_ahead=was_ahead), clock.era + fires_again)
     fired_ms = 0 if fires_again else known.fired_ms
     state.schedules[name] = replace(known, revision=state.index, since_ms=command.to_ms, fired_ms=fired_ms)
-    # An earlier form of the schedule may be kept in case its code comes back. Drop it, because its times are by the
-    # former clock.
+    # An earlier form of the schedule may be kept in case a deploy is rolled back. Drop it, because its times are by
+    # the former clock.
     state.set_aside.pop(name, None)
     state.events.append(ScheduleChanged(name))
     return Done()

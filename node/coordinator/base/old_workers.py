@@ -13,6 +13,7 @@ from oncekeeper.node.coordinator.base.messages import LedgerReads
 
 
 def has_old_worker(ledger: LedgerReads, queue: str) -> bool:
+    """A lease that names no queues serves all. A worker that has gone silent counts until its lease is closed."""
     return any(
         lease.release.startswith("0.3.") and (not lease.queues or queue in lease.queues)
         for lease in ledger.all_leases()

@@ -18,15 +18,16 @@ the rate stops growing, and so does the claim.
 If the ledger takes longer to answer than the horizon, that *round trip* takes the horizon's place. Otherwise the
 rate would have faded before the next tasks arrive, and the claim would stay at one task for each slot.
 
-Handlers with ``on_doubt="rerun"`` get a longer horizon, because their tasks in doubt simply run again, and need no
-check.
+Handlers with ``on_doubt="rerun"`` get a longer horizon, because their tasks in doubt simply run again, and nobody
+need find out whether they took effect.
 
 A handler's tasks count as *short* or *long* by their measured times (learned_classes.py). Long tasks are claimed
 only for a slot that no other long task has, and not for the *last slots* of a pool, a tenth of all. These are kept
 for short tasks, so that they need not wait behind long ones. A pool of one slot keeps none. Nor does the I/O pool
 if the application or the node's settings limit it to fewer than 16 threads, nor the isolated pool if
-``App(processes=...)`` sets its size. While a task is *stuck*, which means that it does not come back from the
-workers in time (node/coordinator/working.py), its handler counts as long, too.
+``App(processes=...)`` sets its size. A handler also counts as long while one of its tasks is *stuck*: it has been
+at the workers for STUCK_MS (node/coordinator/working.py), and later tasks of the handler have come back before it,
+or none has come back in that time.
 """
 
 from __future__ import annotations
@@ -139,7 +140,7 @@ class Lane:
     own turn there."""
 
     name: str = field(default="", kw_only=True)
-    """The kind of the pool, such as "io" or "cpu"."""
+    """The kind of the pool, such as "io" or "cpu". The lane of a pulled handler is named after that handler."""
     waiting: FairQueues = field(factory=FairQueues, kw_only=True)
     """The tasks that are ready for this pool, and not claimed yet."""
     by_queue: Counter[str] = field(factory=Counter, init=False)
@@ -298,7 +299,8 @@ class Lane:
         return sum(count for count in others if count > 0)
 
     def claimed(self, queue: str, handler: str, count: int) -> None:
-        """This node has claimed this many tasks. ``count`` is negative if they have left the workers."""
+        """Adds ``count`` tasks to ``outstanding``. It is negative if they have left the workers, or will not reach
+        them, as after a refused claim."""
         stats = self.handler(handler)
         stats.outstanding += count
         for by_queue in (stats.by_queue, self.by_queue):

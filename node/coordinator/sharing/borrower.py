@@ -63,7 +63,7 @@ offers for each slot would cost more than the tasks, so it is done only once in 
 class _Asking:
     """A wish that has no answer yet."""
 
-    wish: Wish
+    wish: Wish  # its ``session`` is that of the node that is asked
     session: int
     """This node's session when it asked. If that has changed by the answer, the loan is dropped."""
     asked_ms: int
@@ -125,7 +125,8 @@ class Borrower:
     ) -> Iterator[m.Borrow]:
         """Yields a wish for each offer for which there is a slot. If this node's own tasks wait, the caller first
         asks with ``only_urgent``, for the offers that go ahead of them. It then claims its own tasks, and asks for
-        the slots that are left, unless its next request to the ledger is full already."""
+        the slots that are left, unless its next request to the ledger is full already. ``paused``: the queues whose
+        tasks this node does not claim now."""
         if now_ms < self._looked_ms + TINY_LOOK_MS and self._lanes.wait_only_below(TINY_US):
             self.heard.look_ms = self._looked_ms + TINY_LOOK_MS
             return
@@ -139,16 +140,16 @@ class Borrower:
             sort_key = _sort_key_of(kinds[kind][0][1], now_ms)
             places[kind] = lane.waiting.place_of(kind[0], sort_key), sort_key
         for kind in sorted(places, key=places.__getitem__):
-            # ``code`` covers the handler's parameters, its rule for each customer, and the format of tasks, but not
-            # the function's body. During a deploy these may differ, and then we could not run the other node's
-            # tasks.
+            # ``code`` covers the handler's parameters, its option ``per`` (an order or limit, as for each
+            # customer), and the format of tasks, but not the function's body. During a deploy these may differ, and
+            # then we could not run the other node's tasks.
             code = code_of(self._lanes.handlers[kind[1]])
             for owner, offer in kinds[kind]:
                 if offer.code != code:
                     continue
                 least_ms = self._least_ms(lanes[kind], offer, paused, now_ms) if only_urgent else None
                 if least_ms is not None and offer.waited_ms < least_ms:
-                    break  # the further ones are about as urgent, or less
+                    break  # the further offers are less urgent, or within OLDER_MS of this one
                 asking = self._asking_for(owner, kind)
                 if (count := _unasked(offer, asking)) <= 0:
                     continue
@@ -216,8 +217,9 @@ class Borrower:
         self.heard.heard(wish.session, loan.left, session, now_ms)
         left = next((offer for offer in loan.left.offers if offer.kind == kind), None)
         if not loan.tasks and left and (wish.waited_ms is None or left.waited_ms >= wish.waited_ms):
-            # An offer counts all waiting tasks, and only at a wish does the owner check which it may lend. For
-            # example, it keeps those so old that the ledger may have forgotten their run. Asking again at once
+            # The owner has lent nothing, but still offers (``loan.left``) tasks that are urgent enough for the
+            # wish. An offer counts all waiting tasks, and only at a wish does the owner check which it may lend.
+            # For example, it keeps those so old that the ledger may have forgotten their run. Asking again at once
             # would bring nothing, so wait for its next offer.
             self.heard.forget(wish.session, kind)
         if session == asking.session and now_ms < asking.asked_ms + ASK_MS:
@@ -244,7 +246,7 @@ class Borrower:
 
     def _account_for(self, lane: Lane, guest: TaskSlice) -> None:
         """A guest uses up its queue's share of the workers like a task of this node. And the less urgent tasks that
-        it passes earn credit towards a turn, so that they do not starve."""
+        it passes earn credit, which in the end raises their level, so that they do not starve."""
         assert guest.sort_key is not None
         queue = guest.batch.queue
         slot_us = guest.count * lane.handler(guest.batch.handler).run_us

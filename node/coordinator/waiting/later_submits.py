@@ -163,7 +163,10 @@ class LaterSubmits:
                 yield Fate.GOES_ON
 
     def _without_fingerprint(self, task: TaskSlice, number: int, wall_ms: int) -> Fate:
-        """Returns the fate of a task for whose number the ledger has no fingerprint."""
+        """Returns the fate of a task for whose number the ledger has no fingerprint.
+
+        ``task.ready_ms`` is when the log got the task, or when its wait for a time or for other tasks ended (wall
+        clock); 0: unknown."""
         standing = self._ledger.describe(number)
         firsts = self._ledger.firsts
         age_ms = wall_ms - task.ready_ms
@@ -181,15 +184,18 @@ class LaterSubmits:
             return Fate.GOES_ON
         if standing.state == "cancelled" and not standing.fence:
             # The id was cancelled before any claim. This task is a later submit if it was stored after that cancel.
+            # Compare the ages, because the ledger has a clock of its own.
             has_waited = task.is_delayed or bool(task.batch.after)
             stored_ms = task.batch.submitted_ms if has_waited else task.ready_ms
             is_later = wall_ms - stored_ms < self._ledger.now_ms - standing.since_ms
         elif standing.state in ("executed", "merged"):
             # If this very task had been claimed or merged, it would have left its fingerprint. So another task has
-            # used the id, unless this one is from the time before the ledger kept fingerprints.
+            # used the id, unless this one was ready by ``unknown_until_ms``. Until then claims may have lacked
+            # their fingerprints: the ledger's version kept none, or a recovery from a backup made the claims.
             is_later = not 0 < task.ready_ms <= firsts.unknown_until_ms
         else:
-            # The same reasoning for an open task, by the number of its last claim; 0: it has had none.
+            # The same reasoning for any other state. ``fence`` is the index of the ledger's entry that granted the
+            # id's last claim (0: it has had none), and ``unknown_until`` is the same limit as an index.
             is_later = standing.fence > firsts.unknown_until
         return Fate.TO_COMPARE if is_later else Fate.GOES_ON
 
