@@ -27,7 +27,7 @@ OVERRULED_SINCE: Final = 8
 class Overruled(msgspec.Struct, frozen=True, array_like=True):
     """One claim that was resolved as "not executed"."""
 
-    suspect: Suspect  # as it was when it was resolved, but with an empty ``held_reason``
+    suspect: Suspect  # as it was when it was resolved, but without its text for people (``held_reason``)
     at_ms: int  # when that was, in *ledger time*: by the ledger's own clock
     may_repeat: bool
     """Whether the resolution said that a second run does no harm. Then a late report makes no ``LateEffect``. A
@@ -36,27 +36,28 @@ class Overruled(msgspec.Struct, frozen=True, array_like=True):
 
 
 class LateEffect(msgspec.Struct, frozen=True, array_like=True):
-    """An overruled attempt has gone on after all, so its task may have taken effect twice. None is noted if that
-    attempt has succeeded while the task waits for its next one: the task then just counts as executed."""
+    """An overruled attempt has gone on after all, so its task may have taken effect twice. The ledger notes no
+    effect if that attempt has succeeded while the task waits for its next one: the task just counts as executed."""
 
     fence: int
-    """With ``node`` and ``attempt``: the fencing token of the overruled claim, its holder's name, and which attempt
-    it was."""
+    """With ``node`` and ``attempt``: the number of the overruled claim, its holder's name, and which attempt it
+    was, from 1."""
     node: str
     attempt: int
     has_finished: bool
-    """True: the attempt has succeeded. False: it still ran when its silent holder should have killed it, and nobody
-    knows how far it came."""
+    """True: the attempt has succeeded. False: it still ran after its *grace*, the time after which a silent holder
+    must kill it, and nobody knows how far it came."""
     at_ms: int
     """When the ledger heard of the effect, or once it is dismissed, when that was (ledger time). The ledger forgets
-    only dismissed effects, weeks after this time."""
+    only dismissed effects, ``closed_retention_ms`` after this time."""
     dismissed_by: str = ""
     """The person who has dealt with the effect, so that it needs no more attention. Empty until then."""
     reason: str = ""  # why it was dismissed
 
 
 class OverruledClaims:
-    """The overruled claims, until their holder reports, or the ledger drops them as too old or too many."""
+    """The overruled claims, until their holder reports. The ledger also drops them after ``closed_retention_ms``,
+    or if there are more than ENTRIES_MAX (raft/ledger/late_reports.py)."""
 
     def __init__(self, rows: Iterable[tuple[Ids, Overruled]] = ()) -> None:
         self.by_holder: dict[int, RunMap[Overruled]] = {}

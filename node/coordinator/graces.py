@@ -1,5 +1,5 @@
-"""Chooses the *grace* of a claim: how long its tasks may run on after their node or remote worker has lost its
-*lease*, its registration in the cluster (pure).
+"""Chooses the *grace* of a claim: how long its tasks may run on after the registration of their node or remote
+worker in the cluster has expired (pure).
 
 A *claim* is the grant of the *ledger* (the cluster's replicated record of tasks) to run tasks. A longer grace lets
 more tasks finish while their node is only slow, or cannot reach the ledger. But if their node is dead and does not
@@ -17,17 +17,17 @@ from oncekeeper.raft.ledger.limits import Scopes
 
 
 def grace_ms_of(state: CoordinatorState, piece: TaskSlice, scopes: Scopes, rule: ValueRule | None) -> int:
-    """Returns the grace for the tasks of ``piece``. It is 0, no grace, if the ledger's version has no graces yet,
-    or this node does not know the handler.
+    """Returns the grace for the tasks of ``piece``, which share a handler and options. It is 0, no grace, if the
+    ledger's version has no graces yet, or this node does not know the handler.
 
     ``scopes``: the queues and handlers whose limits hold for the tasks. ``rule``: their limits for each customer or
-    other value of ``per``, if any. A piece without a ``seat`` is for this node's own workers."""
+    other value of ``per``, if any. ``piece.seat``: the remote worker that gets them; None: this node's own do."""
     ledger = state.ledger
     settings = state.settings
     info = state.lanes.info(piece)
     if ledger.version < GRACES_SINCE or info is None:
         return 0
-    # ``began_alone``: no other node was configured when this one started. ``sessions``: the live nodes.
+    # ``began_alone``: this node has a disk, and no other was configured at its start. ``sessions``: the live nodes.
     if settings.began_alone and piece.seat is None and len(ledger.sessions) == 1:
         return settings.grace_ms_max  # a cluster of one node: no other could take the tasks over
     # With ``on_doubt="hold"``, a task in doubt would only wait for a person. So it may as well get its whole time

@@ -129,7 +129,7 @@ class LineUp:
         wall_ms = self._state.wall_ms
         is_due_by_row = piece.row is not None and piece.row.reason is WaitsFor.TIME
         debounce_ms = permit.debounce_left_ms(wall_ms, self._ledger.now_ms)
-        due_ms = min(permit.due_ms, wall_ms)
+        due_ms = min(permit.due_ms, wall_ms)  # when the debounce ends, but now at the latest; 0: it has none
         # Two cases need an up-to-date replica. The permit may be from before a cancel and a retry. Or the task's
         # row was due, but our replica's permit says that the debounce goes on: another node may know of a shorter
         # one.
@@ -145,11 +145,13 @@ class LineUp:
             debounce_ms = EARLY_LOOK_MS
         wait_ms = debounce_ms or wait_ms
         if is_far_retry(wait_ms):
+            # Any long wait is spent in the store. ``was_claimed``: this is a retry under the same permit.
             self._store_writer.hand_on(
                 piece, wall_ms + (min(wait_ms, RETRY_LOOK_MS) if permit.was_claimed else wait_ms)
             )
         elif wait_ms > 0:
             look_ms = self._state.now_ms + min(wait_ms, DUE_LOOK_MS)
+            # NEW: no claim or retry delay is the cause. With the value's key, room in its limit ends the wait.
             self._partitions.wait(piece, look_ms, Outcome.NEW, b"" if debounce_ms else permit.key)
         elif due_ms and not (is_due_by_row or permit.was_claimed or self._partitions.may_have_run(piece)):
             # The debounce is over, but a former owner may have stored a row for a longer one. If the task ran now,
@@ -188,7 +190,8 @@ class LineUp:
 
     def _add_alike(self, piece: TaskSlice) -> None:
         """The last step: the tasks go into a lane, to the store, or to a node that serves their queue. Or they wait
-        for another node that has their handler."""
+        for another node, if this one lacks their handler or has refused their arguments. If no other node may have
+        fitting code (``wait_ms`` is 0), they go into a lane, too, and may fail here."""
         handler = piece.batch.handler
         queue = piece.batch.queue
         # A paused queue with partitions of its own, as on Kafka, is just not read, so its tasks may stay in a lane.

@@ -85,10 +85,10 @@ STOPPED_SINCE = 2
 """The first version of the ledger that remembers which running tasks were cancelled."""
 SEEN_ENDS_SINCE = 7
 """From this version on, a person's retry names the index and time that its sender had seen, and does not undo a
-later cancel. A cancel within the same step of the ledger's clock is safe only from version 8 on (steering.py)."""
+later cancel. A cancel with no ``Advance`` since that time is safe only from version 8 on (steering.py)."""
 FAILED_APART_SINCE = 7
-"""The first version of the ledger in which failed tasks (dedup/failed.py) do not count for ``entries_max``, are
-forgotten a few at a time, and have their own part of a snapshot."""
+"""The first version of the ledger in which *failed* tasks (dead, cancelled or closed; dedup/failed.py) do not count
+for ``entries_max``, are forgotten a few at a time, and have their own part of a snapshot."""
 LEASES_FROM = 1 << 48
 """The numbers of sessions are below this, and those of leases above it."""
 
@@ -105,7 +105,9 @@ class Counts(msgspec.Struct, frozen=True):
     them. ``retrying`` are all ids in the state Waiting, also those that were given back unstarted or
     rescheduled."""
 
-    executed: int  # without forgotten keys; a key whose retention was restarted counts twice for a time
+    executed: int
+    """Without forgotten keys. A key that is remembered for longer because a task waits for it (renewal.py) counts
+    twice, until it would have been forgotten otherwise."""
     claimed: int
     suspect: int
     held: int
@@ -147,7 +149,8 @@ class LedgerState:
         older programs. A Join sets none. So the leader can notice a clock that has jumped. Snapshots lack it, so no
         rule may depend on it."""
         self.claim_times = ClaimTimes()
-        """When recent claims were asked for. Snapshots lack it, so no rule may depend on it either."""
+        """When recent claims were asked for, by the proposer's wall clock. Snapshots lack it, so no rule may depend
+        on it either."""
         self.wall_ms = 0
         """The proposer's wall clock, in the proposal that is being applied; 0 from older programs."""
         self.settings = settings
@@ -185,8 +188,8 @@ class LedgerState:
         self.lease_of: dict[str, int] = {}
         """The number of each worker's live lease, by the worker's name."""
         self.absent: dict[int, Session | WorkerLease] = {}
-        """The silent sessions and leases whose tasks may still run, by number. They get no new claims
-        (raft/ledger/absences.py)."""
+        """The sessions and leases that have timed out, but whose tasks may still run for a time (their *grace*), by
+        number. They are not *live*, and get no new claims (raft/ledger/absences.py)."""
         self.leases_given = 0
         """How many leases there have ever been."""
         self.codes: dict[bytes, WorkerCode] = {}
@@ -254,8 +257,8 @@ class LedgerState:
         failures have it in their idempotency key, so the application gets only one (lost_fences.py). It is dropped
         when the task is executed, forgotten, or retried by a person."""
         self.overruled = OverruledClaims()
-        """The claims that were in doubt, and were resolved as "not executed" while their holder was silent. The
-        holder may still report that the task has finished."""
+        """The claims that were in doubt, and were resolved as "not executed" after their holder had timed out or
+        registered anew. The holder may still report that the task has finished."""
         self.late_effects: RunMap[LateEffect] = RunMap()
         """The tasks whose overruled attempt went on after all, so that they may have taken effect twice. A note
         stays until a person dismisses it, and for ``closed_retention_ms`` after that."""
@@ -281,7 +284,7 @@ class LedgerState:
         stopped running. It may come back in a rollback. By name."""
         self.declared_index = 0
         """The index of the last entry in which the leader changed the schedules that the code declares. A change
-        from a leader that has not seen this entry is refused."""
+        from a leader that has not seen this entry is refused. 0: there was none."""
         self.tokens = Tokens(
             settings.tokens_per_proposer,
             settings.token_spans_max,
@@ -289,7 +292,7 @@ class LedgerState:
             settings.proposer_idle_ms,
         )
         """The answers to recent proposals, so that a repeated proposal changes nothing."""
-        self.events: list[Event] = []  # events of the proposal that is being applied
+        self.events: list[Event] = []  # what the proposal that is being applied will tell all nodes
         self.retiring = IdIndex()
         """The ids in the state Waiting, by the number of the step of ``FORGET_STEP_MS`` in which their retention
         ends, ``closed_retention_ms`` after their ``due_ms``. Then those that were never claimed, such as a new task
@@ -603,7 +606,8 @@ class LedgerState:
 def put(spans: list[Span], count: int, outcome: Outcome, fence: int = 0, detail: int = 0) -> None:
     """Appends an answer for ``count`` ids to a command's answer, which has one *span* for each stretch of ids with
     the same outcome. The last span is extended if it has the same answer. ``fence`` is that of a granted or lost
-    claim, or a reschedule's turn. ``detail`` depends on the outcome: an attempt, a holder, or the ms to wait."""
+    claim, or the number under which a reschedule may work on the task (``Turn`` in steering.py). ``detail`` depends
+    on the outcome: an attempt, a holder, or the ms to wait."""
     if spans:
         last = spans[-1]
         if last.outcome is outcome and last.fence == fence and last.detail == detail:

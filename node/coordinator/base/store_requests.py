@@ -81,8 +81,8 @@ class DueFetched(msgspec.Struct, frozen=True):
 
 class EnqueueDue(msgspec.Struct, frozen=True):
     """Append the tasks of these rows to the end of their queues, and delete the rows. It replaces FetchDue for
-    tasks with ``when_due="enqueue"``. A row whose encryption key is missing stays in the store, and the answer does
-    not name it as left over. The answer is DueEnqueued."""
+    tasks with ``when_due="enqueue"``. A row whose encryption key is missing stays in the store, and a later LoadDue
+    finds it. The answer is DueEnqueued, whose ``undecodable`` lacks such a row."""
 
     rows: tuple[WaitRow, ...]
 
@@ -118,7 +118,7 @@ class LoadLines(msgspec.Struct, frozen=True):
     rows_max: int  # how many rows the step of the sweep reads
     sweep: tuple[int, int] | None = None  # the first and the last hash of the sweep; None: no sweep
     read_to: int = ALL
-    """The offset up to which the node has read the partition. If a found row lies beyond it, the node asks for
+    """The partition's first offset that the node has not read. If a found row lies beyond it, the node asks for
     ``LinesLoaded.log_end``, but only where rows can outlive the log, as on Kafka."""
     until_ms: int = 0
     """The present time (wall clock). Of each line's reservations that are due after it, only the soonest is
@@ -146,10 +146,11 @@ class LinesLoaded(msgspec.Struct, frozen=True):
     found: tuple[tuple[WaitRow, Fetched | Undecodable], ...]
     """The rows of the lines and of the sweep, each with its message."""
     ends: dict[int, int]
-    """For each hash of ``load.lines``: the offset up to which ``found`` has all tasks that were wanted. ALL: the
+    """For each hash of ``load.lines``: the offset below which ``found`` has all tasks that were wanted. ALL: the
     store has no further ones. This ignores ``locked``: a line is complete at most up to its row there."""
     swept: dict[int, int]
-    """The same for each hash of the sweep, from offset 0. It ignores ``locked``, too."""
+    """The same for each hash that this step of the sweep has met, from offset 0. 0: the step has ended within that
+    line, so ``found`` may lack any of its tasks. It ignores ``locked``, too."""
     sweep_from: int | None = None
     """The hash with which the sweep goes on. None: it is over."""
     reserved: dict[int, tuple[int, list[Reservation]]] = {}

@@ -23,7 +23,8 @@ from oncekeeper.node.coordinator.scheduling.urgency import between_queues, least
 
 class OfferedLevels:
     def __init__(self, offers: Iterable[Offer], is_strict: bool) -> None:
-        """``is_strict``: whether levels count between queues, as Celery's workers may ask."""
+        """``is_strict``: whether levels count between queues, as for Celery's workers that are configured as for
+        Redis. Otherwise even a priority counts only within its queue."""
         self._in_queue: defaultdict[str, list[int]] = defaultdict(list)
         """The level of each offer, by queue, in rising order."""
         self._in_all: list[int] = []
@@ -40,7 +41,7 @@ class OfferedLevels:
         any. ``own_ms``: the urgency needed to go ahead of the asking node's own tasks; None: any will do."""
         needed = [] if own_ms is None else [own_ms]
         for levels in (self._in_queue[offer.queue], self._in_all):
-            # The last of these stands for the offer itself.
+            # How many offers are at most as urgent. The last of them stands for this offer itself.
             count = bisect_right(levels, _level_of(offer))
             if count > 1:
                 needed.append(least_waited_ms(levels[count - 2]))
@@ -48,4 +49,5 @@ class OfferedLevels:
 
 
 def _level_of(offer: Offer) -> int:
+    # ``level_of`` takes a sort key: (a time that is lower for more urgent tasks, a number that breaks ties).
     return level_of((-offer.waited_ms, 0))

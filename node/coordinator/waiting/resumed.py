@@ -59,7 +59,8 @@ class ResumedTasks:
         caller takes them out, and has their rows loaded (hash_range.py)."""
 
     def pause(self, queues: Iterable[str], epochs: Mapping[int, int]) -> None:
-        """Exactly these queues are paused now."""
+        """Notes that exactly these queues are paused now, and scans anew. ``epochs``, here and below: the epoch of
+        each partition that this node owns, without those that a paused queue has to itself."""
         self._paused = sorted(map(when_resumed, queues))
         self.scan_again(epochs)
 
@@ -90,6 +91,8 @@ class ResumedTasks:
         return bool(self._scans)
 
     def loads(self) -> Iterator[LoadDue]:
+        """Yields a request for the next page of each scan that is not loading one. A page ends before the next
+        paused queue."""
         for number, scan in self._scans.items():
             if scan.page is PageLoad.NONE:
                 scan.page = PageLoad.UNDER_WAY
@@ -114,7 +117,7 @@ class ResumedTasks:
             )
         elif load.until_ms < _END_MS - 1:
             # The page has ended just before a paused queue, so skip that queue. Its rows have two numbers: an even
-            # one, and the next for tasks that may have run so long ago that the cluster has forgotten it.
+            # one, and the next for tasks that may have run so long ago that the cluster has forgotten the run.
             scan.after = _before(load.partition, load.until_ms + 3)
         else:
             del self._scans[load.partition]
