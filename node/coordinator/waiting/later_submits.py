@@ -150,7 +150,7 @@ class LaterSubmits:
         fingerprints = fingerprints_of(piece.batch, piece.bodies)
         for at, task_id in enumerate(piece.ids):
             first = firsts.bound.get(task_id)
-            if first is None and outcome is Outcome.EXECUTED:
+            if first is None and self._is_executed(task_id, outcome):
                 first = firsts.of_executed(task_id)
             likeness = compared(first, fingerprints[at])
             if likeness is Likeness.SAME:
@@ -161,6 +161,10 @@ class LaterSubmits:
                 yield self._without_fingerprint(piece.part(at, 1), task_id, wall_ms)
             else:
                 yield Fate.GOES_ON
+
+    def _is_executed(self, task_id: TaskId, outcome: Outcome) -> bool:
+        """The ledger may have moved on since its answer: the node that held the task may have settled it."""
+        return outcome is Outcome.EXECUTED or self._ledger.describe(task_id).state == "executed"
 
     def _without_fingerprint(self, task: TaskSlice, number: int, wall_ms: int) -> Fate:
         """Returns the fate of a task for whose number the ledger has no fingerprint.

@@ -15,6 +15,9 @@ from oncekeeper.log.fingerprints import ANY_ARGUMENTS, fingerprint_of, with_give
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.message.flows import with_flows
 from oncekeeper.message.wire import decode_task, encode_task
+from oncekeeper.node.coordinator.base.slices import TaskSlice
+from oncekeeper.node.coordinator.waiting.later_submits import Fate, LaterSubmits
+from oncekeeper.raft.ledger.answers import Outcome
 from oncekeeper.raft.ledger.commands import AllocateIds, Cancel, Fact, Revive
 from oncekeeper.raft.ledger.ledger import Ledger
 from oncekeeper.raft.ledger.versions import NEWEST
@@ -325,6 +328,21 @@ def test_of_two_tasks_with_one_number_that_ask_for_permits_together_the_first_ru
     world.numbered(7, FIRST, **world.signed)
     world.numbered(7, LATER, **world.unsigned)
     assert (len(world.letters()), world.runs) == (1, [(7, FIRST)])
+
+
+@on_each_log
+@pytest.mark.parametrize("answer", [Outcome.EXECUTED, Outcome.HELD, Outcome.SUSPECT, Outcome.EARLY])
+@pytest.mark.parametrize(("body", "fate"), [(FIRST, Fate.GOES_ON), (LATER, Fate.REFUSED)])
+def test_a_task_is_compared_although_it_was_executed_only_after_the_answer(log, answer, body, fate):
+    world = log()
+    world.propose((AllocateIds(9),))
+    first = world.numbered(7, FIRST, **world.unsigned)
+    assert (world.letters(), world.effects[7]) == ([], 1)
+    piece = TaskSlice(0, 1, 0, replace(first, bodies=(body,)), 0, 1)
+    piece.ready_ms = world.wall_ms
+    later_submits = LaterSubmits(world.ledger)
+    later_submits.are_stored = log is AllSubmits
+    assert [each for _, each in later_submits.fates(piece, answer, world.wall_ms)] == [fate]
 
 
 def test_a_number_that_ran_before_the_upgrade_may_be_read_again():
