@@ -48,8 +48,8 @@ _KEY_MASK = KEY_BYTES - 1  # ``offset & _KEY_MASK`` is 0 where a key begins in a
 _FILL = 64  # mean number of keys in a bucket above which the next bucket splits
 _CARRY = 5  # an add copies about so many keys to the next filter per new key, and at least a whole bucket
 # The Bloom filter tests a batch of keys one bit (a *probe*) at a time. An exact look-up costs as much as about
-# eight probes. So we stop probing when a probe rules out less than an eighth of the keys: with many duplicates that
-# is after the first probe.
+# eight probes. So we stop probing when a probe rules out less than an eighth of the remaining keys: with many
+# duplicates that is after the first probe.
 _GAIN_MIN = 1 / 8
 _BUCKETS_PER_PIECE = PIECE_BYTES // (_FILL * KEY_BYTES)
 """A snapshot is written and read in *pieces* of about PIECE_BYTES (1 MiB), so that no step keeps other threads

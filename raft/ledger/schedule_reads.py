@@ -1,8 +1,8 @@
 """Reads of the codes and clocks by which the leader keeps the schedules. They change nothing.
 
 A *code* is one version of the application, which declares schedules. The leader makes the cluster's schedules equal
-to those of each application's newest running code, and of remote workers. It also compares the nodes' wall clocks
-to notice one that has jumped."""
+to those of each application's newest running code. Remote workers add the schedules of handlers that no node has.
+The leader also compares the nodes' wall clocks to notice one that has jumped."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ class ScheduleReads(LedgerReads):
     @property
     def node_codes(self) -> Mapping[bytes, NodeCode]:
         """The codes that nodes have declared last, and the newest one of each application, by digest. That one
-        stays even if no node runs it, so that the leader can tell that it is missing, perhaps for a restart."""
+        stays even if no node runs it. Its nodes may only be restarting, so the leader sets its schedules aside."""
         return MappingProxyType(self._state.node_codes)
 
     def code_of(self, node: str) -> bytes | None:
@@ -46,5 +46,5 @@ class ScheduleReads(LedgerReads):
         return {each.node: state.clocks.get(number) or None for number, each in state.sessions.items()}
 
     def schedule_clock(self, schedule: str) -> ScheduleClock:
-        """Returns how this schedule has followed jumps of the wall clock."""
+        """Returns how this schedule has followed jumps of the wall clock; an empty record if it has had none."""
         return clock_of(self._state, schedule)

@@ -92,7 +92,7 @@ class _Body(msgspec.Struct, frozen=True, array_like=True):
     number at each start, and after it has lost its session. The ledger refuses a join with a lower one. Beyond the
     setting ``nodes_max``, the node without a session that joined longest ago is forgotten."""
     queues: tuple[tuple[str, QueueSetting], ...]  # those that were ever paused or resumed, by name
-    classes: tuple[tuple[str, HandlerClass], ...]  # by handler: whether its tasks compute, and are long
+    classes: tuple[tuple[str, HandlerClass], ...]  # by handler: its tasks compute or wait, are short or long
     schedules: tuple[tuple[str, Schedule], ...]
     """By name: each schedule's definition, whether it is paused, and up to which time it has fired."""
     proposers: tuple[ProposerRow, ...]
@@ -113,8 +113,9 @@ class _Body(msgspec.Struct, frozen=True, array_like=True):
     version: int = 1  # of the ledger's rules
     limits: LimitsRow = LimitsRow()  # the limits of queues and handlers, and what is used of them
     stopped: tuple[tuple[Ids, str], ...] = ()
-    """Tasks that were cancelled while they ran, and by whom. They stay here while they are in doubt, unless a
-    person must decide. If such a task would wait for another attempt, the ledger cancels it instead."""
+    """Tasks that were cancelled while they ran, and by whom. If such a task would wait for another attempt, the
+    ledger cancels it instead. An entry stays while its task is *in doubt* (it may or may not have taken effect),
+    but is removed if a person must decide that."""
     access: tuple[tuple[str, Access], ...] = ()
     """The people and programs that have an access key of their own, by name. The cluster's token, and the tokens of
     roles, work without an entry here."""
@@ -141,12 +142,12 @@ class _Body(msgspec.Struct, frozen=True, array_like=True):
     """With a handler's option ``unique="waiting"``, the ledger merges new tasks into one that has not started,
     unless only that one's queue is paused. So this has the queue of each such task (``ValueTable.queues``)."""
     overruled: tuple[tuple[Ids, Overruled], ...] = ()
-    """Attempts that a check, ``on_doubt`` or a person has declared "not executed" while their node or worker was
-    silent. Each stays until that one reports, it is too old, or there are too many. So a late report of success can
-    still prevent a second run."""
+    """Attempts that the handler's check, ``on_doubt`` or a person has declared "not executed" while their node or
+    worker was silent. Each stays until that one reports, ``settings.closed_retention_ms`` have passed, or there are
+    too many. So a late report of success can still prevent a second run."""
     late_effects: tuple[tuple[Ids, LateEffect], ...] = ()
-    """Tasks that may have taken effect twice, because such an attempt has finished after all, or has outlasted its
-    deadline. These notes only inform people."""
+    """Tasks that may have taken effect twice, because such an attempt has finished after all, or still ran when
+    its silent node or worker should have killed it. These notes only inform people."""
     added_to_values: AddedRow = AddedRow()
     """The tables that version 8 has added to ``LedgerState.values``, such as the submit times of unique and
     debounced tasks. In ``value_permits`` they would change the bytes of older versions."""
@@ -183,7 +184,7 @@ class _Body(msgspec.Struct, frozen=True, array_like=True):
     """The *fence* (granting Raft index) of each task's first attempt that was put in doubt or given back unstarted.
     A node tells the application of a failure before it tells the ledger. If it dies in between, the attempt ends in
     one of these ways, and the task may fail again. Each notice's idempotency key has this fence, or without an
-    entry the present one, so the application gets only one. A person's retry removes the entry."""
+    entry the present one, so the application gets only one. A person's retry or a recovery removes it."""
     run_doubt: RunDoubt = RunDoubt()
     """After the task log was restored from a backup, any workflow that was submitted before ``before_ms`` (wall
     clock; 0: there was no restore) may repeat a *step*, one of its tasks. Nodes put the first attempts of their

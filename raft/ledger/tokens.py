@@ -11,10 +11,10 @@ total size. A sequence so old that its answers may be forgotten is refused, beca
 So a proposer must not run so far ahead that an unanswered sequence is forgotten (node/effects/proposer.py). It
 takes a new random id at each start, because its sequences begin at 1 again.
 
-A proposer that was idle for an hour of ledger time is forgotten, and so is the least recently used one if there are
-too many proposers or spans. In both cases the ledger takes its next proposal for that of a new proposer, and
-applies it even if it is a repeat. Only the size of the limits makes that unlikely. So commands that a node repeats
-without a time limit must be safe to apply twice.
+A proposer is forgotten after ``idle_ms`` of ledger time (by default an hour) without a new proposal. So is the
+least recently used one if there are too many proposers or spans. In both cases the ledger takes its next proposal
+for that of a new proposer, and applies it even if it is a repeat. Only the size of the limits makes that unlikely.
+So commands that a node repeats without a time limit must be safe to apply twice.
 """
 
 from __future__ import annotations
@@ -110,7 +110,7 @@ class Tokens:
         self._make_room()
 
     def retire(self, now_ms: int) -> None:
-        """Forgets the proposers that were idle for too long."""
+        """Forgets the proposers that have made no new proposal for ``idle_ms``."""
         while self._proposers:
             proposer = next(iter(self._proposers))
             if self._proposers[proposer].used_ms + self._idle_ms > now_ms:

@@ -21,8 +21,9 @@ A *failed* task is *dead* (given up after its last attempt) or cancelled. It sta
 it. With ``if_fails="run"`` its lists are read, too: before it failed, it may have submitted tasks that did not wait
 for its success.
 
-A task in a flow may itself wait for that flow, as may the tasks after it. Such tasks are *inner* ones. They do not
-wait for each other, because none of them could ever start. Dependents outside of the flow do wait for them.
+A task in a flow may itself wait for that flow, directly or through other tasks. Such tasks are *inner* ones. When
+they wait for the flow, no inner task counts, or none of them could ever start. Dependents outside of the flow do
+wait for them.
 
 A round stops early when it has found STEP_IDS tasks that have not ended, so a long backlog costs little. Only a
 *full* round is sure to look at all of them, and so to find every failure. Each round checks the known failed tasks

@@ -9,7 +9,7 @@ reads the message again must not run the task by the time in it, even if that ha
 not the clock, decides whether a task spends its delay in the store (``always_goes_to_store``), and each node that
 reads such a message hands it on. If the store has a row for it already, that row keeps its time. A task with
 ``when_due="enqueue"``, which is appended to its queue again when it is due, also goes there if its handler keeps an
-order that its message does not name (node/coordinator/intake.py).
+order that its message does not name, however short its delay is (node/coordinator/intake.py).
 
 A task that is due within HAND_ON_MS of its submit waits in memory, unless it must keep an *order* with other tasks
 (``per`` with ``ordered`` or ``debounce``, as among one customer's tasks), or its message has no submit time. When
@@ -35,8 +35,8 @@ position cannot pass it meanwhile.
 """
 DUE_LOOK_MS = 10_000
 """A task that waits in memory for its due time, or for a debounce or limit of ``per``, is looked at again after at
-most so long, because the wall clock may be set meanwhile. So is one that a reschedule has the ledger refuse for
-more than RETRY_HAND_ON_MS, if it stays in memory: that wait may be cut short."""
+most so long, because the wall clock may be set meanwhile. So is one that stays in memory although the ledger
+refuses it for more than RETRY_HAND_ON_MS. A reschedule has set that wait, and may also end it early."""
 EARLY_LOOK_MS = 50
 """If the ledger says that it is too early for a task, such as a retry, the node's next look at it is rounded up to
 a multiple of this. So it handles many together. A task whose debounce is over also waits so long if newer tasks are

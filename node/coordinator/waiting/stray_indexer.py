@@ -39,8 +39,8 @@ class StrayIndexer:
     search, and after the index was dropped because it is outdated or no longer needed."""
     _ends: Mapping[int, int] = field(factory=dict, init=False)
     """For each partition, also those of other nodes: the offset up to which searches have read it for this index.
-    Without an entry, the next search begins at the committed offset, below which all waiting tasks are in the
-    store."""
+    Without an entry, the next search begins at the *committed offset*, where a new owner would begin to read. All
+    waiting tasks below it are in the store."""
     _has_store = False  # whether a search for this index has also read the store
     _has_met_stray = False  # whether a search for this index has met a stray, so that searches fill it
     _covered: dict[int, int] = field(factory=dict, init=False)
@@ -62,7 +62,7 @@ class StrayIndexer:
     beyond what this node has read of the log. Any entry, even 0, makes a search begin."""
     is_outdated = False
     """Whether the index must not be used any more: the orders have changed, or the caller suspects a stale entry,
-    because a task that others wait for does not move. The caller drops it before the next search begins."""
+    because a task that others wait for does not start. The caller drops it before the next search begins."""
 
     def know(self, orders: Mapping[str, DeclaredOrder]) -> None:
         self.is_outdated |= orders != self.orders
@@ -118,7 +118,7 @@ class StrayIndexer:
 
     def searched(self, event: StraysSearched) -> None:
         """Takes the answer to a step. ``event.rest`` is the next step; without ``cursors``, the search is over.
-        ``event.rows`` has the store's rows at the places of ``_look_ups``."""
+        Its ``reports_tasks`` says that a stray was met. ``event.rows`` has the store's rows at ``_look_ups``."""
         if event.rest.reports_tasks and not self._has_met_stray:  # the first stray: the search starts over
             self._has_met_stray = True
             self._has_store = False

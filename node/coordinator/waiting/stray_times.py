@@ -106,7 +106,7 @@ class StrayTimes:
             self._checked[line] = head
             ended.append(line)
             if reschedules < index.reschedules and needs_permit(self._ledger, head.id):
-                self._begin(index, line, head)  # the head may not get its turn for a long time yet
+                self._begin(index, line, head)  # a reschedule came during the check: see ``rescheduled``
         self._served = []
         self._forget_started(2 * len(ended))
         return ended
