@@ -78,7 +78,8 @@ class ValueRule(msgspec.Struct, frozen=True, array_like=True, cache_hash=True, d
 
     @cached_property
     def at_once(self) -> int:
-        """How many tasks of one value may run at the same time; 0: any number."""
+        """How many tasks of one value may run at the same time; 0: no limit. With ``unique="unfinished"`` only one
+        runs, whatever this says (``takes_turns``)."""
         return 1 if self.keeps_order else self.concurrency
 
     def is_like(self, other: ValueRule) -> bool:

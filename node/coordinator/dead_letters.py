@@ -1,6 +1,6 @@
 """Parks the tasks that need a person (pure).
 
-To *park* a task is to store its message outside of the partitions, where it holds up no other task. That is done
+To *park* a task is to store its message outside of the log's partitions, so it holds up no other task. That is done
 with *dead letters*, which have failed for good, and with *suspects* (tasks in doubt) that are *held* for a person's
 decision. Log entries that cannot be decoded are parked here, too, and so are tasks that were refused because of
 their ids. A *notice* is a task that tells the application of a parked one. A *piece* is some neighbouring tasks of
@@ -155,7 +155,8 @@ def notices(
     bytes_max: int = BODY_BYTES_MAX,
     waits: bool = False,
 ) -> tuple[TaskBatch, ...]:
-    """Returns tasks that tell the application of dead letters or held suspects, if it wants to be told.
+    """Returns tasks that tell the application of dead letters or held suspects, if it wants to be told. Most dead
+    steps of workflows get none (``_left_to_runs``).
 
     ``kind``: "dead" or "suspect". ``occasions``: from ``occasions_of``. A notice whose body would have more than
     ``bytes_max`` comes without the task's arguments. ``waits``: from ``may_wait``.
@@ -201,8 +202,8 @@ def is_false_alarm(batch: TaskBatch, ledger: m.LedgerReads) -> bool:
 
 def tells_of_recent_death(batch: TaskBatch, ledger: m.LedgerReads, span_ms: int) -> bool:
     """Whether this is the notice of a task that has become a dead letter within the last ``span_ms`` (by the
-    ledger's clock). Such a notice must not expire, although it may be much older itself, if the task was in doubt
-    in between."""
+    ledger's clock). The option ``expires`` of the notice's handler must not cancel it then. The notice itself may
+    be much older, if the task was in doubt in between."""
     tasks = map(ledger.describe, batch.after if _is_waiting_notice(batch) else ())
     return any(task.state == "dead" and ledger.now_ms - task.since_ms < span_ms for task in tasks)
 

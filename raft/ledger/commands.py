@@ -135,8 +135,8 @@ class RaiseVersion(msgspec.Struct, frozen=True, array_like=True, tag="W"):
 
 
 class StartIds(msgspec.Struct, frozen=True, array_like=True, tag="B"):
-    """After a restore, clients may hold range ids that the ledger has forgotten. This makes it allocate only ids
-    from ``first`` on. All lower ids count as allocated. Version 2."""
+    """After a recovery, or a restore of the ledger's database, clients may hold range ids that the ledger has
+    forgotten. This makes it allocate only ids from ``first`` on. All lower ids count as allocated. Version 2."""
 
     first: int
 
@@ -168,7 +168,8 @@ class Claim(msgspec.Struct, frozen=True, array_like=True, tag="C"):
     outweighs age (node/coordinator/scheduling/urgency.py). Of the pools that wait for a limit, the one with the
     lowest number here is first in line. Version 6."""
     rank: int = 0
-    """Orders claims with the same ``since_ms``, the lowest first. Version 6."""
+    """Orders claims with the same ``since_ms``, the lowest first. It is usually the first task's range id, or else
+    its offset in the task log. Both fields count only with ``scopes``. Version 6."""
     lease: int = 0  # the remote worker that shall hold the claim; 0: the session holds it. Version 6
     needs_permit: bool = False
     """Whether each task is granted only if it has a permit for its value (``Admit``). Version 6."""
@@ -194,8 +195,9 @@ class Expire(msgspec.Struct, frozen=True, array_like=True, tag="EX"):
 
 
 class DoubtRuns(msgspec.Struct, frozen=True, array_like=True, tag="DR"):
-    """A recovery tells that runs of workflows may have gone further than their restored histories say. The further
-    steps of these runs then count as in doubt (raft/ledger/run_doubts.py). Version 8."""
+    """A recovery tells that *runs* (calls of workflows) may have gone further than their restored histories say.
+    Their further *steps*, the tasks that they start, then count as in doubt (raft/ledger/run_doubts.py). Version
+    8."""
 
     before_ms: int  # the runs that were submitted before this time (wall clock)
 
@@ -257,7 +259,9 @@ class Rule(msgspec.Struct, frozen=True, array_like=True, tag="R"):
     reason: str = ""
     fence: int = 0
     delay_ms: int = 0  # NOT_EXECUTED: until the next attempt. Version 6
-    gave_up: bool = False  # as ``failed``, and the handler said that another try would not help. Version 6
+    gave_up: bool = False
+    """As ``failed``, and the handler said that another try would not help. The node that claims the task next
+    makes it a dead letter. Version 6."""
     failed: bool = False  # NOT_EXECUTED: the handler has failed, which uses up a retry. Version 6
     may_repeat: bool = False
     """NOT_EXECUTED: if the lost attempt finishes after all, that does no harm, and no person need be told. Version
@@ -357,8 +361,8 @@ class Hold(msgspec.Struct, frozen=True, array_like=True, tag="O"):
     time only replaces a later one from an earlier reschedule (raft/ledger/steering.py). Version 8."""
     turn: int | None = None
     """Reschedules of one task take turns. 0 asks for a turn: the answer has its number as the fence, or is HELD if
-    another reschedule is at work. Later commands name that number, and get STALE if the turn is lost. None: no turn
-    is needed. Version 8."""
+    another reschedule is at work. A turn is safe for two thirds of its latest ``hold_ms``. Later commands name
+    its number, and get STALE if the turn is lost. None: no turn is needed. Version 8."""
 
 
 class Renew(msgspec.Struct, frozen=True, array_like=True, tag="RN"):

@@ -16,11 +16,12 @@ from oncekeeper.dedup.runmap import RunMap
 
 
 class LostMerge(msgspec.Struct, frozen=True, array_like=True):
-    """Each of these tasks of one value may have been merged into one of the ``leads``."""
+    """Each of these tasks of one value may have been merged into one of the ``leads``. A value may have several
+    such *notes*, and the leads of all count for the tasks of each. So ``ids`` or ``leads`` may be empty."""
 
     key: bytes  # a hash of the value
     ids: Ids
-    leads: Ids  # may be empty: the leads of all notes with this key count for these tasks
+    leads: Ids
 
 
 class LostLeadsRow(msgspec.Struct, frozen=True, array_like=True):

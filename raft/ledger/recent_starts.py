@@ -36,8 +36,8 @@ class StartGroup(msgspec.Struct, array_like=True):
     """A node may start one of these tasks up to so long after it has asked for the grant: the longest such time in
     the group. So all these starts count for that much longer than the window."""
     steps: int = 0
-    """How many steps of ledger time have passed since the grants, up to 2. The window begins only at the second,
-    because both steps may add time from before the grants."""
+    """How many steps of ledger time have passed since the grants, up to 2. The window begins only at the second.
+    The leader may have read its clock for the first before the grants, and the second adds the time since then."""
     at_ms: int = 0  # the ledger time of the last of these steps; 0 before the first
 
     def each_key(self) -> Iterator[bytes]:

@@ -53,14 +53,14 @@ class CancelledSearch:
 
 
 def _holds_some(ids: Ids) -> Callable[[TaskSlice], bool]:
-    """Returns a function that tells whether a piece holds some of these ids. Their ranges (``runs``) must be
-    sorted, and must not overlap."""
+    """Returns a function that tells whether a piece holds some of these ids. Their ranges (``runs``), each
+    (start, count), must be sorted, and must not overlap."""
     keys = frozenset(ids.keys)
     runs = ids.runs
 
     def is_meant(piece: TaskSlice) -> bool:
         for start, count in piece.ids.runs:
-            # The last run that begins before the piece ends.
+            # The last of ``runs`` that begins before this range of the piece ends.
             at = bisect.bisect_left(runs, (start + count,)) - 1
             if at >= 0 and sum(runs[at]) > start:
                 return True

@@ -6,7 +6,7 @@ goes on in *rounds*, each as far as the tasks have ended by then. One WalkFlows 
 several flows. A task's state is in the *ledger* (the cluster's replicated record of tasks). A *piece* is some
 neighbouring dependents of one batch.
 
-    due --state unknown or out of date--> WalkFlows --> FlowsWalked --> checked again: it runs, or waits
+    a dependent is checked --flow's state unknown or out of date--> WalkFlows --> FlowsWalked --> checked again
 
 Once the state is known, such a dependent waits for one task of the flow, as other dependents do (dependents.py).
 The walks need the log, so they run outside of the coordinator (``FlowWalks``, node/effects/flow_reader.py).
@@ -70,8 +70,9 @@ class Flows:
         return self._states[flow][1] if flow in self._states else None
 
     def before(self, flow: Flow, ids: Ids) -> Before | None:
-        """Returns the task that these dependents wait for, and one that has failed. None: their flow must be walked
-        first, because nothing is known of it, or the ledger shows that it has changed."""
+        """Returns the task that these dependents wait for, and one that has failed; each is None if there is none.
+        Their ``ids`` matter because dependents that are part of the flow do not wait for each other. Returns None
+        if the flow must be walked first: nothing is known of it, or the ledger shows that it has changed."""
         state = self.state(flow)
         return None if state is None else before_in(self._ledger, state, flow.if_fails, ids)
 
@@ -133,7 +134,8 @@ class FlowWalks:
     def __init__(self, ledger: LedgerReads) -> None:
         self._ledger = ledger
         self._kept: dict[Flow, _Kept] = {}
-        """The walks of the flows that are not over. The one that was used longest ago is first."""
+        """The walks of the flows with a task that is not executed, even a failed one, which a person may retry. The
+        one that was used longest ago is first."""
 
     def rounds(self, effect: WalkFlows, now_ms: int) -> Generator[Ids, Children, FlowsWalked]:
         """Makes a round of each flow. Yields tasks whose children it needs, and the caller sends back what the log
@@ -178,6 +180,8 @@ def _first(asked: dict[Flow, Ids]) -> tuple[dict[Flow, Ids], Ids]:
 
 
 def _shared_out(children: Children, asked: dict[Flow, Ids]) -> Sequence[tuple[Flow, Children]]:
+    """Divides the answer to a shared read among the flows. Each gets the part about the tasks that it asked for,
+    and about their *leads*: the tasks that ran in their place, as with ``unique``."""
     lists: dict[TaskId, list[Listed]] = {}
     for each in children.listed:
         lists.setdefault(each.parent, []).append(each)
