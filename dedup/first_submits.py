@@ -36,7 +36,8 @@ RECENT_MS: Final = 86_400_000
 RECENT_MAX: Final = 2_000_000
 """A period of ``RecentArguments`` ends after RECENT_MS, or after RECENT_MAX tasks, and two periods are kept. Both
 numbers are rules of the ledger. If a bound number was executed and its checksum is gone, a node drops a record that
-is older than RECENT_MS, because it may be the first submit, read again. A newer one becomes a dead letter."""
+has been ready (stored and due) for RECENT_MS, because it may be the first submit, read again. A newer one becomes a
+dead letter."""
 _NAME_BYTES: Final = 8  # of the hash that stands for an id in RecentArguments
 _BUCKETS: Final = 16_384  # of the hash table in RecentArguments
 
@@ -69,7 +70,8 @@ class RecentArguments(msgspec.Struct, array_like=True):
     """The checksums of handler and arguments of the bound tasks that were executed in one period, 12 bytes each."""
 
     start_ms: int = 0
-    """When the period began, by the ledger's own clock."""
+    """When the period began, by the ledger's own clock, which starts at 0 (``LedgerState.now_ms``). Each ``now_ms``
+    in this file is by that clock."""
     count: int = 0
     """How many tasks were added. At RECENT_MAX the period ends early, which bounds the memory."""
     buckets: dict[int, bytes] = {}

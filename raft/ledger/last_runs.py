@@ -6,9 +6,10 @@ replicated record of tasks. With a debounce, only a value's newest task shall ru
 it. Then it counts as executed without a run, because its arguments would replace the newer ones.
 
 The ledger cannot remember all values. It remembers those for which such a task is *expected*: one with a permit has
-failed or was cancelled, and may be retried, or one was overtaken while it waited. It also remembers those that have
-run most recently. The latter are for a task that was cancelled before it had a permit: a person may retry it, but
-the ledger could not expect that, because it learns a task's value only when the task asks for a permit.
+failed or was cancelled, and may be retried, or a task says in its request for a permit that it may be overtaking a
+waiting one. It also remembers those that have run most recently. The latter are for a task that was cancelled
+before it had a permit: a person may retry it, but the ledger could not expect that, because it learns a task's
+value only when the task asks for a permit.
 """
 
 from __future__ import annotations

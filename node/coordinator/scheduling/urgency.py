@@ -4,9 +4,10 @@ Each task has a *level*, which may be negative. Within a queue, a higher level g
 have waited. Between queues, levels count only if Celery's workers ask for that (``QueueOrder.is_strict``). These
 make the level, and the first one that differs decides:
 
-1. the task's priority;
+1. the task's priority, the highest number first;
 2. the rank of its queue, if Celery's workers want to empty their queues in an order (``QueueOrder``);
-3. whether it goes ahead of its queue, as a delayed task does when it is due.
+3. whether it goes ahead of its queue, as a delayed task does when it is due. So may a task that has waited on
+   disk for a pause to end, or for room in memory.
 
 Within a level, the task that has been ready for longest is next. The key is a pair: the time at which it became
 ready (monotonic clock), less LEVEL_MS for each level, and a number that breaks ties. So plain comparison of keys
@@ -37,7 +38,7 @@ RANKS: Final = 64
 """How many ranks of queues there are. In a longer order, the last queues share the last rank."""
 PATIENCE_MS: Final = 10_000
 """How long more urgent tasks may pass a task before it earns credit towards a turn. This time counts once for each
-step of priority between the two, and once if the others only go ahead because they are due."""
+step of priority between the two, and once if the others differ only in that they go ahead of the queue."""
 RANK_STEPS: Final = 10
 """If only the rank of the queues differs, the patience is that for so many steps of priority. Two neighbouring
 priorities of Celery are as many steps apart, unless its queue has an ``x-max-priority`` above 10."""

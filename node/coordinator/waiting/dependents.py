@@ -163,8 +163,9 @@ class _Awaited(NamedTuple):
 
     id: TaskId
     end: Outcome | None
-    """How that task had ended when the row was indexed: dead, cancelled, or executed (only a task of a flow whose
-    children are unknown). None: it had not ended. If the ledger says otherwise by now, the wait may be over."""
+    """How that task had ended when the row was indexed: dead, cancelled, or executed (only in a flow, if the node
+    cannot read which tasks it has submitted). None: it had not ended. If the ledger says otherwise by now, the wait
+    may be over."""
     is_only: bool
     """Whether only the end of this task lets the row's tasks go on. Otherwise the failure of another task or a
     change in their flow may do so, too, and the row is checked at intervals."""
@@ -369,8 +370,8 @@ class Dependents:
 
     def assign(self, epochs: Mapping[int, int]) -> None:
         """Forgets what belongs to partitions that are not ours any more, or that this node has got anew.
-        ``epochs``: ours, except the paused ones. On Kafka a partition has one queue, and is not read while that is
-        paused."""
+        ``epochs``: ours, except the paused ones, whose rows are forgotten, too. Their pieces in memory stay. On
+        Kafka a partition has one queue, and is not read while that is paused."""
         pieces = self._here.items()
         for number in [number for number, (_, _, piece) in pieces if not self._partitions.is_ours(piece)]:
             self._take(number)

@@ -11,10 +11,10 @@ the nodes. A *stray* is a task whose submitter lacked the present rule: another 
 a client that could reach no node, or older code. So it may stand anywhere, and its value has a line (value_line.py)
 in each such partition.
 
-While an order has strays, each node also reads the partitions of the others (a *search*), and lists the tasks that
-it finds in an *index* (stray_index.py). The first task of a line may then ask for a permit only if a search that
-began after this task was read has ended, and no line of its value has a first task that was submitted earlier. Only
-first tasks are compared, so one of them can always go on, whatever the submitters' clocks show.
+While an order has strays, each node reads its own partitions and those of the others (a *search*), and lists the
+tasks that it finds in an *index* (stray_index.py). The first task of a line may then ask for a permit only if a
+search that began after this task was read has ended, and no line of its value has a first task that was submitted
+earlier. Only first tasks are compared, so one of them can always go on, whatever the submitters' clocks show.
 
 A line may overtake an earlier task that waits for a time or for other tasks, but the node first makes sure that
 this wait is not over. If the task waits for other tasks, the node lets its replica of the ledger catch up
@@ -56,7 +56,9 @@ Otherwise the node might spend most of its time on new indexes."""
 SLOW_SEARCH_MS = 10_000
 """A search that has run so long may outlast the ledger's notes of strays, so the node renews them. Short searches
 must not do that: the notes cause searches, so the searching would never stop."""
-LOOK_MS = 50  # how often the node checks the lines that wait for an earlier task, and tidies the index
+LOOK_MS = 50
+"""How often the node checks the lines that wait for an earlier task, and *tidies* the index: it removes the tasks
+that need no permit any more."""
 LOOK_VALUES = 256  # lines in one check, or values in one tidying; the event loop does nothing else meanwhile
 
 # The bounds of ``Strays._renew_ms``. After such a wait the awaited task's entry in the index may be outdated, for
@@ -120,7 +122,7 @@ class Strays:
     _now_ms = 0
     """The monotonic clock at the last ``poll``."""
     _look_ms = 0
-    """When ``_awaiting_task`` is next checked for lines that may go on (monotonic clock)."""
+    """When ``_awaiting_task`` is next checked, and the index is tidied or dropped (monotonic clock)."""
     _wall_ms = 0
     """The wall clock at the last ``poll``."""
     _made_ms = 0
@@ -239,7 +241,8 @@ class Strays:
             if known is None or (known.head, known.awaited) != (head, awaited):
                 self._awaiting_task[partition, key] = _HeldLine(head, awaited, self._now_ms)
             return True
-        # A task that was moved to later still needs its permit. Waiting on for it would cause a new index.
+        # The task that the line awaited may have been rescheduled to later. It then still needs its permit, so
+        # ``_look_at_held`` would keep the entry, and in the end have the index made anew.
         self._awaiting_task.pop((partition, key), None)
         if not has_sure_times:
             return True
@@ -279,7 +282,8 @@ class Strays:
             yield Confirm(ticket)
 
     def searches(self) -> Iterator[StraySearch]:
-        """Yields the next step, if one is needed. Only one is under way at a time."""
+        """Begins a search if one is wanted, and yields its next *step* (a request to read on). Only one step is
+        under way at a time."""
         if self.wants_search and not self._indexer.is_searching:
             if self._indexer.is_outdated:
                 self._drop_index()
@@ -333,6 +337,7 @@ class Strays:
         self._look_ms = now_ms + LOOK_MS
         self._look_at_held(wake)
         # Ask only here, so that a stream of reschedules does not keep the node searching without a pause.
+        # With the offset 0, ``want`` only makes a search begin.
         if line := next(iter(self._times.lines), None):
             self._indexer.want(line[0], 0)
         if self._index is None or self._indexer.is_searching:

@@ -12,9 +12,9 @@ other part of the node delays, misplaces or loses a task, the later ones wait fo
 (docs/internals/order.md).
 
 Only the front of a long line is in memory. The rest is in the *store*, a table of waiting tasks beside the log,
-from which the line *loads* it. An ordered task that waits in the store for a time or for other tasks has a
-*reservation* in its line, if its submitter knew that it is ordered. Later tasks may pass it only while it is known
-to be still waiting. After that it has its old place.
+from which the line *loads* it. A task that waits in the store for a time or for other tasks has a *reservation* in
+its line, if it was submitted with ``ordered`` or ``debounce``. Later tasks may pass it only while it is known to be
+still waiting. After that it has its old place.
 
 If very many tasks of one value come, listing each would take too long. So batches from the log that have only this
 value are kept whole, as the line's *overflow*. Nothing behind the first offset of the overflow may ask.
@@ -135,7 +135,8 @@ class ValueLine(msgspec.Struct, eq=False, gc=False):
     state: LineState = OPEN
     is_swept: bool = False
     """Whether a sweep (a search through the store for lines that are not in memory) has brought the line into
-    memory. Such a line has waited already, so it may exceed the usual limit on the lines that are queued to ask."""
+    memory. Such a line has waited already, so it may exceed the usual limit on the lines that are queued to ask.
+    The flag is never reset."""
 
     @property
     def is_leaving(self) -> bool:
@@ -269,7 +270,7 @@ def _kind_of(entry: InLine) -> object:
     not ask together.
 
     Each queue has its own bound on permits, so tasks of different queues ask apart. With ``unique`` they need not,
-    because only the first task takes a permit."""
+    because only the first task takes a permit, and the others are merged into it."""
     rule = entry.rule
     batch = entry.piece.batch
     return rule, batch.handler, bool(rule.unique) or batch.queue, rule.debounce_ms and is_keyed(entry.piece)
