@@ -32,8 +32,8 @@ HELD_WITHOUT_MESSAGE = "restore:missing"
 """``Suspect.held_by`` if a recovery from a backup holds a task that the task log lacks. If a node reads the task's
 message later, it holds the task in the usual way, which replaces this word."""
 WAS_MISSING = "it had started, but the task log lacked it when the cluster was recovered"
-"""``Suspect.held_reason`` of such a task. It gets another text if the recovery knows the task only from a note that
-a running handler had made of its submit."""
+"""``Suspect.held_reason`` of such a task. It gets another text if the recovery knows the task only from a *note*:
+a record of a handler's submit, which becomes a task when that handler returns."""
 
 
 def is_parked(held_by: str) -> bool:

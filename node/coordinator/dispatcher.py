@@ -84,7 +84,7 @@ class Dispatcher:
 
         ``span``: the ledger's answer, whose ``detail`` is the number of the attempt. ``past``: what the ledger
         remembers of earlier attempts. ``asked_ms``: when this node asked for the claim, by the wall clock, and
-        ``session``: its registration in the ledger then."""
+        ``session``: its registration in the ledger then. ``claiming``: the request that ``span`` answers."""
         info = self._lanes.info(piece)
         holder = session if piece.seat is None else piece.seat.lease
         closing = Closing(piece, span.fence, holder, span.detail, self._state.wall_ms)
@@ -110,10 +110,12 @@ class Dispatcher:
                 reason = f"handler={piece.batch.handler!r} is not registered by the application"
             self._dead(closing, reason)
         elif span.detail == 1 and is_false_alarm(piece.batch, self._ledger):
-            # This is the notice of a dead letter whose task was executed or cancelled after all. Skip it only at
-            # the first attempt, because a handler that has begun may finish its work. It then counts as executed.
+            # This task is to tell the application of a dead letter (see ``park``), but that was executed or
+            # cancelled after all. Skip it, and count it as executed. Do so only at the first attempt, because a
+            # handler that has begun may finish its work.
             self._closings.append(closing.ended(Result.DONE))
         elif reason := end_before_start(span.detail, past, info, self._settings.lost_attempts_max):
+            # The task has no attempt left: its last one has failed, or too many were lost.
             self._dead(closing, reason)
         elif span.detail == 1 and self._partitions.may_have_run(piece):
             # The ledger calls this the first attempt, but the task is so old that an earlier run may be forgotten.
@@ -242,7 +244,7 @@ class Dispatcher:
         ):
             self._closings.append(closing.ended(Result.RELEASED))
             return
-        self._state.fleet.forget(closing.piece.ids)
+        self._state.fleet.forget(closing.piece.ids)  # forgets which parameter types have refused them
         past = past_of(self._ledger, closing.piece) if self._ledger.version >= PASTS_SINCE else None
         # ``ran_on``: the tasks ran on after they should have been killed. An older ledger cannot record that.
         closing.ran_on &= self._ledger.version >= OVERRULED_SINCE
@@ -255,8 +257,8 @@ class Dispatcher:
     def _leaves(self, piece: TaskSlice) -> bool:
         """The worker has refused the tasks' arguments. Returns whether the tasks wait for a node with other code;
         if not, they become dead letters."""
-        # A task that was borrowed from another node does not wait here, so ``_other_apps`` does not record its id
-        # as refused. That node may lend it again.
+        # GUEST: the owner of the task's partition has lent it to this node to run. It does not wait here, so
+        # ``_other_apps`` does not record its id as refused. The owner may lend it again.
         if piece.epoch == GUEST:
             return self._other_apps.wait_ms(piece.batch.handler, self._state.now_ms) > 0
         return self._other_apps.leaves(piece.ids)
@@ -282,6 +284,7 @@ class Dispatcher:
         # A worker's journal records the start and end of each task. It may forget this Work now. The claim stays
         # open.
         self._state.effects.append(m.Release(closing.number, closing.number_at, closing.piece.count))
+        # Under a limit of rate, tasks must start by ``start_by_ms``, or they could exceed the rate.
         is_too_late = 0 < closing.start_by_ms <= self._state.now_ms
         # For a remote worker this is always False, because ``closing.session`` is then the worker's own
         # registration in the ledger (``seat.lease``). So its tasks are never sent twice under one fence.
@@ -316,7 +319,7 @@ class Dispatcher:
         # every queue takes.
         bytes_max = self._partitions.costs.sure_body_bytes
         occasions = occasions_of(put, fence, self._ledger)
-        waits = may_wait(kind, self._ledger)
+        waits = may_wait(kind, self._ledger)  # whether each notice waits until its task has ended
         told = notices(
             kind, piece, occasions, reason, self._lanes.handlers, self._state.wall_ms, bytes_max, waits
         )

@@ -109,6 +109,7 @@ def claim(state: LedgerState, command: Claim) -> Answered:
             # limits, so it may have named the wrong scopes. It may ask again in 1 ms.
             put(spans, total, Outcome.LIMITED, 0, 1)
             return Answered(tuple(spans))
+        # The node may start the tasks this long after it has asked, so a rate counts them for that much longer.
         check_number("start_within_ms", command.start_within_ms, 0, START_WITHIN_MS_MAX)
     if command.revision == ANY_REVISION and state.version >= FIRSTS_SINCE:
         # A program that submits without Oncekeeper's client may choose a numeric id that is taken. Its tasks are
@@ -131,7 +132,7 @@ def claim(state: LedgerState, command: Claim) -> Answered:
 def _claim_limited(state: LedgerState, command: Claim, spans: list[Span]) -> None:
     """Claims under limits. Sessions that were refused wait in one queue, by their tasks' priority and age. A
     ``Waiter`` is one pool of workers (``lane``) of a session, and its ``LimitTicket`` is its place. The ticket
-    expires unless the session claims again in time."""
+    expires unless the session claims again within TICKET_MS after the wait that LIMITED has named."""
     limits = state.limits
     if any(scope not in limits.by_scope for scope in command.scopes):
         reject("scopes must have a limit each")

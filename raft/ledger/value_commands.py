@@ -26,19 +26,22 @@ class Admit(msgspec.Struct, frozen=True, array_like=True, tag="AD"):
     """Asks for a permit for each task, under the rule for its value (raft/ledger/values.py). Version 6.
 
     SETTLED: the task is new or waits, and has a permit, now or from before. LIMITED: its value has none free.
-    MERGED: another task stands for it. A task that runs, is in doubt or has ended gets the outcome for that state,
-    even if it has a permit. A debounced task gets HELD while a newer one, cancelled as it ran, has not ended."""
+    MERGED: another task stands for it. Other tasks get their state, such as HELD (it runs), SUSPECT (in doubt) or
+    DEAD. If one of the last two must hold back its value's later tasks, it also gets a permit, or else LIMITED.
+
+    A debounced task may ask late, as after a delay. It gets EXECUTED if a newer one has run in its place, and HELD
+    (ask again) while a newer one, cancelled as it ran, has not ended."""
 
     ids: Ids
     handler: str
     rule: ValueRule  # the handler's options that hold for each value: limits, order, unique, debounce
     keys: bytes
-    """The *key* of each task's value: a hash of 16 bytes, of the value and of the handler's name, or with
-    ``ordered`` of the order's name. The keys follow each other without a gap."""
+    """The *key* of each task's value: a hash of 16 bytes, of the value and of the handler's name, or of
+    ``rule.ordered``, which names an order that handlers may share. The keys follow each other without a gap."""
     partition: int
     offsets: tuple[int, ...]
     """With ``partition``: where each task stands in the task log. A recovery names the offset 0 for its tasks,
-    which wait for a person and stand in no partition."""
+    which wait for a person and stand in no partition. The owner of ``partition`` reports them."""
     times_ms: tuple[int, ...] = ()
     """Only with debounce: when each task was submitted, or became ready if that was later, as after a delay or
     a wait for other tasks (wall clock). The debounce counts from this time."""
@@ -89,7 +92,7 @@ class NoteLostMerges(msgspec.Struct, frozen=True, array_like=True, tag="LM"):
 
 
 class ForgetLeads(msgspec.Struct, frozen=True, array_like=True, tag="FL"):
-    """Lets the ledger forget into which tasks (their *leads*) these ended tasks were merged, because the task log
-    has that now. Version 6."""
+    """Lets the ledger forget into which tasks (their *leads*) these ended tasks were merged, because the leader
+    has copied that to the task log, or found that the lead has submitted no tasks. Version 6."""
 
     ids: Ids

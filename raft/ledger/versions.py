@@ -4,8 +4,9 @@ The *ledger* is the cluster's replicated state machine. A program *speaks* the v
 All replicas must give the same answer to every command, but a cluster is upgraded node by node. So the rules depend
 on the version that is part of the ledger's state, never on the release of the program. A new ledger has version 1.
 The leader proposes the next version when every node has reported that its program knows it
-(node/leader/version_raiser.py). For version 8 it may also have to wait for remote workers of older releases. If no
-node has joined the ledger yet, a starting node raises it at once to the newest version that it speaks.
+(node/leader/version_raiser.py). For version 8 it may also have to wait for remote workers of older releases, which
+could lose a handler's submits in a crash. If no node has joined the ledger yet, a starting node raises it at once
+to the newest version that it speaks.
 
 What version 1 answers, and the bytes and digests of its state, never change, because new programs replay old
 *journals* (Raft's log on disk). The same holds for every version that was released.
@@ -94,11 +95,11 @@ programs that know only version 2 would count other majorities (raft/messages.py
    Tasks need *permits* under the limits or the order of one customer or the like (raft/ledger/values.py).
    Remote workers have registrations of their own (*leases*, raft/ledger/leases.py).
    A schedule can skip a due time while its last task has not ended (raft/ledger/overlaps.py).
-7  Failed tasks do not count for the ledger's size limit (``FAILED_APART_SINCE``).
+7  Dead, cancelled and closed tasks do not count for the ledger's size limit (``FAILED_APART_SINCE``).
    The nodes choose for how long idempotency keys are remembered (raft/ledger/key_keeping.py).
    A running task outlasts a pause of its node or remote worker (raft/ledger/absences.py).
    A schedule fires only if the leader knows the due time that was decided last (raft/ledger/schedules.py).
-   If a customer's tasks take turns, only the one with the first permit may run (``IN_TURNS_SINCE``).
+   If a customer's tasks take turns, as ordered ones do, only the first with a permit may run (``IN_TURNS_SINCE``).
    The option ``unique`` *merges* a new task into an earlier one of the same customer or the like, so that only one
    runs. No task is merged into one that was cancelled while it ran, or whose handler has submitted the new one.
    A permit can get new limits after a deploy (raft/ledger/values.py).
@@ -123,7 +124,7 @@ programs that know only version 2 would count other majorities (raft/messages.py
    Under a limit of starts per period (a *rate*), a task counts for longer the later it may start. All that one
    entry of Raft's log has granted count as long as the one that may start last (``LONGEST_START_SINCE``).
    A ledger that is full still renews its memory of tasks that others wait for (raft/ledger/renewal.py).
-   A cancel can let the present attempt end.
+   A cancel can forbid further attempts without interrupting the present one (``Cancel.after_attempt``).
    A workflow closes the dead letter of a failed *step* (one of its tasks), and its retry can reopen that letter."""
 
 NEW_COMMANDS: Final[Mapping[type, int]] = {

@@ -10,8 +10,8 @@ from collections import deque
 ANSWERS = 5
 """The median of so many answers counts, so that one or two which a failover has delayed are ignored."""
 ROUND_TRIP_MS_MAX = 500
-"""A node claims short tasks ahead, enough to keep its workers busy for at least two such waits. If its machine is
-lost, nobody knows which of them have run. To keep them few, a longer wait counts as this."""
+"""A node claims short tasks ahead, enough to keep its workers busy for at least twice ``usual_ms``. If its
+machine is lost, nobody knows which of them have run. To keep them few, a longer wait counts as this."""
 
 
 class RoundTrip:

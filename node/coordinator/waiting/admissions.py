@@ -56,7 +56,8 @@ class Admitting(msgspec.Struct):
     handler: str
     rule: ValueRule  # the rule that the tasks obey: their handler's, or a stricter one in their message
     queue: str
-    """The queue against whose bound on permits they count. With ``unique``: that of each line's first task."""
+    """The queue against whose bound on permits they count. With ``unique`` a line's tasks may differ in their
+    queue, and only the first takes a permit, so it is that task's queue."""
     named_queue: str
     """The queue that the command names. With ``unique="waiting"`` it is each task's own, because the ledger does
     not merge a task of a queue that is not paused into one that waits in a paused queue. With other rules it is
@@ -230,7 +231,7 @@ class Admissions:
                 count = count if head.rule.merges or count < room else room
             waiting.popleft()
             if head is None or lines.group_of(line, head) != group or not (free := lines.free(line, head)):
-                line.state = OPEN
+                line.state = OPEN  # no longer queued to ask
                 lines.wake(line)
                 continue
             rule = head.rule
@@ -258,7 +259,7 @@ class Admissions:
 
     def answered(self, admitting: Admitting, answer: object, now_ms: int) -> Sequence[Span]:
         """Lets the lines ask again, and returns the ledger's outcomes for the tasks. A task that got no permit
-        (LIMITED) keeps its place, and blocks its line until the caller puts it back. If the whole command was
+        (LIMITED) keeps its place, and blocks its line until the caller puts it back there. If the whole command was
         refused, all are LIMITED. Returns nothing if this node has lost the partition meanwhile."""
         self._asked -= Counter({(admitting.partition, admitting.handler, admitting.queue): admitting.counted})
         if not isinstance(answer, Answered):
@@ -274,7 +275,7 @@ class Admissions:
                 line = admitting.lines[offset]
                 line.state = OPEN
                 if not is_refused:
-                    line.active_ms = now_ms
+                    line.active_ms = now_ms  # an idle line may have to leave the memory
                     line.finish(offset)
                 self._lines.wake(line)
         return answer.spans
