@@ -155,7 +155,8 @@ class CoordinatorState:
         example because a deploy has shortened its ``debounce`` (only a value's newest task runs, once none has come
         for that long). It would keep its whole value waiting, so this fetches it. A permit also carries its
         handler's *rule*: the settings of ``per``, such as a limit. If a deploy changes the rule's numbers or
-        ``if_dead``, this updates the permits of the tasks that are not running."""
+        ``if_dead`` (whether a dead letter holds up its value), this updates the permits of the tasks that are not
+        running."""
         self.admissions = Admissions(settings.values, ledger, self.lines, self.line_cache)
         """Asks the ledger for permits."""
         self.forwarding = Forwarder(settings.served, self.numbers, self.fleet.serves)

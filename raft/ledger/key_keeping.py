@@ -34,8 +34,8 @@ of the time in force. So renewals may fail for about two days before the shrinki
 
 
 def with_wish(keeping: KeyKeeping, command: KeepKeys) -> KeyKeeping:
-    """Returns ``keeping`` with this node's wish. ``command.nodes`` are the cluster's nodes, and the wishes of all
-    others are dropped. Only wishes that differ from the default are stored."""
+    """Returns ``keeping`` with the wish of ``command.node``. Drops the wishes of other nodes that have left the
+    cluster, and so are not in ``command.nodes``. Only wishes that differ from the default are stored."""
     default_ms = KeyKeeping().wanted_ms
     told = dict(keeping.wishes) | {command.node: command.keep_ms}
     wishes = [(node, told.get(node, default_ms)) for node in sorted({command.node, *command.nodes})]

@@ -1,7 +1,7 @@
 """The pieces (groups of neighbouring tasks) that wait in memory until a time of the monotonic clock (pure).
 
 Some wait for a limit of their *value*, which is what a handler's option ``per`` names, such as one customer. Their
-wait ends early when that value has room again (``take_of``)."""
+wait ends early when that limit may have room again (``take_of``)."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ class TimedWaits:
         self._serials = itertools.count(1)
         """Gives each waiting piece a number."""
         self._pieces: dict[int, tuple[TaskSlice, Outcome | None, bytes]] = {}
-        """By that number: the piece, why it waits (as given to ``add``, and only handed back), and the *key* (a
-        hash) of the value that may end its wait early (empty: none)."""
+        """By that number: the piece, why it waits (only handed back; ``Partitions.wait`` lists the reasons,
+        including None), and the *key* (a hash) of the value that may end its wait early (empty: none)."""
         self._times: list[tuple[int, int]] = []
         """A heap of (until when it waits, its number). A piece that is taken out early leaves its entry behind."""
         self._by_value: dict[bytes, dict[int, None]] = {}

@@ -100,7 +100,7 @@ class _Queue(msgspec.Struct, eq=False):
     tasks: int = 0
     """How many of its tasks wait."""
     streams: dict[tuple[str, int], Stream] = {}
-    """By handler and level. None of them is empty."""
+    """By handler and level. A stream is removed when it becomes empty."""
 
 
 class StreamCounts:
@@ -145,10 +145,11 @@ class FairQueues:
         that it cannot shed the slot time that it has just used."""
         self._served = 0.0  # the highest start at which a queue was served; an empty queue catches up to it
         self._last_cost = 1.0
-        """The slot time of the last task that was taken for this pool. Tasks that another node borrows are assumed
-        to take as long."""
+        """The slot time of the last task that was taken for this pool; 1 before the first. Tasks that another node
+        borrows are assumed to take as long."""
         self._numbers = itertools.count()
-        """Orders the pieces that come in the same millisecond."""
+        """Orders the pieces that come in the same millisecond. A key that is made from ``since_ms`` is compared
+        between nodes, and has the piece's first numeric id instead, or else its offset."""
 
     def __bool__(self) -> bool:
         """Whether tasks may wait. It can be True without any, because ``_queues`` keeps some empty queues."""
@@ -261,6 +262,7 @@ class FairQueues:
             piece = piece.part(0, count)
         slot_time = piece.count * self._last_cost
         if stream.overtaking is not None:
+            # The piece takes the credit along, so that ``push`` can restore it if the piece comes back.
             piece.overtaking = msgspec.structs.astuple(stream.overtaking)
             # A piece that was lifted has used up its credit, and the next one must earn its own. A piece that was
             # not lifted got its turn because no urgent task was waiting. Then the stream is not starving, and the

@@ -213,7 +213,8 @@ class LimitGate:
     def room(self, queue: str, handler: str, lane: int, sort_key: SortKey) -> int:
         """How many tasks of the handler and queue may be claimed now. ``lane``: the number of their lane.
         ``sort_key``: that of the first task. The result is NO_LIMIT if they have no limit. It is 1 although nothing
-        is free if the lane must get or renew its ticket."""
+        is free if the lane needs a ticket: it has none, or one that ends within half of TICKET_MS, or one with a
+        higher sort key."""
         return self._room(queue, handler, lane, sort_key, queues_up=True)
 
     def free(self, queue: str, handler: str, lane: int, sort_key: SortKey) -> int:
@@ -247,9 +248,9 @@ class LimitGate:
         return 0
 
     def rival(self, queue: str, handler: str, lane: int) -> SortKey | None:
-        """Returns the sort key, by this node's clock, of the first ticket that another node or lane has for one of
-        the same limits; None if there is none. The caller compares it with its own first task, to see whether more
-        urgent tasks are overtaking that one."""
+        """Returns the sort key, by this node's clock, of the first other ticket for one of the same limits; None if
+        there is none. It is that of another node or lane, or of this lane's tasks with another set of scopes. The
+        caller compares it with its own first task, to see whether more urgent tasks are overtaking that one."""
         limits = self._ledger.limits
         if not limits.queue.tickets or not (scopes := limits.of(queue, handler)):
             return None

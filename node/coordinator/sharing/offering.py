@@ -10,7 +10,7 @@ a steady backlog.
 
 A handler's tasks count as *short* or *long* by how long they run (node/coordinator/scheduling/learned_classes.py).
 To *claim* a task is to ask the cluster for the right to run it. An offer's ``waited_ms`` is its urgency: how long
-its first task has waited, shifted by far more than any wait for a priority.
+its first task has waited. A higher priority adds far more than any real wait, and a lower one subtracts as much.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ its workers have room. So the wait before short tasks are offered is at least so
 LENT_US_MIN: Final = 100
 """Short tasks that run for less than this cost as much to lend as to run. So they are offered only if this node has
 claimed none of them for SHORT_WAIT_MS."""
-OFFERS_MAX: Final = 64  # in a heartbeat
+OFFERS_MAX: Final = 64  # in a heartbeat or a loan
 LESS_URGENT_MS: Final = 5 * OLDER_MS
 """If the first waiting task is less urgent by this much than the last heartbeat has said, the offer is outdated:
 its urgent task has left. (OLDER_MS is the least difference in urgency that matters to a borrower.)"""
@@ -64,7 +64,7 @@ class Offering:
 
     def has_news(self, paused: frozenset[str], now_ms: int) -> bool:
         """Whether the others must get a heartbeat now. Call it each time that the node has chosen which tasks to
-        take for its own workers."""
+        take for its own workers. ``paused``: the queues whose tasks are not offered."""
         self.look_ms = None
         if not self._lanes.counts:
             self._lanes.crowded.clear()

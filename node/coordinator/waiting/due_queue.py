@@ -302,6 +302,7 @@ class DueQueue:
     def next_look_ms(self, wall_ms: int) -> int | None:
         """Returns when to look again (wall clock), or None if no task waits here.
 
+        Rows that are due already cause no earlier look: they wait for room or for another request, not for a time.
         This ignores the loading of further pages, because the coordinator calls ``poll`` about every second anyway.
         """
         due_ms = self._wheel.next_due_ms()
@@ -355,7 +356,8 @@ class DueQueue:
         """Returns what to run: (row, epoch of its partition, message).
 
         Tasks that were moved or deleted in the store meanwhile are missing in ``found``, and are no longer busy. If
-        that hit only some tasks of a row, ``found`` has the rest in parts, each as a row of its own.
+        that hit only some tasks of a row, ``found`` has the rest in parts, each as a row of its own. A row
+        whose encryption key is missing is left out, too. It stays in the store, and a later load finds it.
 
         The answer to an EnqueueDue comes here, too. Then ``found`` has only the entries that could not be decoded,
         and so were not appended. The other tasks are no longer busy.

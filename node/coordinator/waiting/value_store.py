@@ -29,9 +29,11 @@ _offset_of = attrgetter("offset")
 
 def load_lines(store: WaitReads, load: LoadLines) -> LinesLoaded:
     """Answers a LoadLines: reads the next tasks of its lines, their reservations, and one step of its sweep. It
-    also looks by id for the ``holders``: tasks that have a permit to run, but are not in memory. Each comes with
-    the latest due time at which its row is wanted (wall clock). In the offsets that say how far a line was read,
-    ALL means that it has no further row."""
+    also looks by id for the ``holders``: tasks that have a permit to run, but are not in memory. A holder's row
+    that waits for a time is wanted only if it is due by the time beside the id (wall clock). One that waits for a
+    paused queue or for room in memory is never wanted, and any other always.
+
+    An offset that says how far a line was read is exclusive. ALL means that the line has no further row."""
     firsts, swept, sweep_from = _sweep(store, load, *load.sweep) if load.sweep else ([], {}, None)
     ends = {each.short_hash: ALL for each in load.lines}
     stored = store.lines(load.partition, [*(ends | swept)])
@@ -45,7 +47,7 @@ def load_lines(store: WaitReads, load: LoadLines) -> LinesLoaded:
             rows += some
     rows.sort(key=_offset_of)
     found, count = fetch_page(store, rows) if rows else ([], 0)
-    for row in rows[count:]:
+    for row in rows[count:]:  # these exceeded the bytes of one page, and are left for a later load
         ends[row.line] = min(ends[row.line], row.offset)
     reserved = {
         short_hash: (
@@ -90,7 +92,7 @@ def _sweep(
         ends[short_hash] = 0 if short_hash == cut else end
         rows += some
     found, count = fetch_page(store, rows) if rows else ([], 0)
-    if count < len(rows):
+    if count < len(rows):  # the messages exceeded the bytes of one page, so the step ends earlier
         cut = rows[count - 1].line
         ends = {short_hash: end for short_hash, end in ends.items() if short_hash < cut} | {cut: 0}
     return found, ends, None if cut is None or cut + 2 > last else cut + 2
