@@ -24,8 +24,9 @@ class Past(msgspec.Struct, frozen=True, array_like=True, gc=False):
     One that its node reports as never started does not count. Lost attempts use up no retry, but nodes bound the
     number of all attempts, and make a dead letter of a task beyond that."""
     runs_apart: bool = False
-    """The task ran together with others in a process that died, or it reached its time limit in one that some task
-    had blocked. It may or may not have been the cause, so from now on it gets a process of its own."""
+    """The task shared a process with others, and that process died. Or the task reached its time limit there, after
+    some task had blocked the event loop or held Python's interpreter lock. It may or may not have been the cause,
+    so from now on it gets a process of its own."""
     failed: int = 0
     """Set when a doubt ends with the news that the handler has failed: how often the task has failed in all, with
     that failure. The ledger does not know how many retries the handler allows. So it lets the task wait, and the
@@ -43,7 +44,7 @@ class Past(msgspec.Struct, frozen=True, array_like=True, gc=False):
     doubt, the handler's policy or check does not resolve it earlier."""
 
     def failures(self, attempt: int) -> int:
-        """Returns how often the task has failed, if this attempt fails."""
+        """Returns how often the task has failed, if the attempt with this number (from 1) fails."""
         return max(1, attempt - self.lost)
 
     def is_given_up(self, retries: int) -> bool:

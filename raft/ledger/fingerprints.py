@@ -1,10 +1,10 @@
 """Binds ids to the fingerprints that a command names (dedup/first_submits.py). Version 8.
 
 The task log may have several submits of one id, with different arguments, and only the first may run. A
-*fingerprint* is a checksum of a submit. The first command that asks the *ledger* (the replicated record of tasks)
-to let an id run *binds* the id to its fingerprint, even if a limit then refuses it. A command with another
-fingerprint may not go on. The binding ends when the task is executed or the ledger forgets it. Until then, only a
-retry of a dead or cancelled task binds the id anew."""
+*fingerprint* is a checksum of a submit. ``Claim`` and ``Admit`` ask the *ledger* (the replicated record of tasks)
+to let an id run. The first of them that has a fingerprint *binds* the id to it, even if a limit then refuses the
+task. A command with another fingerprint may not go on. The binding ends when the task is executed or the ledger
+forgets it. Until then, only a retry of a dead or cancelled task binds the id anew."""
 
 from __future__ import annotations
 
@@ -52,8 +52,9 @@ def bind(
 
 
 def bind_all_new(state: LedgerState, ids: Ids, fingerprints: tuple[bytes, ...] | None) -> bool:
-    """Does ``bind`` for the usual claim: it has fingerprints, and its ids differ, are no numbers, and are all new
-    and unbound. Returns True then, and the caller need not look them up again. Otherwise it changes nothing."""
+    """Does ``bind`` for the usual claim: each id has a fingerprint, occurs once, is new and unbound, and is a key
+    (bytes) and not a number. Returns True then, and the caller need not look the ids up again. Otherwise it changes
+    nothing."""
     if not fingerprints or state.version < FIRSTS_SINCE or ids.runs or state.firsts.has_any(ids):
         return False
     count = len(ids)
@@ -67,7 +68,7 @@ def bind_all_new(state: LedgerState, ids: Ids, fingerprints: tuple[bytes, ...] |
 
 def parked_submits(state: LedgerState, command: Revive, count: int) -> dict[TaskId, tuple[bytes, int]]:
     """For a person's retry (``Revive``): returns the fingerprint of each task's stored message, and the time before
-    which the task must not start (wall clock). Empty if the command has none."""
+    which the task must not start (wall clock). Empty if the command has no fingerprints."""
     if state.version < FIRSTS_SINCE or not command.fingerprints:
         return {}
     check_fingerprints(state, command.fingerprints, count)

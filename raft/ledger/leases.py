@@ -3,9 +3,10 @@
 A *lease* is a remote worker's registration in the *ledger* (the replicated record of tasks), as a *session* is a
 node's. It holds *claims* (the right to run tasks) as a session does, but a worker proposes nothing itself: a node
 claims tasks for it, and any node renews it. So the claims of a worker outlive every node. A lease that is not
-renewed in time *lapses*. While some of its claims allow their tasks extra time to finish, it is only *absent*, and
-can become live again. When no such time is left, it is closed (raft/ledger/absences.py). Leases are numbered above
-LEASES_FROM, so a holder's number tells whether it is a lease or a session.
+renewed within its ``timeout_ms`` *lapses*. While some of its claims allow their tasks extra time to finish
+(``grace_ms``), it is only *absent*, and can become live again. When no such time is left, it is closed
+(raft/ledger/absences.py). Leases are numbered above LEASES_FROM, so a holder's number tells whether it is a lease
+or a session.
 
 A worker's *incarnation* grows with each lease that it loses. Its *code* is the list of handlers that it declares,
 known by a digest, and a newer code has a higher *rank*. The answer ``Gone`` tells a worker that the lease it asks
@@ -42,7 +43,8 @@ FEW_QUEUES_MAX = 64
 
 def enlist(state: LedgerState, command: Enlist) -> Joined | Gone:
     """Gives a remote worker a lease, or renews the one that it has. ``command.continues`` is that one's number;
-    0: it asks for a new one. An absent lease becomes live again only with ``command.resumes``."""
+    0: it asks for a new one. Then a live lease of the same incarnation is renewed, and one of a lower incarnation
+    is closed. An absent lease becomes live again only with ``command.resumes``."""
     check_name("name", command.name)
     if isinstance(absent := absent_named(state, command.name), WorkerLease):
         if command.incarnation < absent.incarnation or command.continues not in (0, absent.session):

@@ -1,10 +1,11 @@
 """Commands for id ranges, queues, limits and handler classes, and to cancel, close, revive and hold tasks.
 
-The *ledger* is the replicated record of tasks. To *revive* is to let a dead or cancelled task run again. To
-*close* a dead letter is to give it up for good. To *hold* a task is to delay its start while it is rescheduled. An
-*id range* is consecutive numbers that a client reserves for its tasks. A *fence* is the index of the Raft entry
-that last let a task run. A handler's *class* says whether its tasks are short or long, and whether they compute.
-A task is *in doubt* (``Suspect``) if nobody knows how its attempt ended. The *proposer* is the sender of a command.
+The *ledger* is the replicated record of tasks. To *revive* is to let a dead or cancelled task run again. A dead
+task (*dead letter*) has failed and gets no retry by itself; to *close* it is to give it up for good. To *hold* a
+task is to delay its start while it is rescheduled. An *id range* is consecutive numbers that a client reserves for
+its tasks. A *fence* is the index of the Raft entry that last let a task run. A handler's *class* says whether its
+tasks are short or long, and whether they compute. A task is *in doubt* (``Suspect``) if nobody knows how its
+attempt ended. The *proposer* is the sender of a command.
 
 A command for tasks answers with a list of ``Span``: an outcome for each run of its ids (``put`` appends one).
 SETTLED means that the command has done what it asks for, BUSY that the task runs or is in doubt, MERGED that
@@ -191,8 +192,8 @@ def revive(state: LedgerState, command: Revive) -> Answered:
 
 def _was_cancelled_later(state: LedgerState, command: Revive, value: object) -> bool:
     """Whether the task was cancelled after the proposer had prepared this retry, at the entry ``seen_index`` and
-    the time ``seen_ms``. Another retry may have used up the task's parked message in between. If this one revived
-    the task, no node would ever read it."""
+    the ledger time ``seen_ms``. Another retry may have used up the task's parked message in between. If this one
+    revived the task, no node would ever read it. ``seen_index`` 0 asks for no such check."""
     if state.version < SEEN_ENDS_SINCE or not command.seen_index or not isinstance(value, Cancelled):
         return False
     return value.fence > command.seen_index or value.at_ms > command.seen_ms

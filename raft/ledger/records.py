@@ -26,8 +26,8 @@ class KeyKeeping(msgspec.Struct, frozen=True, array_like=True):
     """(node, milliseconds) for each node whose setting is not the default."""
     wanted_ms: int = LedgerSettings().keyed_retention_ms
     """The longest time that any node wants. The time in force (``keyed_retention_ms``) rises to it at once. It
-    sinks to it slowly, because a task may wait for an executed one (``after``). The leader needs time to restart
-    the retention of such a key (raft/ledger/renewal.py)."""
+    sinks to it by 18 % a day, because a task may wait for an executed one (``after``). The leader needs time to
+    renew that one's key, which is then remembered as if it had just been executed (raft/ledger/renewal.py)."""
     known_from_ms: int = 0
     """When the retention is raised, keys that the shorter one has dropped do not come back. So keys that were
     executed before this ledger time may be missing. 0: no raise has left such a gap."""
@@ -49,7 +49,7 @@ class RunDoubt(msgspec.Struct, frozen=True, array_like=True):
 
     def covers(self, fence: int) -> bool:
         """Whether an attempt was granted before the doubt had ended. ``fence``: the index of the entry that granted
-        it."""
+        it. False if there has been no doubt."""
         return self.is_open or fence < self.trusted_index
 
 
@@ -66,7 +66,8 @@ class Session(msgspec.Struct, frozen=True, array_like=True):
     """How far each heartbeat moves ``expires_ms`` ahead of the ledger's time."""
     expires_ms: int
     consumes: bool
-    """Whether the node owns partitions and takes tasks."""
+    """Whether the node may own partitions of the task log, and takes tasks. A node that is set up to take tasks
+    says False while it drains or finds itself unfit (node/session/fitness.py)."""
     http: str
     """The address of the node's HTTP API."""
 
@@ -90,7 +91,8 @@ class WorkerLease(msgspec.Struct, frozen=True, array_like=True):
     """With ``release``: its machine's name and its release of Oncekeeper, for people."""
     release: str
     source: str = ""
-    """A digest of its application's source. It tells apart versions that declare the same handlers."""
+    """A digest of its application's source. It tells apart versions that declare the same handlers. Empty: the
+    worker has named none."""
 
 
 class WorkerCode(msgspec.Struct, frozen=True, array_like=True):
@@ -119,7 +121,7 @@ class NodeCode(msgspec.Struct, frozen=True, array_like=True):
 
 class NodeSeen(msgspec.Struct, frozen=True, array_like=True):
     """The highest incarnation of a node, so that a lower one cannot join. ``joined_ms``: when it joined last
-    (ledger time). If too many nodes are known, the one without a session that joined longest ago is forgotten."""
+    (ledger time). Beyond ``nodes_max`` nodes, the one without a session that joined longest ago is forgotten."""
 
     incarnation: int
     joined_ms: int
@@ -176,8 +178,8 @@ class Schedule(msgspec.Struct, frozen=True, array_like=True):
     """Firings that were due up to this time never happen. It is when the schedule got its times or was resumed, or
     where the leader has moved it."""
     fired_ms: int = 0
-    """The latest due time that has fired, or was left out because of ``overlap`` or ``catch_up``; 0: none. It goes
-    back to 0 only if the schedule follows a clock that was set back (``Leap``)."""
+    """The latest due time that has fired, or was left out by the option ``overlap`` or ``catch_up``; 0: none. It
+    goes back to 0 only if the schedule follows a clock that was set back (``Leap``)."""
     fired: int = 0  # how many firings have made a task; those that were left out do not count
     missed: int = 0
     """How many firings were missed, as while the cluster was down, and not made up for. The timetable's
@@ -200,8 +202,9 @@ class SetAside(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Leap(msgspec.Struct, frozen=True, array_like=True):
-    """A jump in a schedule's times, because the wall clock was changed or the cluster was down. The leader needs
-    these to recognise a clock that comes back (raft/ledger/leaps.py). Version 8."""
+    """A jump in a schedule's times, because the wall clock was changed or the cluster was down. A gap of missed
+    times counts only if it is over five minutes. The leader needs these to recognise a clock that comes back
+    (raft/ledger/leaps.py). Version 8."""
 
     left_ms: int
     """The time up to which the schedule had come before the jump (wall clock)."""
@@ -223,7 +226,7 @@ class ScheduleClock(msgspec.Struct, frozen=True, array_like=True):
     ids, so a time that fires again makes a new task, and is not dropped as a duplicate. It outlives a deletion of
     the schedule."""
     leaps: tuple[Leap, ...] = ()
-    """The last jumps, the oldest first."""
+    """The last jumps, at most LEAPS_MAX, the oldest first."""
 
 
 class Overlap(msgspec.Struct, frozen=True, array_like=True):

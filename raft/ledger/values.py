@@ -22,10 +22,10 @@ suspect waits for a person, and must hold back later tasks, it gets a permit eve
 outside of the task log's partitions, so no node would ask for them a second time.
 
 **Order.** ``Admit`` does not check that ordered tasks ask in the right order. Those of one value stand in one
-partition (but see ``note_strays``), and each owner of that partition asks for them in the order of the log. An
-ordered task keeps its permit until it has ended, so the next one cannot overtake it. As a dead letter it keeps it,
-too, if the rule has ``if_dead="wait"``. After a recovery from a backup, suspects and dead letters may lack their
-permits. Nodes ask for these, too, so that the later tasks wait again.
+partition of the task log (but see ``note_strays``), and the node that owns it asks for them in the order of the
+log. An ordered task keeps its permit until it has ended, so the next one cannot overtake it. As a dead letter it
+keeps it, too, if the rule has ``if_dead="wait"``. After a recovery from a backup, suspects and dead letters may
+lack their permits. Nodes ask for these, too, so that the later tasks wait again.
 
 **No submit is swallowed.** A new task is merged only into the *open* task of its value, the one that still takes
 such tasks (for a late debounced task, see below). A task stops being open with its first claim, so its run begins
@@ -147,7 +147,8 @@ def forget_leads(state: LedgerState, command: ForgetLeads) -> Done:
 
 
 def expire(state: LedgerState, command: Expire) -> Done:
-    """Cancels these expired tasks, except those that stand for a task which has not expired."""
+    """Cancels these expired tasks, except those that stand for a task which has not expired. A task has expired if
+    it was submitted and due before ``command.before_ms`` (wall clock)."""
     state.check_ids("ids", command.ids)
     values = state.values
     fresh = {
@@ -178,7 +179,8 @@ def note_lost_merges(state: LedgerState, command: NoteLostMerges) -> Done:
 
 def note_strays(state: LedgerState, command: NoteStrays) -> Done:
     """Notes until when nodes must search all partitions for *strays*: ordered or debounced tasks that may stand
-    outside of their value's partition, because their submitter did not know the rule."""
+    outside of their value's partition, because their submitter did not know the rule. ``command.order``: the name
+    in the rule's ``ordered``, or else the handler's. The search lasts for at least ``command.ms`` from now on."""
     check_text("order", command.order)
     check_number("ms", command.ms, 0, state.settings.retry_delay_ms_max)
     until_ms = state.values.strays_until_ms
@@ -276,7 +278,9 @@ def _admit_one(state: LedgerState, command: Admit, task_id: TaskId, at: int) -> 
     # for their first worker.
     permit.was_claimed = isinstance(task_state, Suspect | Dead)
     if rule.debounce_ms:
-        state.note_work()  # the longest debounce counts from now, also if the clock is behind after an outage
+        # The permit's wait ends after ``debounce_max_ms`` of ledger time, and a margin, at the latest. After an
+        # outage that clock may be about to catch up. ``note_work`` keeps the jump from cutting the wait short.
+        state.note_work()
         permit.first_ms = permit.last_ms = command.times_ms[at]
     submit = _submit_of(state, command, at, task_id)
     if submit is not None and rule.debounce_ms and not permit.was_claimed:
@@ -314,8 +318,8 @@ def _admit_one(state: LedgerState, command: Admit, task_id: TaskId, at: int) -> 
 
 
 def _submit_of(state: LedgerState, command: Admit, at: int, task_id: TaskId) -> SubmitTimes | None:
-    """Returns the submit times to keep for the task. None: its rule does not merge, the command has no times, or
-    the ledger's version keeps none."""
+    """Returns the submit times to keep for the task. None: its rule does not merge, the command has no ``submits``,
+    or the ledger's version keeps none."""
     if state.version < SUBMITS_SINCE or not (command.submits and command.rule.merges):
         return None
     task_state = state.states.get(task_id)
@@ -370,7 +374,8 @@ def _is_outdated_by(task: SubmitOrder, run: SubmitOrder) -> bool:
 
 def _expires_unrun(state: LedgerState, command: Admit, submit: SubmitTimes, other: Permit) -> bool:
     """Whether the open task (``other``) will expire without a run: it had expired when the new task (``submit``)
-    came, or it expires before its retry is due."""
+    came, or it expires before its retry is due. Only with ``unique``. False if the handler has no ``expires``
+    (``expires_ms`` is 0), or the open task's submit time is unknown (``from_ms`` is 0)."""
     task_state = state.states.get(other.id)
     from_ms = state.values.expires_from_ms(other.id)
     if not (command.expires_ms and from_ms and command.rule.unique) or not isinstance(

@@ -28,7 +28,7 @@ class RemoteWorker(msgspec.Struct, frozen=True):
     takes: Mapping[str, str]
     """For each of its handlers: a text that stands for the names and types of its arguments; "": unknown. If a
     worker refuses a task's arguments, one with another text is tried."""
-    rooms: Mapping[str, int]  # how many tasks of each lane it runs at once; empty: it takes no more tasks
+    rooms: Mapping[str, int]  # how many tasks of each lane it runs at once; empty: it takes none for now
     is_near: bool = False
     """Whether the worker is connected to this node, and not reached through another one. If it is idle, it is
     preferred for short tasks."""
@@ -44,7 +44,7 @@ class WorkerReached(msgspec.Struct, frozen=True):
 
 LoadKey = tuple[int, str, bool]
 """Names a part of a remote worker's load: the worker's lease, a lane, and whether the tasks count as long. A long
-task takes a whole slot, and a short one only a part."""
+task takes a whole slot. A short one takes a part, which grows with its handler's average run time."""
 
 
 class NodeLoad(msgspec.Struct, frozen=True, array_like=True):
@@ -52,10 +52,10 @@ class NodeLoad(msgspec.Struct, frozen=True, array_like=True):
 
     parts: dict[LoadKey, int] = {}
     """How much of each worker's slots the node's tasks take. The unit is a 40th of a slot, but the numbers are
-    rounded to whole slots (multiples of 40), so that they change less often."""
+    rounded to the nearest whole slot (multiples of 40), so that they change less often."""
     hungry: frozenset[tuple[str, str]] = frozenset()
-    """The pairs of lane and queue for whose tasks the node finds no room. The other nodes then take only their
-    share of the workers that serve these."""
+    """The pairs of lane and queue for whose tasks the node finds no room. The other nodes then take only an
+    equal share of the slots of each worker that serves these."""
 
 
 class TellLoad(msgspec.Struct, frozen=True):
@@ -64,15 +64,17 @@ class TellLoad(msgspec.Struct, frozen=True):
 
 class OthersUse(msgspec.Struct, frozen=True):
     """Another node has told what it uses and wants of the remote workers. If its connection ends, the caller
-    reports in its place that it wants nothing, and later that it uses nothing."""
+    reports in its place that it wants nothing. Its tasks run on, so the caller reports only after 1.5 times
+    ``session_timeout_ms`` that it uses nothing."""
 
     node: str
     load: NodeLoad
 
 
 class Unfollowed(msgspec.Struct, frozen=True):
-    """This node will get no report on some tasks of a Work that a remote worker has or had. So it cannot settle
-    their claim, and looks them up in the ledger again after ``wait_ms``."""
+    """This node will get no report on some tasks of a Work that a remote worker has or had: for example, the worker
+    reports to another node, or its lease has ended. So this node cannot settle their claim, and looks them up in
+    the ledger again after ``wait_ms``."""
 
     number: int
     runs: tuple[tuple[int, int], ...]  # which tasks of the Work: (index of the first, count)

@@ -18,7 +18,8 @@ def may_be_of_recovery(ledger: LedgerReads, why: str, fence: int) -> bool:
 
     This replica remembers when recent claims were asked for, but a recovery's claim has no such time. A node that
     stops signs off, too, so its claim also gives True once its time is forgotten. From the ledger's version
-    FIRSTS_SINCE on, no recovery has claimed anything after the fence ``unknown_until``."""
+    FIRSTS_SINCE on, the upgrade to that version and each claim of a recovery move ``unknown_until`` to their own
+    place among the fences. So no higher fence is a recovery's."""
     if ledger.version >= FIRSTS_SINCE and fence > ledger.firsts.unknown_until:
         return False
     return why == "left" and not ledger.claimed_not_before_ms(fence)

@@ -1,11 +1,11 @@
 """How the tasks of a handler are classed, learned from how long they run and compute (pure).
 
-**Short or long.** A pool of workers has a *slot* for each task that it can hold. Unless the user has chosen a small
-or fixed size for the pool, it keeps a tenth of them, its *last slots*, for short tasks, so that these need not wait
-for long ones (lane.py). A handler is long if its last tasks took more than LONG_US on average, and short if they
-took less than SHORT_US. A handler that was declared ``length="long"`` is long, whatever is measured. Any other is
-UNKNOWN until some node has measured SURE_TASKS of its tasks: it counts as long, but while none of its tasks runs,
-one may take one of the last slots.
+**Short or long.** A pool of workers has a *slot* for each task that it can hold. It keeps a tenth of them, its
+*last slots*, for short tasks, so that these need not wait for long ones. lane.py says which pools keep none.
+A handler is long if its last tasks took more than LONG_US on average, and short if they took less than SHORT_US. A
+handler that was declared ``length="long"`` is long, whatever is measured. Any other is UNKNOWN until some node has
+measured SURE_TASKS of its tasks: it counts as long, but while the pool has none of its tasks, one may take one of
+the last slots, if another stays free of long tasks.
 
 **I/O or CPU.** A handler on threads is a CPU handler if its tasks need more than CPU_US of processor time on
 average (unless it was declared ``kind="io"``). If the node has processes for such handlers, its tasks then run
