@@ -1,4 +1,6 @@
-"""Reads a snapshot from its start to its end, so that not all its bytes need be in memory while it is loaded."""
+"""Reads a snapshot from its start to its end, so that not all its bytes need be in memory while it is loaded.
+
+A *snapshot* is the cluster's replicated state, encoded as bytes."""
 
 from __future__ import annotations
 

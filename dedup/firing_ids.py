@@ -14,5 +14,5 @@ def firing_id(name: str, at_ms: int, era: int = 0) -> bytes:
     *firing*). Every node computes the same id, so the task runs once even if two leaders submit it.
 
     ``era``: how often the schedule has followed a clock that was set back to a time before its last firing. A time
-    that comes again then gets a new id."""
+    that comes again then gets a new id. The cluster's replicated state has the era (raft/ledger/leaps.py)."""
     return keyed_id(_NAMESPACE, f"{at_ms}.{era} {name}" if era else f"{at_ms} {name}")

@@ -5,8 +5,8 @@ Tasks come from the *log*, to which they were submitted, and from the *store*, a
 tasks have *rows*. A *piece* is some neighbouring tasks of one batch. A *second read* gets back the tasks of one
 stream (queue, handler and priority) that were left in the log for lack of room. A *line* has the tasks of one value
 of ``per``, such as one customer, that wait for a *permit* to run from the *ledger* (the cluster's replicated record
-of tasks). A *Confirm* waits until this node's replica of the ledger is up to date. A *ticket* is the number by
-which an answer names its request."""
+of tasks). An *ordered* task must not be overtaken by later tasks of its value. A *Confirm* waits until this node's
+replica of the ledger is up to date. A *ticket* is the number by which an answer names its request."""
 
 from __future__ import annotations
 
@@ -69,7 +69,7 @@ class Reading:
                 continue
             if isinstance(item, Fetched):
                 batch = item.batch
-                stored_ms = item.stored_ms
+                stored_ms = item.stored_ms  # when the log got the tasks (wall clock); 0: unknown
                 if 0 < stored_ms < old_ms:
                     # The ledger may forget the idempotency keys of executed tasks after ``kept_ms``, so it cannot
                     # tell whether these tasks have run. ``kept_ms`` is 0 if it has forgotten none yet. Up to this
@@ -85,6 +85,8 @@ class Reading:
             piece.ready_ms = stored_ms if stored_ms > batch.due_ms else batch.due_ms
             piece.weight = weight_of(batch)
             if pieces and batch.after.is_same(pieces[-1].batch.ids):
+                # The tasks wait for exactly the batch before them. This node will probably run both, unless they
+                # also wait for all that it submits (its *flow*).
                 piece.is_chained = flow_of(batch) is None
             pieces.append(piece)
         read = pieces if stream is None else ()
@@ -206,7 +208,8 @@ class Reading:
     def read_more(self, is_routine: bool) -> None:
         """Asks for the next reads of the log, and the next reads and writes of the store. ``is_routine``: only
         events of steady work have come (submits, reads, the ledger's answers, workers' reports). Then, unless
-        ``per`` is in use, an idle store is not polled, so its periodic reload waits for a later call."""
+        ``per`` is in use, the store is not polled while it is *idle*: only time or an answer can bring it work. So
+        its periodic reload waits for a later call."""
         # ``has_met_rules``: this node has met a *rule* (a ``per`` option) in a task, the store or the ledger.
         skips_store = is_routine and not self._lines.has_met_rules and self._delays.is_idle
         if skips_store and self._partitions.are_read:

@@ -80,8 +80,8 @@ class SessionBegan(msgspec.Struct, frozen=True):
 
 
 class SessionLost(msgspec.Struct, frozen=True):
-    """The ledger has closed this node's session, or has not confirmed its heartbeats in time. Nothing is claimed
-    until the next SessionBegan."""
+    """The ledger has closed this node's session, or has confirmed no heartbeat before the node's lease ran out
+    (node/session/session.py). Nothing is claimed until the next SessionBegan."""
 
 
 class Assigned(msgspec.Struct, frozen=True):
@@ -93,15 +93,16 @@ class Assigned(msgspec.Struct, frozen=True):
     """The queue of each partition, if the log gives every queue partitions of its own."""
     served: Mapping[int, frozenset[str]] = msgspec.field(default_factory=dict)
     """The queues that the owner of each partition serves (an empty set: all). By these, the node forwards the tasks
-    that it does not serve, and knows which ones others forward. Empty if the log itself assigns the partitions."""
+    that it does not serve, and knows which ones others forward. Empty if the log itself assigns the partitions, or
+    this node takes no tasks now."""
     costs: Costs = msgspec.field(default_factory=Costs)
     """What the kind of log makes cheap or dear, such as whether its store needs a copy of each task."""
 
 
 class WorkersReady(msgspec.Struct, frozen=True):
     """How many tasks of each lane can run at once in the processes that have started. Only a node without a disk
-    sends this event, because it claims no task that would have to wait for a process. To stop its claims, it sends
-    0 for all lanes."""
+    sends this event. Its crash puts all its claimed tasks in doubt, so it claims only for these slots, and 0 for
+    all lanes stops its claims. Handlers with ``on_doubt="rerun"`` are exempt from both."""
 
     slots: Mapping[str, int]
 
@@ -115,12 +116,13 @@ class HandlersKnown(msgspec.Struct, frozen=True):
     remote: frozenset[str] = frozenset()
     """Those of the handlers that only remote workers have."""
     without_spare: frozenset[str] = frozenset()
-    """A pool usually keeps its last slots for short tasks. These are the lanes of ``slots`` that do not."""
+    """A pool usually keeps its last slots for tasks that were measured as short (scheduling/learned_classes.py).
+    These are the lanes of ``slots`` that do not."""
 
 
 class Offered(msgspec.Struct, frozen=True):
     """A heartbeat of another node's session has told which ready tasks that node has no room for, and would
-    lend."""
+    *lend*: let this node claim and run them (loans.py)."""
 
     session: int
     offers: Offers
@@ -135,7 +137,7 @@ class Borrowed(msgspec.Struct, frozen=True):
 
 class OthersAsked(msgspec.Struct, frozen=True):
     """The answer to AskOthers: for each handler, whether another node has it (with other arguments, if this node
-    has it, too). It is also True if code that is about to be deployed, or the next remote worker, may have it.
+    has it, too). It is also True if new code or a later remote worker or node may bring it (other_apps.py).
     None: no node that answered has it, and some did not answer."""
 
     known: Mapping[str, bool | None]
@@ -192,8 +194,8 @@ class PermitsFreed(msgspec.Struct, frozen=True):
 
 LOG_UNCONFIRMED = Rejected("the task log has not confirmed that it belongs to this ledger")
 """The node asks the ledger for claims and permits only once the log has confirmed that it belongs to this ledger.
-If the node waits for that in vain, it answers the request itself with this (node/session/generation.py). It also
-does so for granted claims that it has given back, because the log did not confirm in time that they may start."""
+After CLAIM_WAIT_S (node/session/generation.py) without that, it answers the request itself with this. It also does
+so for granted claims that it has given back, because the log did not confirm in that time that they may start."""
 
 
 class Answers(msgspec.Struct, frozen=True):
@@ -327,7 +329,8 @@ class Park(msgspec.Struct, frozen=True):
 
     ticket: int
     tasks: tuple[ParkedTask, ...]
-    handler: str  # of all the tasks; "": a log entry could not be decoded, or its submit was refused
+    handler: str
+    """Of all the tasks. "": a log entry could not be decoded, or its id is invalid or belongs to another task."""
     has_attempt: bool
     """True for dead letters: their claim is still open, and a later ``Remember`` reports their attempt. False for
     tasks in doubt, for which none follows, so the node logs and counts them now."""

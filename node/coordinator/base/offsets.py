@@ -10,7 +10,7 @@ from bisect import bisect_left
 
 
 class Offsets:
-    """The settled offsets of one partition, counted from the position at which this node took it over.
+    """The settled offsets of one partition. All offsets below the first ``position`` count as settled.
 
     It keeps the settled intervals above the position, merged: its size grows with the gaps, not with the tasks.
     """

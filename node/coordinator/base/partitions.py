@@ -220,9 +220,10 @@ class Partitions:
 
         ``why`` names the reason by an answer of the ledger. HELD: a node or remote worker may have their *claim*,
         the sole right to run them, or our request for it was refused as a whole. EARLY: the ledger gives that right
-        only later, because of a retry's delay or a reschedule (the command ``Hold`` leads to EARLY, not to HELD).
-        NEW: they wait for their due time, a debounce or a limit of their value. None: this node does not serve
-        their queue, or its code lacks their handler or has refused their arguments.
+        only later, because of a retry's delay or a *reschedule*, a change of their due time (its command ``Hold``
+        leads to EARLY, not to HELD). NEW: they wait for their due time, a limit of their value, or a *debounce* (a
+        time in which a newer task may replace them). None: this node does not serve their queue, or its code lacks
+        their handler or has refused their arguments.
 
         ``value``: the *key* (a hash) of their value, if ``take_freed`` may end the wait early."""
         piece.enter(_WAITING.get(why, SliceState.TIMED))
@@ -396,10 +397,10 @@ class Partitions:
         Unsettled ones that are not ready, delayed or in doubt count as running, also those that wait as HELD.
 
         ``kept``: tasks that count as delayed, because they are being stored with a due time, looked up in the
-        store, or checked after a write. ``in_hand``: by partition, how many tasks of the store this node has taken
-        up and not finished with, in memory or not. Their offsets do not count them, so they are added to the
-        unsettled ones. ``further_ready``: by partition, how many tasks wait behind others of their value, or in the
-        store for a fetch or for room in memory. Those in the store are a part of ``in_hand``.
+        store, or checked for a cancel that came while they were stored. ``in_hand``: by partition, how many tasks
+        of the store this node has taken up and not finished with, in memory or not. Their offsets do not count
+        them, so they are added to the unsettled ones. ``further_ready``: by partition, how many tasks wait behind
+        others of their value, or in the store to be read into memory. Those in the store are a part of ``in_hand``.
         """
         early = [piece for piece, why in self._waiting if why in (Outcome.EARLY, Outcome.NEW)]
         elsewhere = [piece for piece, _ in self._waiting if piece.state is SliceState.ELSEWHERE]
