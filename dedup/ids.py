@@ -31,7 +31,7 @@ KEY_BYTES = 16
 SERIAL_BYTES = 4
 """A client that reaches no node gets no range ids, and makes random keyed ids instead. So many bytes at the end of
 such an id are a counter, which keeps the order of the client's submits."""
-_SHOWN_CHARS = 80  # how much of a wrong id an error shows
+_SHOWN_CHARS = 80  # how much of a wrong id an error shows; a longer text is not read as a number
 ORDERED_PARTS_MAX = 1000
 """Up to so many runs and keys, ``in_order`` keeps the order in which they were named. A task's list of the tasks
 that it waits for (``after``) may have at most as many runs and keys (AFTER_MAX in
@@ -156,7 +156,7 @@ class MixedIds(Ids, frozen=True):
     in that order."""
 
     key_places: tuple[int, ...] = ()
-    """For each key, the number of runs before it."""
+    """For each key, the number of runs before it. Empty: all keys follow the runs."""
 
 
 def key_places(ids: Ids) -> tuple[int, ...]:

@@ -49,7 +49,8 @@ equals the limit of a log entry with several tasks, because one message to a wor
 
 _options_of = attrgetter("queue", "handler", "ttr_ms", "then", "attempt", "tracestate", "priority", "per")
 """The options that all tasks of a slice must have in common. ``ttr_ms`` is the time limit. ``then`` says what a
-delayed task does when it is due: run, or go to the end of its queue."""
+delayed task does when it is due: run, or go to the end of its queue. ``per`` is the handler's rule as the submitter
+knew it, not a value such as one customer. So a slice may have tasks of several values."""
 
 
 class _Group(msgspec.Struct):
@@ -102,8 +103,8 @@ def join(
             stored_ms = piece.ready_ms
         else:
             # A fetch has rows of several partitions, and does not tell when their tasks were stored. For such rows
-            # ``due_ms`` is no time: it encodes the queue, and whether the ledger may have forgotten a run of the
-            # task. The node reads that from one row for the whole slice.
+            # ``due_ms`` is no time: it encodes the queue, and whether the ledger may have forgotten that the task
+            # ran. The node reads that from one row for the whole slice.
             source = (piece.partition, row.due_ms)
             stored_ms = batch.submitted_ms
         # The tasks must also agree in their kind of id, in being heavy, and in having a trace at all.
@@ -135,7 +136,7 @@ def join_admitted(pieces: Sequence[TaskSlice], may_join: Callable[[TaskSlice], b
     does not matter here, and they may come from any batches.
 
     All must have the same handler, and the same kind of id. The caller must leave out ``unique`` and ``debounce``
-    tasks, and those so old that the ledger may have forgotten their run. ``may_join``: as for ``join``."""
+    tasks, and those so old that the ledger may have forgotten that they ran. ``may_join``: as for ``join``."""
     if len(pieces) < 2:
         return list(pieces)
     found: list[TaskSlice] = []

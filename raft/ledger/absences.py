@@ -103,9 +103,9 @@ def close(state: LedgerState, holder: Holder, why: str) -> None:
     if left := state.open.pop(holder.session).count:
         raise LedgerCorrupt(f"session {holder.session} was closed with {left} claims that no map holds")
     # This may have been the last remote worker with its *code* (its list of handlers). A cluster without workers
-    # must still know the handlers. Each code is allowed to declare handlers for certain queues. So a code without
-    # a worker is forgotten only if one other code is allowed all of its queues, or while the ledger has more than
-    # 64 codes (CODES_MAX). The only code always stays.
+    # must still know the handlers. A worker's access key says for which queues its code may declare handlers. So a
+    # code without a worker is forgotten only if one other code is allowed all of its queues, or while the ledger
+    # has more than 64 codes (CODES_MAX). The only code always stays.
     if isinstance(holder, WorkerLease) and len(state.codes) > 1:
         forget_codes(state)
 

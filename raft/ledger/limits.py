@@ -71,8 +71,9 @@ class Limit(msgspec.Struct, frozen=True, array_like=True):
     weight: int = 1
     """Only for a queue: queues that all have work share the workers' time in the ratio of their weights."""
     reserved: int = 0
-    """Only for a queue: so many of each node's slots (places for one task in a pool of workers) are not given to
-    long tasks of other queues. Tasks are *long* if their handler says so, or they were not measured as short."""
+    """Only for a queue: so many slots (places for one task) in each pool of workers are not given to long tasks of
+    other queues, which may always use one, though. That holds on each node, and on each remote worker that serves
+    the queue. Tasks are *long* if their handler says so, or they were not measured as short."""
     owner: str = "hand"
     """Where the limit comes from. "code": the application declares it. "hand": a person has set it, and the code
     cannot replace it."""
@@ -146,7 +147,7 @@ class LimitTable:
 
     def __init__(self) -> None:
         self.revision = 0
-        """The index of the last Raft entry that changed a limit; 0: none has."""
+        """The index of the last Raft entry that changed a ``Limit``, even just its weight; 0: none has."""
         self.by_scope: dict[str, Limit] = {}
         """The limit of each scope that has one."""
         self.usage: dict[str, Usage] = {}

@@ -27,7 +27,8 @@ class LedgerSettings(msgspec.Struct, frozen=True, array_like=True):
     """How many entries the map of task states may have. A run of consecutive ids in the same state is one entry,
     and so is each keyed id. From version 7 on, dead and cancelled tasks do not count. Executed ones never do."""
     sessions_max: int = 1024
-    """How many sessions may be live. Leases do not count."""
+    """While so many sessions are live, no further node may join. Leases do not count, nor do the sessions of silent
+    nodes that are only kept because their tasks may still run."""
     nodes_max: int = 4096
     """Of how many nodes the last join is remembered, so that an older process of a node cannot join again. Of those
     without a session, the earliest to join is forgotten first."""
@@ -37,27 +38,31 @@ class LedgerSettings(msgspec.Struct, frozen=True, array_like=True):
     """How many queues may ever have been paused or resumed."""
     classes_max: int = 65_536
     """How many handlers may have a learned class (whether their tasks compute, and are long). The same bound holds,
-    separately, for the limits of queues and handlers, and for the orders (``ordered``, ``debounce``) for which
-    nodes have reported a search for tasks in a wrong partition, even if it has found none."""
-    schedules_max: int = 10_000
+    separately, for the limits of queues and handlers, and for the orders (``ordered``, ``debounce``) that nodes
+    have searched for *strays*, even in vain. A stray is a task in a wrong partition of the task log, because its
+    submitter did not know the order."""
+    schedules_max: int = 10_000  # at the same time
     schedule_bytes_max: int = 65_536
     """The largest size of the arguments of a schedule's task."""
     session_timeout_ms_min: int = 50
     """With ``session_timeout_ms_max``: the timeouts that a session or lease may ask for."""
     session_timeout_ms_max: int = 600_000
     advance_ms_max: int = 1000
-    """The most time that one command (``Advance``) can add to the ledger's clock, except when that catches up after
-    a standstill (raft/ledger/standstills.py)."""
+    """One command (``Advance``) adds at most this time to the ledger's clock; more is cut off, not rejected. But
+    a ledger in a database catches up after a time in which no node reached it (raft/ledger/standstills.py)."""
     retry_delay_ms_max: int = 400 * 86_400_000
     """The longest delay of a retry. It also bounds other waits, such as the time for which a silent node's tasks
     may run on."""
     keyed_retention_ms: int = 35 * 86_400_000
-    """How long executed keyed ids are remembered. The nodes can change it (raft/ledger/key_keeping.py)."""
+    """How long keyed ids are remembered after they were executed; then they count as new. The time begins anew
+    while another task waits for them (``after``). The nodes can change it (raft/ledger/key_keeping.py)."""
     closed_retention_ms: int = 35 * 86_400_000
     """How long dead and cancelled ids are remembered after their end; then they count as new. The time begins anew
-    while another task waits for them (``after``), or if a dead one holds back later ones (``ordered``). The same
-    time holds for a waiting task that was never claimed, for the note that a lost attempt may still report, and for
-    a warning of a second effect once a person has dismissed it."""
+    while another task waits for them (``after``), or if a dead one holds back later ones (``ordered``).
+
+    The ledger keeps three more things for so long: the state of a waiting task that was never claimed (the task
+    still runs afterwards), the note that a lost attempt may still report, and a dismissed warning that a task may
+    have taken effect twice."""
     tokens_per_proposer: int = 256
     """A node that gets no answer sends its proposal again, and must then get the first answer. The ledger remembers
     the answers to so many of each proposer's last proposals."""
@@ -65,7 +70,8 @@ class LedgerSettings(msgspec.Struct, frozen=True, array_like=True):
     """Bounds the memory of these answers, for all proposers together. The unit is the *span*: one outcome for some
     neighbouring ids."""
     proposers_max: int = 4096
-    """For how many proposers these answers are remembered."""
+    """For how many proposers these answers are remembered. Beyond this or ``token_spans_max``, the proposer that
+    has been idle longest is forgotten."""
     proposer_idle_ms: int = 3_600_000
     """A proposer is forgotten after so long without a new proposal. A repeated one is then applied again."""
     firings_max: int = 4096

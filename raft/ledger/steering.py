@@ -19,7 +19,8 @@ If two reschedules overlapped, the task log could keep the time of one, and the 
 would then be due, and yet not start. So they take ``turns``.
 
 The cancel of a workflow's run must not interrupt the tasks that it has started, and must not let them be tried
-again. So the ledger notes that their present attempt is the last (``last_attempts``), also for those in doubt.
+again. So the ledger notes that their present attempt is the last (``last_attempts``). It also does so for those *in
+doubt*, of which nobody knows yet whether their attempt took effect.
 """
 
 from __future__ import annotations
@@ -48,7 +49,7 @@ class Turn(msgspec.Struct, frozen=True, array_like=True):
     """The index of the Raft entry that gave it. The reschedule's later commands name it, to show whose turn it
     is."""
     until_ms: int
-    """From this ledger time on, another reschedule may take over."""
+    """From this ledger time on, another reschedule may take over. One that ends sets it to the present."""
 
 
 class SteeringRow(msgspec.Struct, frozen=True, array_like=True):
@@ -80,7 +81,7 @@ class Steering:
         """For tasks that run or are in doubt, and whose further attempts were cancelled: who has done that. If such
         a task would wait for another attempt, it is cancelled in that name instead."""
         self.turns = _map_of(row.turns)
-        """For waiting tasks: the turn of their last reschedule."""
+        """For waiting tasks: the turn of their last reschedule, even if that has ended."""
 
     def row(self) -> SteeringRow:
         return SteeringRow(

@@ -2,9 +2,10 @@
 
 A *run* is one call of a workflow, and its *steps* are the tasks that it starts. After a restore from a backup, a
 run goes on from an older state, and may start steps that it has started before. The restored *ledger* (the
-cluster's replicated record of tasks) has no trace of these (raft/ledger/run_doubts.py). So the node puts the steps
-of such a run *in doubt* (it is unknown whether they took effect) instead of starting them, unless they are safe to
-repeat (``on_doubt="rerun"``). That ends when a person *trusts* the runs (``oncekeeper workflow trust``).
+cluster's replicated record of tasks) has no trace of these, only a time (raft/ledger/run_doubts.py). If a run, or
+the run that has started it, was submitted before that time, the node puts its steps *in doubt* (it is unknown
+whether they took effect) instead of starting them, unless they are safe to repeat (``on_doubt="rerun"``). That ends
+when a person *trusts* the runs (``oncekeeper workflow trust``).
 
 Such a step may get another id than before. Its id is the hash of its *key*, which has the step's number and the
 run's *birth*: the second of the run's submit, and a random part. A run that begins again has another birth, and on
@@ -50,7 +51,8 @@ def may_have_other_id(
 ) -> bool:
     """Whether the handler's check may know one of these tasks by another id, or another task by this id.
 
-    That includes the steps that were in the backup: they may have been made after an earlier restore."""
+    That includes the steps that were in the backup. They may have got another id after an earlier restore, and the
+    ledger cannot tell those from the rest."""
     return (
         (info.stops_repeats or info.checks_by_id)
         and _is_doubted(ledger, fence, attempt, info)

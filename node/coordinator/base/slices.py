@@ -32,8 +32,8 @@ from oncekeeper.raft.ledger.answers import Span
 
 T = TypeVar("T")
 GUEST: Final = -1
-"""Stands in ``TaskSlice.epoch`` for tasks that this node has borrowed from the owner of their partition
-(node/coordinator/sharing/borrower.py)."""
+"""Stands in ``TaskSlice.epoch`` for *borrowed* tasks. The owner of their partition had no free worker, and has sent
+them to this node to claim and run (node/coordinator/sharing/borrower.py)."""
 StreamName = tuple[str, str, int | None, bool]
 """Names a *stream*, a group of tasks that gets its own share of memory: a queue, a handler, the priority with which
 the tasks were submitted (None: the handler's), and whether they are delayed."""
@@ -58,6 +58,8 @@ class SliceState(Enum):
     """A remote worker may have the claim, too, or this node for another copy of the task. Also the short wait after
     the ledger has refused a request for claims as a whole."""
     ELSEWHERE = "does not run such tasks, and waits for a node that does"
+    """It lacks their handler, or its workers have refused their arguments. Or it does not serve their queue, and
+    cannot move them to a node that does (FORWARDING)."""
     BLOCKED = "waits until the tasks before it were executed"
     """Those are the tasks of ``batch.after``. Also while it waits to be cancelled, because one of them failed."""
     WALKING = "is looking up the tasks of the flow before it, in the log and the outbox"
@@ -135,7 +137,8 @@ class TaskSlice(msgspec.Struct, eq=False):
 
     ``epoch`` changes whenever this node gets the partition anew. Tasks of an earlier epoch may still run to their
     end, but move no position. ``row`` is set if the tasks came from the store of waiting tasks
-    (oncekeeper/log/delay_port.py). Then their end deletes the row, and moves no position.
+    (oncekeeper/log/delay_port.py). Then ``offset`` is the one that they had in the log, and their end deletes the
+    row, and moves no position.
     """
 
     checks_moves: ClassVar[bool] = False
@@ -177,8 +180,9 @@ class TaskSlice(msgspec.Struct, eq=False):
     overtaking: tuple[int, float, object] | None = None
     """The tasks' progress towards a ``lift`` when they were taken for a claim or a borrower, so that they need not
     earn it again if they come back: (since when more urgent tasks pass them, in the time of ``sort_key``; their
-    credit, in microseconds of those tasks' running; a mark of the last that passed). None: none had passed, or the
-    piece is queued again. Means nothing without a ``sort_key``."""
+    credit, in microseconds of those tasks' running, which earns the lift at 0; what identifies the last that
+    passed, so that they count only once). None: none had passed, or the piece is queued again. Means nothing
+    without a ``sort_key``."""
     is_sure: bool = False
     """Whether our replica of the ledger was confirmed to be up to date for these tasks. Only then does the node
     believe that they, or those that they wait for, are dead or cancelled: somebody may have retried them. It also
@@ -215,7 +219,8 @@ class TaskSlice(msgspec.Struct, eq=False):
         return self._ids
 
     def id_at(self, offset: int) -> TaskId:
-        """Returns the id of one task. Not for a JoinedSlice."""
+        """Returns the id of the task at this offset of the partition. Not for a JoinedSlice: it relies on a batch
+        of the log, which has one run of range ids, or only keyed ids."""
         ids = self.batch.ids
         at = self.at + offset - self.offset
         return ids.keys[at] if ids.keys else ids.runs[0][0] + at
