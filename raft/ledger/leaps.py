@@ -63,7 +63,9 @@ def move_schedule(state: LedgerState, command: MoveSchedule) -> Done | Stale:
         return Stale()
     clock = clock_of(state, name)
     # A move back into the times that the last leap has missed shows that the clock was ahead since that leap.
-    # The leader then undoes this move only if the wall clock catches up with that clock to within a second.
+    # The leader undoes a move back when the wall clock is at most STEP_MS_MAX behind the clock that the schedule
+    # has left. With ``was_ahead`` it allows only a second. Otherwise it could take the right clock for the one that
+    # was ahead, and the times that have fired too early would not fire again.
     was_ahead = any(gap.left_ms <= command.to_ms < gap.missed_until_ms for gap in clock.leaps[-1:])
     _note(state, name, Leap(known.last_ms, state.now_ms, was_ahead=was_ahead), clock.era + fires_again)
     fired_ms = 0 if fires_again else known.fired_ms

@@ -111,7 +111,9 @@ class _Body(msgspec.Struct, frozen=True, array_like=True):
     """The tasks that schedules have decided to submit, until the leader reports that the task log has them. So some
     may be in the log already. Snapshots from before there were schedules lack this field and all later ones."""
     version: int = 1  # of the ledger's rules
-    limits: LimitsRow = LimitsRow()  # the limits of queues and handlers, and what is used of them
+    limits: LimitsRow = LimitsRow()
+    """How many tasks of a queue or handler may run at once, or start within a time, and the running tasks and
+    recent starts that count for that. Also each queue's share of the workers (raft/ledger/limits.py)."""
     stopped: tuple[tuple[Ids, str], ...] = ()
     """Tasks that were cancelled while they ran, and by whom. If such a task would wait for another attempt, the
     ledger cancels it instead. An entry stays while its task is *in doubt* (it may or may not have taken effect),
@@ -119,7 +121,9 @@ class _Body(msgspec.Struct, frozen=True, array_like=True):
     access: tuple[tuple[str, Access], ...] = ()
     """The people and programs that have an access key of their own, by name. The cluster's token, and the tokens of
     roles, work without an entry here."""
-    pasts: tuple[tuple[Ids, Past], ...] = ()  # what is known of tasks' earlier attempts
+    pasts: tuple[tuple[Ids, Past], ...] = ()
+    """What a task's earlier attempts mean for its next: for example, how many were lost in crashes and so use up no
+    retry. Few tasks have an entry. It stays until the task is executed or forgotten (dedup/pasts.py)."""
     limit_tickets: tuple[LimitTicket, ...] = ()
     """The sessions that wait for a limit, in their order (``LedgerState.limits.queue.tickets``)."""
     leases: tuple[WorkerLease, ...] = ()  # the registrations of the live remote workers
@@ -151,7 +155,10 @@ class _Body(msgspec.Struct, frozen=True, array_like=True):
     added_to_values: AddedRow = AddedRow()
     """The tables that version 8 has added to ``LedgerState.values``, such as the submit times of unique and
     debounced tasks. In ``value_permits`` they would change the bytes of older versions."""
-    steering: SteeringRow = SteeringRow()  # keeps late commands from undoing a cancel or reschedule
+    steering: SteeringRow = SteeringRow()
+    """Notes on cancels and reschedules (raft/ledger/steering.py). With them, a person's retry that was sent before
+    a cancel cannot undo it, no copy of a rescheduled task starts before the new time, and reschedules of one task
+    take turns. They also name the tasks that may finish their present attempt, but get no further one."""
     node_codes: tuple[tuple[bytes, NodeCode], ...] = ()  # the versions of nodes' applications, by digest
     code_of: tuple[tuple[str, bytes], ...] = ()  # the digest that each node has declared last, by its name
     ranks: tuple[tuple[bytes, int], ...] = ()
@@ -179,12 +186,15 @@ class _Body(msgspec.Struct, frozen=True, array_like=True):
     results, or begins a wait; 0 while ``database_ms`` is 0. No more than the time since then is added, so a
     delay that such a command has just begun is not cut short."""
     firsts: FirstSubmitsRow = FirstSubmitsRow()
-    """For ids that may have several submits: a checksum of the first that asked to run, so that no other can."""
+    """The task log may have several submits of one id: of a key on Kafka, or of a number that another producer has
+    named. For such an id, this has a checksum of handler, arguments and some options of the first submit that asked
+    to run. A submit with another checksum cannot run; an equal one is the same task (dedup/first_submits.py)."""
     lost_fences: tuple[tuple[Ids, int], ...] = ()
     """The *fence* (granting Raft index) of each task's first attempt that was put in doubt or given back unstarted.
     A node tells the application of a failure before it tells the ledger. If it dies in between, the attempt ends in
     one of these ways, and the task may fail again. Each notice's idempotency key has this fence, or without an
-    entry the present one, so the application gets only one. A person's retry or a recovery removes it."""
+    entry the present one, so the application gets only one. The entry is removed when the task is executed or
+    forgotten, or when a person's retry or a recovery from a backup lets a dead or cancelled task wait again."""
     run_doubt: RunDoubt = RunDoubt()
     """After the task log was restored from a backup, any workflow that was submitted before ``before_ms`` (wall
     clock; 0: there was no restore) may repeat a *step*, one of its tasks. Nodes put the first attempts of their
@@ -370,7 +380,8 @@ def _binary_head(size: int) -> bytes:
 
 def state_from(data: ByteReader, bloom_seed: int, speaks: int) -> LedgerState:
     """Returns the state in these bytes. Raises CodecError if they hold none, or that of another cluster.
-    ``speaks``: the highest version of the rules that this program knows."""
+    ``speaks``: the highest version of the rules that this program knows. It is only stored in the state. The caller
+    must first refuse a snapshot whose header has a higher version, as ``Ledger.load`` does."""
     failed = FailedMap()
     try:
         is_apart = data.peek(1) == bytes((_APART_TAG,))

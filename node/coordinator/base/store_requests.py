@@ -12,6 +12,8 @@ place of an ordered task in its line, while the task waits for a time or for oth
 ``epoch`` is the number of this node's ownership of the partition. An answer for an earlier one is ignored.
 ``ticket`` is a number that the coordinator gives to a request, and that the answer repeats. A partition's
 *position* is the offset at which its next owner would begin to read.
+
+*Pure*: this file must use no clock, I/O or randomness, so that the simulator can run the coordinator.
 """
 
 from __future__ import annotations
@@ -177,7 +179,10 @@ class LinesLoaded(msgspec.Struct, frozen=True):
 
     @property
     def needs_log_end(self) -> bool:
-        """Whether a row lies beyond what the node has read of the log, and so perhaps beyond the log's end."""
+        """Whether a row lies beyond what the node has read of the log, and so perhaps beyond the log's end.
+
+        ``row.offset`` is that of the row's first task. A row that begins exactly at ``read_to`` does not count: the
+        node has read all tasks before it, so it waits for no read. ``ValueLoads.loaded`` has the same boundary."""
         return any(row.offset > self.load.read_to for row, _ in self.found)
 
 
