@@ -84,8 +84,8 @@ class Recovery:
     has_outbox: bool = False
     """Whether workers have just emptied an outbox into the log (outbox_rows.py)."""
     progress_every_ms: float = inf
-    """How often nodes that claim tasks write their ledger's time into the log. So a ledger that is further ahead
-    of that time lacks no claim that this log has seen."""
+    """How often nodes that claim tasks write their ledger's time into the log. A ledger that is further ahead
+    of that time lacks no claim of this log, except one that came so late that the nodes could not record it."""
 
     async def run(self, now_ms: int) -> None:
         """Returns when the cluster has recovered, by this node's work or another's."""
