@@ -7,16 +7,18 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
+from confluent_kafka import KafkaException
 
 from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.dedup.ids import Ids
 from oncekeeper.errors import LogUnusable
 from oncekeeper.log.children import child_of, children_of
 from oncekeeper.log.generation import Generation
-from oncekeeper.log.kafka.admin import Admin
+from oncekeeper.log.kafka.admin import ASK_S, Admin
 from oncekeeper.log.kafka.log import KafkaLog, open_kafka
-from oncekeeper.log.kafka.names import parse_url
+from oncekeeper.log.kafka.names import Names, parse_url
 from oncekeeper.log.kafka.plugin import PLUGIN
+from oncekeeper.log.kafka.reader import Reader
 from oncekeeper.log.kafka.settings import KafkaSettings
 from oncekeeper.log.plugins import LogAddress
 from oncekeeper.log.port import UnknownAppend, Unsent
@@ -62,6 +64,18 @@ def test_without_the_right_to_the_group_no_cluster_starts(account: Account, tmp_
     place = LogAddress(url=account.url, directory=tmp_path, cluster_id="a" * 32, partitions=1)
     with pytest.raises(LogUnusable, match="Group authorization failed"):
         PLUGIN.open(place, create=True)
+
+
+@pytest.mark.usefixtures("log")
+def test_a_question_for_positions_names_the_missing_right_although_no_read_has_met_it(
+    account: Account,
+) -> None:
+    account.withdraw(GROUP)
+    address = parse_url(account.url)
+    settings = KafkaSettings(LOGIN)
+    reader = Reader(address, settings, Names(account.prefix).group, Admin(address, settings).ends)
+    with closing(reader), pytest.raises(KafkaException, match="GROUP_AUTHORIZATION_FAILED"):
+        reader.committed([(f"{account.prefix}.q.default", 0)], ASK_S)
 
 
 @pytest.mark.usefixtures("log")

@@ -151,12 +151,24 @@ class Reader:
         """
         found: dict[Place, int] = {}
         wanted = [TopicPartition(*place) for place in places]
-        for place in self._consumer.committed(wanted, timeout=within_s) if wanted else ():
+        try:
+            answers = self._consumer.committed(wanted, timeout=within_s) if wanted else []
+        except KafkaException as error:
+            raise self._refused_group() or error from None
+        for place in answers:
             if place.error is not None:
                 raise KafkaException(place.error)
             if place.offset >= 0:
                 found[place.topic or "", place.partition] = place.offset
         return found
+
+    def _refused_group(self) -> KafkaException | None:
+        """Returns the broker's refusal to name the group's coordinator, if one has come. The client puts that among
+        the records, and lets a question for positions time out. During a scan, the scan finds it."""
+        for record in () if self._consumer.assignment() else self._consumer.consume(_ROUND, 0):
+            if (said := record.error()) is not None and said.code() == KafkaError.GROUP_AUTHORIZATION_FAILED:
+                return KafkaException(said)
+        return None
 
     def _fill(self) -> None:
         until = time.monotonic() + READ_S
