@@ -138,7 +138,9 @@ class Recovery:
         # A ledger that lacks more than the last moment may also lack that a person has let a retry run earlier.
         # After an interrupted recovery the ids have leapt, and the comparison says nothing.
         is_recent = not former.is_recovering and progress_of(self.ledger) >= former.progress
-        is_log_older = is_recent and self.ledger.now_ms > former.progress.now_ms + self.progress_every_ms
+        # But a recovery does not move the ledger's clock, so the times can still be compared then.
+        is_far_ahead = self.ledger.now_ms > former.progress.now_ms + self.progress_every_ms
+        is_log_older = is_far_ahead and (is_recent or former.is_recovering)
         await self._close_sessions()
         data = await self._former_data()
         ids_ms = max(noted_ms, now_ms) if data is None else data.ids_ms

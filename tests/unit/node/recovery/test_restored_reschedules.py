@@ -67,14 +67,18 @@ def test_a_task_that_was_moved_earlier_in_the_lost_time_is_in_doubt_or_has_ended
 
 
 @pytest.mark.parametrize(("ahead_ms", "state"), [(3000, "waiting"), (500, "suspect"), (-500, "suspect")])
-def test_a_log_from_before_the_reschedule_does_not_undo_it(tmp_path: Path, ahead_ms: int, state: str) -> None:
+@pytest.mark.parametrize("was_interrupted", [False, True])
+def test_a_log_from_before_the_reschedule_does_not_undo_it(
+    tmp_path: Path, ahead_ms: int, state: str, was_interrupted: bool
+) -> None:
     """``ahead_ms``: how far the ledger is ahead of the log's record. A log that is only a moment behind may have
     seen a later claim."""
     restored = rescheduled_to_next_week(tmp_path, COPIED_MS + 60_000, True)
     for _ in range(4):
         restored.driver.do(Advance("n1", 1000))
     ours = progress_of(restored.driver.ledger)
-    restored.log.put_generation(Generation(progress=ours._replace(now_ms=ours.now_ms - ahead_ms)))
+    theirs = ours._replace(now_ms=ours.now_ms - ahead_ms)
+    restored.log.put_generation(Generation(progress=theirs, is_recovering=was_interrupted))
     restored.recover()
     assert restored.driver.ledger.describe(TASK).state == state
 
