@@ -137,8 +137,8 @@ class Borrowed(msgspec.Struct, frozen=True):
 
 class OthersAsked(msgspec.Struct, frozen=True):
     """The answer to AskOthers: for each handler, whether another node has it (with other arguments, if this node
-    has it, too). It is also True if new code or a later remote worker or node may bring it (other_apps.py).
-    None: no node that answered has it, and some did not answer."""
+    has it, too). It is also True if new code or a later remote worker or node may bring it
+    (node/coordinator/other_apps.py). None: no node that answered has it, and some did not answer."""
 
     known: Mapping[str, bool | None]
 
