@@ -181,7 +181,6 @@ class Node(Wiring):
             may_log_be_ahead,
             finished=self.parts.finished,
             has_outbox=has_outbox,
-            progress_every_ms=self.log.progress_every_ms,
         )
         await recovery.run(self.clock.wall_ms())
         self.incarnation = self._next_incarnation(alone + 1)

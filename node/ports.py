@@ -166,11 +166,6 @@ class LogPart(Protocol):
     def costs(self) -> Costs: ...
 
     @property
-    def progress_every_ms(self) -> int:
-        """How often a busy cluster may write its progress into the log (node/session/generation.py)."""
-        ...
-
-    @property
     def trouble(self) -> str:
         """What people must know about the log; "" if all is well."""
         ...

@@ -109,7 +109,7 @@ class _Connection(MemoryLog):
     """One node's connection to a log that behaves like PostgreSQL's: all nodes share it, and its ``life`` changes
     when it is restored."""
 
-    def __init__(self, run: _Run) -> None:
+    def __init__(self, run: DisasterRun) -> None:
         super().__init__(PARTITIONS, run.wall_ms)
         self._run = run
         self._database = run.database
@@ -133,7 +133,7 @@ class _Connection(MemoryLog):
 class _Site:
     """Three machines. They cannot reach the machines of another site."""
 
-    def __init__(self, run: _Run) -> None:
+    def __init__(self, run: DisasterRun) -> None:
         with stand_ins([(oncekeeper.chaos.simulation.world, "Scheduler", lambda _: run.scheduler)]):
             world = self.world = World(1, OPTIONS)
         self.logs = {name: _Connection(run) for name in world.first}
@@ -175,7 +175,7 @@ class _Site:
         return len(self.world.names) < len(self.world.first)
 
 
-def _snapshot(machine: Machine) -> Callable[[Machine], None]:
+def snapshot_of(machine: Machine) -> Callable[[Machine], None]:
     """Returns a function that gives another machine this one's disk, as it is now."""
     contents = {path: machine.files.read(path) for path in machine.files.disk.names}
     incarnations = {number: each.copy(0) for number, each in machine.incarnations.items()}
@@ -197,7 +197,7 @@ def _snapshot(machine: Machine) -> Callable[[Machine], None]:
     return give
 
 
-class _Run:
+class DisasterRun:
     def __init__(self, loss: Disaster, seed: int) -> None:
         self.loss = loss
         self.scheduler = World(seed, OPTIONS).scheduler
@@ -220,7 +220,7 @@ class _Run:
         first.start()
         self._wait(lambda: len(first.working) == 3, 10)
         self._work(first, 0.5)
-        older = {name: _snapshot(machine) for name, machine in first.nodes.machines.items()}
+        older = {name: snapshot_of(machine) for name, machine in first.nodes.machines.items()}
         self._work(first, 0.5)
         older_log = self.database.serialize()
         self._work(first, 2.0)
@@ -237,7 +237,7 @@ class _Run:
         later = self._submit("post", 3) if loss.log == KEPT else []
         for state, (name, machine) in zip(loss.disks, first.nodes.machines.items(), strict=True):
             if state != EMPTY:
-                (older[name] if state == OLDER else _snapshot(machine))(second.nodes.machines[name])
+                (older[name] if state == OLDER else snapshot_of(machine))(second.nodes.machines[name])
         self._begin_again()
         if self.outcome.was_recovered:
             first.cut_from_log()
@@ -257,7 +257,7 @@ class _Run:
         self._work(first, 1.0)
         # The survivor's disk stays as it is now. Later tasks run without its knowledge. In the log they lie behind
         # the waiting tasks, which hold back the positions.
-        give = _snapshot(first.nodes.machines["n1"])
+        give = snapshot_of(first.nodes.machines["n1"])
         is_resumed = draw.random() < 0.5
         self._pause(first, is_paused=not is_resumed)
         self._submit("quick", 20)
@@ -303,7 +303,7 @@ class _Run:
         def copy(*_: object) -> None:
             end()
             older_logs.append(self.database.serialize())
-            older.update({name: _snapshot(machine) for name, machine in first.nodes.machines.items()})
+            older.update({name: snapshot_of(machine) for name, machine in first.nodes.machines.items()})
 
         # In the copies, tasks are claimed that the workers will have run and forgotten.
         end = first.world.watch("remote start", copy)
@@ -340,7 +340,7 @@ class _Run:
         machines = list(second.nodes.machines.values())
         left = [each for each, state in zip(machines, self.loss.disks, strict=True) if state != EMPTY]
         whole = [each for each in left if not any("damaged" in path for path in each.files.disk.names)]
-        give = _snapshot(self.scheduler.random.choice(whole) if whole else Machine(second.world, "n1", 1))
+        give = snapshot_of(self.scheduler.random.choice(whole) if whole else Machine(second.world, "n1", 1))
         for machine in machines:
             give(machine)
         second.world.restored_ms = self.wall_ms()
@@ -428,27 +428,32 @@ def run_loss(
     loss: Disaster, seed: int, plant: Callable[[], Any] = contextlib.nullcontext
 ) -> GenerationOutcome:
     """``plant`` is a context manager that plants a bug for the time of the run."""
-    return _tell(_Run.run, loss, seed, plant)
+    return tell(DisasterRun.run, loss, seed, plant)
 
 
 def run_survivor(seed: int, plant: Callable[[], Any] = contextlib.nullcontext) -> GenerationOutcome:
     """Two nodes are lost while tasks wait for a limit and in a paused queue. The third one has lagged behind."""
-    return _tell(_Run.run_survivor, Disaster((OLDER, EMPTY, EMPTY), KEPT), seed, plant)
+    return tell(DisasterRun.run_survivor, Disaster((OLDER, EMPTY, EMPTY), KEPT), seed, plant)
 
 
 def run_cut(seed: int, plant: Callable[[], Any] = contextlib.nullcontext) -> GenerationOutcome:
     """One node reaches the other nodes, but not the log. The others must run its tasks."""
-    return _tell(_Run.run_cut, Disaster((KEPT,) * 3, KEPT), seed, plant)
+    return tell(DisasterRun.run_cut, Disaster((KEPT,) * 3, KEPT), seed, plant)
 
 
 def run_workers(seed: int, plant: Callable[[], Any] = contextlib.nullcontext) -> GenerationOutcome:
     """The nodes and the log are restored from a backup. The remote workers live on, and connect again."""
-    return _tell(_Run.run_workers, Disaster((OLDER,) * 3, OLDER), seed, plant)
+    return tell(DisasterRun.run_workers, Disaster((OLDER,) * 3, OLDER), seed, plant)
 
 
-def _tell(
-    story: Callable[[_Run], None], loss: Disaster, seed: int, plant: Callable[[], Any]
+def tell(
+    story: Callable[[DisasterRun], None],
+    loss: Disaster,
+    seed: int,
+    plant: Callable[[], Any],
+    kind: type[DisasterRun] = DisasterRun,
 ) -> GenerationOutcome:
+    """Plays the story on a new run of this kind."""
     shared: list[tuple[Any, str, Any]] = [
         (oncekeeper.node.wiring, "plugin_of", lambda _: SimpleNamespace(is_of_one_machine=False)),
         (SimulatedRestoreNote, "is_exact", False),
@@ -457,7 +462,7 @@ def _tell(
         (oncekeeper.node.recovery.task_recovery, "LEASE_MS", LEASE_MS),
     ]
     with patched(seed, OPTIONS), stand_ins(shared), plant():
-        run = _Run(loss, seed)
+        run = kind(loss, seed)
         try:
             story(run)
         finally:

@@ -35,7 +35,6 @@ class LogAccess(ABC):
     """What LogPart (node/ports.py) does for a log in tables. Other kinds override what differs."""
 
     costs = Costs()
-    progress_every_ms = 1_000
     group: GroupPart | None = None
     delay_index: DelayIndexPart = CurrentIndex()
 
@@ -197,7 +196,6 @@ class GroupLog(_TwoThreads, NearLog):
     """
 
     costs = LogDefaults.costs
-    progress_every_ms = 300_000  # the log keeps these records, and each program reads them all
 
     def __init__(self, plugin: LogPlugin, address: LogAddress) -> None:
         group = plugin.group(address)

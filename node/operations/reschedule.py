@@ -6,8 +6,9 @@ where it waits for its turn. So:
 1. ``Hold``: for HOLD_MS the ledger grants nobody the task. This is repeated until the reschedule ends. The ledger's
    answer says whether the task had started. The hold replaces the delay of a retry. If another reschedule of the
    task is at work, this one waits for its turn, and begins anew.
-2. The task's row in the log's store gets the new time, durably. A task without a row (it is due soon, or was not
-   read yet) gets one. A node that finds the task in its queue looks for a row before it starts the task
+2. The log notes that a reschedule has begun, for a later recovery (node/recovery/reschedules.py). Then the task's
+   row in the log's store gets the new time, durably. A task without a row (it is due soon, or was not read yet)
+   gets one. A node that finds the task in its queue looks for a row before it starts the task
    (node/coordinator/waiting/row_look_ups.py). If a row's time has changed since before the first step, the
    reschedule may have stalled and lost its turn. It leaves that row as it is, and begins anew. If its
    hold may have let the task start earlier, it no longer answers that nothing was changed.
@@ -57,6 +58,7 @@ from oncekeeper.node.operations.reschedule_rows import (
     due_message,
     find_copies,
     move_rows,
+    note_reschedule,
     waits_for,
     was_forwarded,
 )
@@ -284,6 +286,7 @@ class Rescheduler:
         def keep(log: TaskLog) -> MovedRows:
             if is_in_line(log):  # since the first look
                 return MovedRows(frozenset(row.partition for row in log.delays.find(task_id)))
+            note_reschedule(log, self._ledger.now_ms)
             return move_rows(log, known, task_id, due_ms)
 
         if has_permit() or await self._with_log(is_in_line):

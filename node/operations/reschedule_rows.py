@@ -7,6 +7,7 @@ functions block, so they run in the log's thread.
 from __future__ import annotations
 
 import msgspec
+from msgspec.structs import replace
 
 from oncekeeper.dedup.ids import TaskId
 from oncekeeper.log.delay_port import (
@@ -91,6 +92,15 @@ class MovedRows(msgspec.Struct, frozen=True):
     is_overtaken: bool = False
     """Somebody else has changed a row since ``find_copies``, and it keeps their time. ``stands`` then says whether
     another row has ours."""
+
+
+def note_reschedule(log: TaskLog, ledger_ms: int) -> None:
+    """Call it before a reschedule changes the log, with the ledger's present time. By that note, a recovery tells
+    whether its ledger lacks a reschedule (node/recovery/reschedules.py). The noted time is a little ahead, so that
+    the next reschedules need no write."""
+    record = log.generation()
+    if record is not None and record.rescheduled_ms < max(1, ledger_ms):
+        log.put_generation(replace(record, rescheduled_ms=ledger_ms + log.costs.progress_every_ms))
 
 
 def move_rows(log: TaskLog, known: FoundCopies, task_id: TaskId, due_ms: int) -> MovedRows:

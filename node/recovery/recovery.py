@@ -13,7 +13,8 @@ any node takes work or gives out an id:
    lost time.
 2. All sessions of the copy are closed, because the nodes that had them have lost their work. Remote workers outlive
    the nodes, so their leases are closed only when their time has passed.
-3. The tasks that may have started in the lost time are put in doubt, and the ledger learns which have ended.
+3. If the ledger and the log have different times for a rescheduled task, the newer one counts (reschedules.py).
+4. The tasks that may have started in the lost time are put in doubt, and the ledger learns which have ended.
    task_recovery.py has these steps, and says which tasks are in doubt afterwards.
 
 All steps can be repeated after a crash. One node does them, and the others wait.
@@ -41,6 +42,7 @@ from oncekeeper.node.effects.retrying_log import RetryingLog
 from oncekeeper.node.history.model import Finished
 from oncekeeper.node.leader.schedule_firer import Append
 from oncekeeper.node.ports import RestoreNotePart
+from oncekeeper.node.recovery.reschedules import correct_ledger, correct_rows
 from oncekeeper.node.recovery.task_recovery import TaskRecovery, UnrecordedTime
 from oncekeeper.node.session.generation import (
     HORIZONS_SINCE,
@@ -83,9 +85,6 @@ class Recovery:
     """Asks the history in PostgreSQL, if there is one, which of these tasks have finished."""
     has_outbox: bool = False
     """Whether workers have just emptied an outbox into the log (outbox_rows.py)."""
-    progress_every_ms: float = inf
-    """How often nodes that claim tasks write their ledger's time into the log. A ledger that is further ahead
-    of that time lacks no claim of this log, except one that came so late that the nodes could not record it."""
 
     async def run(self, now_ms: int) -> None:
         """Returns when the cluster has recovered, by this node's work or another's."""
@@ -121,6 +120,10 @@ class Recovery:
         begun = replace(
             former, number=former.number + 1, is_recovering=True, recovered_by=self.config.node_id
         )
+        if former.rescheduled_ms and not self._has_leapt_since(former):
+            # The log has been recovered since this ledger was copied. So the time in it is of another clock, and
+            # may stand for any reschedule.
+            begun = replace(begun, rescheduled_ms=max(1, self.ledger.now_ms))
         begun = await self.log.run(lambda log: put(log, begun))
         # The record's *horizon* is a submit time: the lost nodes have claimed no later task. Its *reach* says the
         # same in offsets. Both hold only if the database server has the same *life*: it was not restarted since.
@@ -139,9 +142,12 @@ class Recovery:
         # After an interrupted recovery the ids have leapt, and the comparison says nothing.
         is_recent = not former.is_recovering and progress_of(self.ledger) >= former.progress
         # But a recovery does not move the ledger's clock, so the times can still be compared then.
-        is_far_ahead = self.ledger.now_ms > former.progress.now_ms + self.progress_every_ms
-        is_log_older = is_far_ahead and (is_recent or former.is_recovering)
+        has_reschedules = begun.rescheduled_ms >= max(1, self.ledger.now_ms)
         await self._close_sessions()
+        if has_reschedules or has_reach or former.progress.now_ms > self.ledger.now_ms:
+            await correct_ledger(self.ledger, self.log, self.proposer)
+        else:
+            await correct_rows(self.ledger, self.log)
         data = await self._former_data()
         ids_ms = max(noted_ms, now_ms) if data is None else data.ids_ms
         await self._start_ids(ids_ms, max(seen.progress, begun.progress).allocated)
@@ -151,14 +157,14 @@ class Recovery:
         if has_reach and not self.note.is_exact:
             retries_ms = former.progress.now_ms + LEASE_MS if is_recent else inf
             lost = UnrecordedTime(at_ms, due_ms, begun.reach, retries_ms)
-        lost = dataclasses.replace(lost, is_log_older=is_log_older)
+        lost = dataclasses.replace(lost, has_reschedules=has_reschedules)
         await tasks.recover(lost, now_ms)
         # If the server was restarted meanwhile, its tasks have moved up, and old ones may have seemed new.
         while lost.former is not None:
             data = await self._former_data()
             if data is not None and data.life == lost.former.life:
                 break
-            lost = UnrecordedTime(at_ms, lost.due_ms, None, former=data, is_log_older=is_log_older)
+            lost = UnrecordedTime(at_ms, lost.due_ms, None, former=data, has_reschedules=has_reschedules)
             await tasks.recover(lost, now_ms)
         done = replace(
             begun,
@@ -189,8 +195,11 @@ class Recovery:
         by = record.recovered_by
         is_other = by != self.config.node_id and by in self.config.peers and not self.note.is_of(by)
         is_later = not record.is_recovering and record.recovered_ms >= noted_ms
-        leapt = record.recovered_ms // 1000 * IDS_A_SECOND - 1
-        return is_other and is_later and self.ledger.counts().allocated >= leapt
+        return is_other and is_later and self._has_leapt_since(record)
+
+    def _has_leapt_since(self, record: Generation) -> bool:
+        """Whether this ledger has the new ids of the record's last recovery, or the record knows of none."""
+        return self.ledger.counts().allocated >= record.recovered_ms // 1000 * IDS_A_SECOND - 1
 
     async def _start_ids(self, at_ms: int, known: int) -> None:
         """``known``: how many ids the log knows to be given out. It counts if this machine's clock is behind."""

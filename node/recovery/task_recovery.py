@@ -51,7 +51,7 @@ from oncekeeper.dedup.suspects import HELD_WITHOUT_MESSAGE, WAS_MISSING
 from oncekeeper.dedup.value_rules import parse_rule
 from oncekeeper.log.delay_port import WHEN_RESUMED_MS, WaitRow
 from oncekeeper.log.former_data import FormerData
-from oncekeeper.log.pages import Entry, PageCursor, ParkedCursor, PartitionCursor, StoreCursor, pages
+from oncekeeper.log.pages import ParkedCursor, PartitionCursor, StoreCursor, pages
 from oncekeeper.log.port import Fetched, ParkedTask, TaskLog
 from oncekeeper.log.reach import Reach, stream_of
 from oncekeeper.message.envelope import TaskBatch
@@ -96,7 +96,6 @@ CLAIM_IDS = 16_000
 A larger entry would be refused every time."""
 PAGE_BYTES = 64 << 20
 PAGE = 1000  # how many stored, parked or doubtful tasks are read at once
-LONG_AGO_MS = 1  # a wall-clock time that has passed; in a Hold, 0 would keep the time of a reschedule
 BY: Final = "restore"
 WAS_PARKED: Final = "it was a dead letter, or waited for a person, when the cluster was recovered"
 
@@ -117,9 +116,9 @@ class UnrecordedTime:
     former: FormerData | None = None
     """For containers: which tasks the database had already when it went back to an older state. If that is known,
     it decides in place of ``until_ms`` and ``reach``."""
-    is_log_older: bool = False
-    """Whether the log shows no claim that came after the ledger's last entry. Then the ledger knows better than
-    the log to which time a task was rescheduled."""
+    has_reschedules: bool = False
+    """Whether the log may have seen a reschedule in the lost time. If not, no task has started before the time
+    that the ledger or its message has for it."""
 
     def reached(self, item: Fetched) -> Ids:
         """Returns those of the tasks that are within the reach."""
@@ -133,8 +132,12 @@ class UnrecordedTime:
 
     def begun(self, item: Fetched) -> Ids:
         """Returns those of the tasks that may have started at this place, by the times in their message."""
+        return self.submitted(item) if item.batch.due_ms < self.due_ms else NO_IDS
+
+    def submitted(self, item: Fetched) -> Ids:
+        """Like ``begun``, whatever due time the message has."""
         is_early = self.former is not None or item.batch.submitted_ms < self.until_ms
-        return self.reached(item) if is_early and item.batch.due_ms < self.due_ms else NO_IDS
+        return self.reached(item) if is_early else NO_IDS
 
 
 @dataclass(frozen=True, slots=True)
@@ -184,7 +187,7 @@ class TaskRecovery:
         copies = self._among((begun for _, begun in passed), is_found=True)
         await self._doubt(
             part
-            for ids in await self._without_postponed(copies, lost)
+            for ids in self._without_postponed(copies, lost)
             for part, _, is_parked in cut(ids, self._parked.spans(ids))
             if not is_parked
         )
@@ -237,8 +240,22 @@ class TaskRecovery:
     # --- tasks that wait ----------------------------------------------------------------------------------------
 
     async def _doubt_partition(self, partition: int, offset: int, lost: UnrecordedTime) -> None:
-        async for items in self._read(PartitionCursor(partition, offset, PAGE_TASKS, PAGE_BYTES)):
-            await self._doubt_begun(((item, lost.begun(item)) for item in items), lost)
+        """A task that was moved to an earlier time may have run, although its message is not due. Its row is
+        deleted then. So after a reschedule, only a row shows that a task still waits."""
+        cursor = PartitionCursor(partition, offset, PAGE_TASKS, PAGE_BYTES, with_rows=True)
+        async for entries in pages(self.log.run, cursor):
+            self._find(item.batch.ids for item, _ in entries)
+            as_before = []
+            perhaps_moved = []
+            for item, row in entries:
+                if row is None and lost.has_reschedules:
+                    perhaps_moved.append((item, lost.submitted(item)))
+                elif row is None and self.ledger.has_reschedules(item.batch.ids):
+                    as_before.append((item, lost.submitted(item)))  # the ledger knows the new time
+                else:
+                    as_before.append((item, lost.begun(item)))
+            await self._doubt_begun(as_before, lost)
+            await self._doubt_begun(perhaps_moved, lost, trusts_times=False)
 
     async def _doubt_delayed(self, partitions: Sequence[int], lost: UnrecordedTime) -> None:
         """Puts stored tasks in doubt if they were due in the lost time, or if their queue was paused: it may have
@@ -251,14 +268,17 @@ class TaskRecovery:
             async for items in self._read(cursor):
                 await self._doubt_begun(((item, period.reached(item)) for item in items), period)
 
-    async def _read(self, cursor: PageCursor[list[Entry]]) -> AsyncIterator[list[Fetched]]:
+    async def _read(self, cursor: StoreCursor) -> AsyncIterator[list[Fetched]]:
         """Yields waiting tasks page by page, and notes them as found."""
         async for entries in pages(self.log.run, cursor):
             self._find(item.batch.ids for item, _ in entries)
             yield [item for item, _ in entries]
 
-    async def _doubt_begun(self, found: Iterable[tuple[Fetched, Ids]], lost: UnrecordedTime) -> None:
-        """``found``: entries of the log, each with those of its tasks that may have started."""
+    async def _doubt_begun(
+        self, found: Iterable[tuple[Fetched, Ids]], lost: UnrecordedTime, *, trusts_times: bool = True
+    ) -> None:
+        """``found``: entries of the log, each with those of its tasks that may have started. ``trusts_times``:
+        whether to leave out those for which the ledger has a later time, of a retry or a reschedule."""
         doubtful: list[Ids] = []
         for item, ids in found:
             outcomes = [(span.count, span.outcome) for span in self.ledger.classify(ids)]
@@ -266,31 +286,19 @@ class TaskRecovery:
                 if outcome in ENDED:
                     continue
                 self._submitted_ms.set(part, item.batch.submitted_ms)
-                if outcome is Outcome.EARLY and lost.retries_ms < inf:
+                if trusts_times and outcome is Outcome.EARLY and lost.retries_ms < inf:
                     doubtful.append(ids_of(task for task in part if not self._is_late_retry(task, lost)))
                 else:
                     doubtful.append(part)
-        await self._doubt(await self._without_postponed(doubtful, lost))
+        await self._doubt(self._without_postponed(doubtful, lost) if trusts_times else doubtful)
 
-    async def _without_postponed(self, found: Iterable[Ids], lost: UnrecordedTime) -> list[Ids]:
-        """Leaves out the tasks that the ledger has as rescheduled to after the lost time. Unless the log is older,
-        their rows must not be due either: somebody may have moved them again."""
-
-        async def is_postponed(task: TaskId) -> bool:
-            if self.ledger.rescheduled_to_ms(task) <= lost.due_ms:
-                return False
-            if lost.is_log_older:
-                return True
-            rows = await self.log.run(lambda log: log.delays.find(task))
-            return bool(rows) and all(lost.due_ms < row.due_ms < WHEN_RESUMED_MS for row in rows)
-
-        rest = []
+    def _without_postponed(self, found: Iterable[Ids], lost: UnrecordedTime) -> Iterator[Ids]:
+        """Leaves out the tasks that the ledger has as rescheduled to after the lost time."""
         for ids in found:
             if self.ledger.has_due_times(ids):
-                rest.append(ids_of([task for task in ids if not await is_postponed(task)]))
+                yield ids_of(task for task in ids if self.ledger.rescheduled_to_ms(task) <= lost.due_ms)
             else:
-                rest.append(ids)
-        return rest
+                yield ids
 
     def _is_late_retry(self, task: TaskId, lost: UnrecordedTime) -> bool:
         """Whether the task waits for a retry that was not due before the lost cluster stopped."""
@@ -450,14 +458,14 @@ class TaskRecovery:
 
     async def _claim(self, ids: Ids, *before: Command) -> tuple[int, int]:
         """Returns the session and the fence. Also claims tasks that wait for a retry, or for the time of a
-        reschedule: they may have been due."""
+        reschedule. The ledger keeps the latter time."""
         config = self.config
         join = Join(config.node_id, self.incarnation, SESSION_MS, False, str(config.http), self.ledger.speaks)
         (joined,) = (await self.proposer.propose((join,))).answers
         if not isinstance(joined, Joined):
             raise TypeError(f"a Join was answered by {joined!r}")
         claim = Claim(joined.session, ids, revision=ANY_REVISION)
-        make_due = Hold(ids, 0, LONG_AGO_MS)
+        make_due = Hold(ids, 0)
         answer = (await self.proposer.propose((*before, make_due, claim))).answers[-1]
         if not isinstance(answer, Answered):
             raise TypeError(f"a Claim was answered by {answer!r}")

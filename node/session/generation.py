@@ -391,7 +391,7 @@ class GenerationGuard:
             return True
         if self._life != record.life or (self._life and self._wants_horizon):
             return True
-        every_ms = self._log.progress_every_ms
+        every_ms = self._log.costs.progress_every_ms
         is_busy = self._has_claimed or ours.allocated > record.progress.allocated
         return is_busy and ours > record.progress and not 0 <= ours.now_ms - record.progress.now_ms < every_ms
 

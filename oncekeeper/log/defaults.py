@@ -31,6 +31,7 @@ class LogDefaults:
         writes_in_steps=True,
         writes_pages_apart=True,
         sure_body_bytes=SMALL_BODY_BYTES,
+        progress_every_ms=300_000,  # the log keeps these records, and each program reads them all
     )
 
     has_met_others = False

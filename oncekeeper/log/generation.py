@@ -47,6 +47,9 @@ class Generation(msgspec.Struct, frozen=True, kw_only=True):
     """The life of the log in which ``horizon_ms`` was written; "" if the nodes keep no horizon."""
     reach: Reach = Reach()
     """Which of the tasks before the horizon may have started. Like ``horizon_ms``, it is valid only in ``life``."""
+    rescheduled_ms: int = 0
+    """Each reschedule that has changed this log began at this time of the ledger, or before; 0: there was none
+    (node/recovery/reschedules.py)."""
 
     recovered_by: str = ""
     recovered_ms: int = 0
@@ -72,6 +75,7 @@ class Generation(msgspec.Struct, frozen=True, kw_only=True):
             reach=new.reach if has_recovered else self.reach.merged(new.reach),
             progress=max(self.progress, new.progress),
             horizon_ms=max(self.horizon_ms, new.horizon_ms),
+            rescheduled_ms=max(self.rescheduled_ms, new.rescheduled_ms),
             asked=max(self.asked, new.asked),
             answered=max(self.answered, new.answered),
         )

@@ -175,6 +175,8 @@ class Costs(msgspec.Struct, frozen=True, kw_only=True):
     """Whether a page of a run and its tasks are two writes, so that a repeated turn must submit them again."""
     sure_body_bytes: int = BODY_BYTES_MAX
     """Each queue takes a body of this size, whatever its settings are."""
+    progress_every_ms: int = 1_000
+    """How often a busy cluster may write its progress into the log (``put_generation``)."""
 
 
 @runtime_checkable

@@ -247,8 +247,10 @@ def _claim_ids(state: LedgerState, command: Claim, ids: Ids, budget: _Budget, sp
         outcome, shown, detail = _claimable(state, command, value)
         if outcome is Outcome.GRANTED and isinstance(value, Waiting):
             # A person may have rescheduled the task. That time is by the wall clock, unlike the ``due_ms`` that
-            # ``_claimable`` has checked, which is by the ledger's own clock.
-            for some, number, early_ms in state.steering.early(part, count, state.wall_ms):
+            # ``_claimable`` has checked, which is by the ledger's own clock. It does not hold for a recovery,
+            # which alone names ANY_REVISION, and claims tasks only to put them in doubt or to end them.
+            wall_ms = 0 if command.revision == ANY_REVISION else state.wall_ms
+            for some, number, early_ms in state.steering.early(part, count, wall_ms):
                 if early_ms:
                     put(spans, number, Outcome.EARLY, 0, early_ms)
                 else:

@@ -384,6 +384,15 @@ class LedgerReads:
         turns = self._state.steering.turns
         return bool(turns) and any(turn for _, turn in turns.spans(ids))
 
+    def is_being_rescheduled(self, task_id: TaskId) -> bool:
+        """Whether a reschedule has its turn to work on the task, and has not ended."""
+        turn = self._state.steering.turns.get(task_id)
+        return turn is not None and turn.until_ms > self._state.now_ms
+
+    def rescheduled(self) -> list[tuple[TaskId, int]]:
+        """Returns each task that has a ``rescheduled_to_ms``, with that time."""
+        return [(task, due_ms) for ids, due_ms in self._state.steering.due_times.items() for task in ids]
+
     def has_due_times(self, ids: Ids) -> bool:
         """Whether one of these tasks has a ``rescheduled_to_ms``."""
         due_times = self._state.steering.due_times

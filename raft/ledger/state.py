@@ -366,7 +366,7 @@ class LedgerState:
         self.enter(ids, count, new)
         if old is not None:
             self._tidy(old)
-            self.steering.changed(ids, old, new, self.index, self.now_ms)
+            self.steering.changed(ids, old, new, self.index, self.now_ms, self.wall_ms)
             if self.version >= LOST_FENCES_SINCE:
                 note_change(self.lost_fences, ids, old, new)
         if self.values.permits:

@@ -76,7 +76,8 @@ class Steering:
         self.due_times = _map_of(row.due_times)
         """For waiting tasks that were rescheduled: the time before which no copy of them may start (wall clock). If
         the log stores every submit, as Kafka does, a person's retry also notes the parked message's due time, if
-        that lies ahead. Otherwise another submit of the id, with an earlier time, could start the task."""
+        that lies ahead. Otherwise another submit of the id, with an earlier time, could start the task. A
+        recovery may put a task in doubt before this time, and then the time stays."""
         self.last_attempts = _map_of(row.last_attempts)
         """For tasks that run or are in doubt, and whose further attempts were cancelled: who has done that. If such
         a task would wait for another attempt, it is cancelled in that name instead."""
@@ -92,15 +93,28 @@ class Steering:
             tuple(self.turns.items()),
         )
 
-    def changed(self, ids: Ids, old: TaskValue, new: TaskValue, index: int, now_ms: int) -> None:
-        """Call it when ids that had a state in the ledger get another one. Their notes stay only if they go on
-        waiting, or go on running or being in doubt. ``index`` is that of the entry being applied."""
+    def changed(
+        self, ids: Ids, old: TaskValue, new: TaskValue, index: int, now_ms: int, wall_ms: int
+    ) -> None:
+        """Call it when ids that had a state in the ledger get another one. Their notes stay if they go on waiting,
+        or go on running or being in doubt. A due time that is still ahead stays until the task ends. ``index`` is
+        that of the entry being applied, and ``wall_ms`` the clock of the node that sent it."""
         stays_waiting = isinstance(old, Waiting) and isinstance(new, Waiting)
         stays_at_work = isinstance(old, OpenClaim | Suspect) and isinstance(new, OpenClaim | Suspect)
         if not (stays_waiting or stays_at_work):
+            goes_on = isinstance(new, Waiting | OpenClaim | Suspect)
+            ahead = self._ahead(ids, wall_ms) if goes_on else []
             self.forget(ids)
+            for part, due_ms in ahead:
+                self.due_times.set(part, due_ms)
         if isinstance(new, Cancelled) and now_ms == self.revived_ms:
             self.cancels.set(ids, index)
+
+    def _ahead(self, ids: Ids, wall_ms: int) -> list[tuple[Ids, int]]:
+        """Returns the due times of these tasks that have not come yet."""
+        if not self.due_times:
+            return []
+        return [(part, wall_ms + ms) for part, _, ms in self.early(ids, len(ids), wall_ms) if ms]
 
     def forget(self, ids: Ids) -> None:
         if self.cancels:

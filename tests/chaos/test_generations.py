@@ -19,7 +19,10 @@ from oncekeeper.chaos.simulation.generations import (
     run_survivor,
     run_workers,
 )
+from oncekeeper.chaos.simulation.lost_reschedules import run_reschedules
 from oncekeeper.chaos.simulation.mutants.plant import PutIn, edit, returns, several
+from oncekeeper.node.operations import reschedule
+from oncekeeper.node.recovery import reschedules
 from oncekeeper.node.recovery.recovery import Recovery
 from oncekeeper.node.remote.lease_keeper import LeaseKeeper
 from oncekeeper.node.session import reach
@@ -74,6 +77,12 @@ def test_remote_workers_that_outlive_a_recovery_run_no_task_again(seed: int) -> 
     assert run_workers(seed) == GenerationOutcome(was_recovered=True)
 
 
+@pytest.mark.parametrize("seed", nightly({0, 1}, range(12)))
+@pytest.mark.parametrize("log", [KEPT, OLDER])
+def test_rescheduled_tasks_run_once_and_at_their_time_after_a_recovery(log: str, seed: int) -> None:
+    assert run_reschedules(log, seed) == GenerationOutcome(was_recovered=True)
+
+
 def of(loss: Disaster) -> Callable[[int, PutIn], GenerationOutcome]:
     return partial(run_loss, loss)
 
@@ -119,6 +128,21 @@ PLANTS: dict[str, tuple[PutIn, Callable[[int, PutIn], GenerationOutcome], str]] 
         edit(reach, "_spans", "piece.end", "piece.end - 1"),
         run_survivor,
         "took effect twice",
+    ),
+    "the log does not note a reschedule": (
+        returns(reschedule, "note_reschedule", None),
+        partial(run_reschedules, KEPT),
+        "took effect twice",
+    ),
+    "the ledger keeps an outdated time": (
+        returns(reschedules, "_due_by_log", None),
+        partial(run_reschedules, KEPT),
+        "did not start at its time",
+    ),
+    "a row keeps an outdated time": (
+        returns(reschedules, "_move_rows", None),
+        partial(run_reschedules, OLDER),
+        "did not start at its time",
     ),
     "a node without the log keeps its partitions": (
         returns(Fitness, "_step_aside", None),

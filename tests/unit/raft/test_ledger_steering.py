@@ -9,6 +9,7 @@ import pytest
 from oncekeeper.dedup.ids import Ids, ids_of
 from oncekeeper.raft.ledger import commands as c
 from oncekeeper.raft.ledger.answers import Outcome, Span
+from oncekeeper.raft.ledger.limits import ANY_REVISION
 from tests.support.ledger_driver import Driver
 from tests.support.scheduled import World
 from tests.support.searches import tries
@@ -95,6 +96,15 @@ def test_no_copy_of_a_retried_task_is_granted_before_its_new_time():
     assert (early, granted.outcome) == (Span(1, Outcome.EARLY, 0, 900), Outcome.GRANTED)
     world.now_ms += 900
     assert (said(world, c.Claim(session, ONE)), new_time(world)) == ([Outcome.GRANTED], 0)
+
+
+def test_a_recovery_puts_a_rescheduled_task_in_doubt_and_its_time_still_holds_afterwards():
+    world, session = rescheduled()
+    assert said(world, c.Claim(session, ONE, revision=ANY_REVISION)) == [Outcome.GRANTED]
+    world.apply(c.Leave(session), c.Rule(ONE, c.Verdict.NOT_EXECUTED, "me", "looked"))
+    world.ledger.restore(world.ledger.snapshot())
+    session = world.apply(c.Join("n1", 2, 4000, speaks=8))[0].session
+    assert world.apply(c.Claim(session, ONE))[0].spans == (Span(1, Outcome.EARLY, 0, 900),)
 
 
 def test_version_7_keeps_no_time():

@@ -122,7 +122,6 @@ class Restored:
             cast(Any, proposer),
             100,
             firer.fire_for_recovery,
-            progress_every_ms=1000,
         )
 
     def recover(self) -> None:

@@ -1,16 +1,20 @@
-"""A restored ledger has the time of a reschedule, and the task log may know that the task was moved again."""
+"""A restored ledger and its task log may have different times for a rescheduled task. The newer one counts.
+
+tests/chaos/test_generations.py tries whole clusters."""
 
 from __future__ import annotations
 
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from oncekeeper.dedup.ids import Ids
-from oncekeeper.log.delay_port import RUN, Deferral, when_resumed
+from oncekeeper.log.delay_port import RUN, Deferral, enqueued, when_resumed
 from oncekeeper.log.generation import Generation
 from oncekeeper.log.memory import MemoryLog
 from oncekeeper.log.port import ParkedTask
+from oncekeeper.node.operations.reschedule_rows import note_reschedule
 from oncekeeper.node.session.generation import progress_of
 from oncekeeper.raft.ledger.commands import Advance, Hold
 from oncekeeper.raft.ledger.versions import NEWEST
@@ -18,74 +22,136 @@ from tests.unit.node.recovery.test_restored import COPIED_MS, RESTORED_MS, Resto
 
 TASK = 2
 IDS = Ids(((TASK, 1),))
-NEXT_WEEK_MS = RESTORED_MS + 7 * 86_400_000
+DAY_MS = 86_400_000
+DUE_MS = RESTORED_MS - 1000
+TOMORROW_MS = RESTORED_MS + DAY_MS
+NEXT_WEEK_MS = RESTORED_MS + 7 * DAY_MS
+NEXT_MONTH_MS = RESTORED_MS + 30 * DAY_MS
+MESSAGE = batch(IDS, COPIED_MS, NEXT_MONTH_MS)
 
 
-def rescheduled_to_next_week(folder: Path, row_ms: int | None, is_passed: bool) -> Restored:
-    """``row_ms``: the time of the task's row at the recovery; None: it has no row."""
+def copies(folder: Path, ledger_ms: int, row_ms: int | None, is_passed: bool = False) -> Restored:
+    """A task was submitted for next month. ``ledger_ms``: its new time in the ledger; 0: none. ``row_ms``: the time
+    of its row; None: it has no row. The log knows of no reschedule that the ledger lacks."""
     restored = Restored(folder, 1)
-    restored.driver.raise_version(NEWEST)
-    restored.driver.apply(Hold(IDS, 5000, NEXT_WEEK_MS), Hold(IDS, 0, NEXT_WEEK_MS))
-    assert restored.driver.ledger.rescheduled_to_ms(TASK) == NEXT_WEEK_MS
+    driver = restored.driver
+    driver.raise_version(NEWEST)
     restored.log = MemoryLog(1)
-    message = batch(IDS, COPIED_MS, COPIED_MS + 60_000)
-    restored.log.append([message])
+    restored.log.put_generation(Generation(progress=progress_of(driver.ledger)))
+    if ledger_ms:
+        turn = driver.do(Hold(IDS, 5000, ledger_ms, turn=0)).spans[0].fence
+        driver.do(Hold(IDS, 0, ledger_ms, turn))
+        note_reschedule(restored.log, driver.ledger.now_ms)
+    for _ in range(2):
+        driver.do(Advance("n1", 1000))
+    restored.log.append([MESSAGE])
     if row_ms is not None:
-        restored.log.delays.defer([Deferral(0, 0, row_ms, RUN, message)])
+        restored.log.delays.defer([Deferral(0, 0, row_ms, RUN, MESSAGE)])
     if is_passed:
         restored.log.commit({0: 1})
     return restored
 
 
-@pytest.mark.parametrize("is_passed", [False, True])
-@pytest.mark.parametrize("row_ms", [NEXT_WEEK_MS, NEXT_WEEK_MS + 3, NEXT_WEEK_MS + 86_400_000])
-def test_a_task_goes_on_waiting_if_its_row_is_not_due_either(
-    tmp_path: Path, row_ms: int, is_passed: bool
-) -> None:
-    restored = rescheduled_to_next_week(tmp_path, row_ms, is_passed)
+def moved_since(restored: Restored) -> Restored:
+    note_reschedule(restored.log, restored.driver.ledger.now_ms)
+    return restored
+
+
+def recovered(restored: Restored) -> tuple[str, int]:
+    """Returns the task's state, and from when it may start; 0: at once."""
     restored.recover()
     ledger = restored.driver.ledger
-    assert (ledger.describe(TASK).state, ledger.rescheduled_to_ms(TASK)) == ("waiting", NEXT_WEEK_MS)
+    rows_ms = [row.due_ms for row in restored.log.delays.find(TASK) if row.due_ms <= NEXT_MONTH_MS]
+    due_ms = max([ledger.rescheduled_to_ms(TASK), *rows_ms])
+    return ledger.describe(TASK).state, due_ms if due_ms > RESTORED_MS else 0
 
 
+@pytest.mark.parametrize("is_passed", [False, True])
 @pytest.mark.parametrize(
-    ("row_ms", "is_passed", "state"),
+    ("row_ms", "expected"),
     [
-        (RESTORED_MS - 1000, False, "suspect"),
-        (RESTORED_MS - 1000, True, "suspect"),
-        (when_resumed("q"), True, "suspect"),
-        (None, False, "suspect"),
-        (None, True, "executed"),
+        (TOMORROW_MS, ("waiting", TOMORROW_MS)),
+        (NEXT_WEEK_MS, ("waiting", NEXT_WEEK_MS)),
+        (NEXT_MONTH_MS, ("waiting", NEXT_MONTH_MS)),
+        (DUE_MS, ("suspect", 0)),
+        (when_resumed("q"), ("suspect", 0)),
     ],
 )
-def test_a_task_that_was_moved_earlier_in_the_lost_time_is_in_doubt_or_has_ended(
-    tmp_path: Path, row_ms: int | None, is_passed: bool, state: str
-) -> None:
-    restored = rescheduled_to_next_week(tmp_path, row_ms, is_passed)
-    restored.recover()
-    assert restored.driver.ledger.describe(TASK).state == state
+def test_the_row_of_a_newer_log_counts(tmp_path, row_ms, is_passed, expected):
+    assert recovered(moved_since(copies(tmp_path, NEXT_WEEK_MS, row_ms, is_passed))) == expected
 
 
-@pytest.mark.parametrize(("ahead_ms", "state"), [(3000, "waiting"), (500, "suspect"), (-500, "suspect")])
-@pytest.mark.parametrize("was_interrupted", [False, True])
-def test_a_log_from_before_the_reschedule_does_not_undo_it(
-    tmp_path: Path, ahead_ms: int, state: str, was_interrupted: bool
-) -> None:
-    """``ahead_ms``: how far the ledger is ahead of the log's record. A log that is only a moment behind may have
-    seen a later claim."""
-    restored = rescheduled_to_next_week(tmp_path, COPIED_MS + 60_000, True)
-    for _ in range(4):
-        restored.driver.do(Advance("n1", 1000))
-    ours = progress_of(restored.driver.ledger)
-    theirs = ours._replace(now_ms=ours.now_ms - ahead_ms)
-    restored.log.put_generation(Generation(progress=theirs, is_recovering=was_interrupted))
-    restored.recover()
-    assert restored.driver.ledger.describe(TASK).state == state
+@pytest.mark.parametrize("is_passed", [False, True])
+@pytest.mark.parametrize("row_ms", [DUE_MS, TOMORROW_MS, NEXT_MONTH_MS])
+@pytest.mark.parametrize(
+    ("ledger_ms", "state"), [(NEXT_WEEK_MS, "waiting"), (TOMORROW_MS, "waiting"), (DUE_MS, "suspect")]
+)
+def test_the_time_of_a_newer_ledger_counts(tmp_path, ledger_ms, state, row_ms, is_passed):
+    due_ms = ledger_ms if state == "waiting" else 0
+    assert recovered(copies(tmp_path, ledger_ms, row_ms, is_passed)) == (state, due_ms)
 
 
-def test_a_task_that_was_moved_earlier_and_died_waits_for_a_person(tmp_path: Path) -> None:
-    restored = rescheduled_to_next_week(tmp_path, None, True)
+@pytest.mark.parametrize("ledger_ms", [0, DUE_MS, NEXT_WEEK_MS])
+@pytest.mark.parametrize(("is_passed", "state"), [(False, "suspect"), (True, "executed")])
+def test_a_task_without_a_row_may_have_been_moved_earlier_and_run(tmp_path, ledger_ms, is_passed, state):
+    assert recovered(moved_since(copies(tmp_path, ledger_ms, None, is_passed)))[0] == state
+
+
+@pytest.mark.parametrize(("ledger_ms", "state"), [(0, "new"), (NEXT_WEEK_MS, "waiting"), (DUE_MS, "suspect")])
+def test_without_a_later_reschedule_a_task_is_in_doubt_only_if_it_was_due(tmp_path, ledger_ms, state):
+    assert recovered(copies(tmp_path, ledger_ms, None))[0] == state
+
+
+def test_a_doubt_keeps_the_time_that_only_the_ledger_has(tmp_path):
+    assert recovered(moved_since(copies(tmp_path, NEXT_WEEK_MS, None))) == ("suspect", NEXT_WEEK_MS)
+
+
+def test_a_task_that_was_moved_earlier_and_died_waits_only_for_a_person(tmp_path):
+    restored = moved_since(copies(tmp_path, NEXT_WEEK_MS, None, True))
     restored.log.park([ParkedTask("dead", TASK, b"{}", "", 1)])
-    restored.recover()
-    known = restored.driver.ledger.describe(TASK)
-    assert (known.state, known.held_by) == ("suspect", "restore")
+    assert recovered(restored) == ("suspect", 0)
+    assert restored.driver.ledger.describe(TASK).held_by == "restore"
+
+
+def test_a_task_that_was_moved_earlier_and_has_joined_its_queue_waits_for_no_time(tmp_path):
+    restored = moved_since(copies(tmp_path, NEXT_WEEK_MS, None, True))
+    restored.log.append([enqueued(MESSAGE, DUE_MS)])
+    assert recovered(restored) == ("suspect", 0)
+
+
+def test_a_retry_that_came_after_the_rescheduled_time_keeps_its_delay(tmp_path):
+    restored = copies(tmp_path, DUE_MS, TOMORROW_MS, True)
+    ours = progress_of(restored.driver.ledger)
+    restored.log.put_generation(Generation(progress=ours._replace(now_ms=ours.now_ms + 60_000)))
+    assert recovered(restored) == ("waiting", TOMORROW_MS)
+
+
+def test_a_reschedule_that_was_at_work_in_the_ledgers_copy_is_not_undone(tmp_path):
+    restored = copies(tmp_path, TOMORROW_MS, NEXT_WEEK_MS)
+    restored.driver.do(Hold(IDS, 5000, NEXT_WEEK_MS, turn=0))
+    assert recovered(restored) == ("waiting", NEXT_WEEK_MS)
+
+
+def test_the_clock_of_a_cluster_that_was_recovered_since_proves_nothing(tmp_path):
+    restored = copies(tmp_path, NEXT_WEEK_MS, DUE_MS)
+    restored.log.put_generation(replace(restored.log.generation(), number=1, recovered_ms=COPIED_MS))
+    assert recovered(restored) == ("suspect", 0)
+
+
+@pytest.mark.parametrize(("has_moved", "expected"), [(False, NEXT_WEEK_MS), (True, TOMORROW_MS)])
+def test_a_recovery_that_was_interrupted_comes_to_the_same_time(tmp_path, has_moved, expected):
+    restored = copies(tmp_path, NEXT_WEEK_MS, TOMORROW_MS)
+    if has_moved:
+        moved_since(restored)
+    restored.log.put_generation(replace(restored.log.generation(), number=1, is_recovering=True))
+    assert recovered(restored) == ("waiting", expected)
+
+
+def test_reschedules_within_a_second_write_the_record_once():
+    log = MemoryLog(1)
+    log.put_generation(Generation())
+    noted = []
+    for ledger_ms in (5000, 5500, 6000, 6001):
+        note_reschedule(log, ledger_ms)
+        noted.append(log.generation().rescheduled_ms)
+    assert noted == [6000, 6000, 6000, 7001]

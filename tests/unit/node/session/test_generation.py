@@ -15,7 +15,7 @@ from oncekeeper.dedup.ids import Ids
 from oncekeeper.errors import LogUnusable
 from oncekeeper.log.generation import Generation, decode_generation
 from oncekeeper.log.memory import MemoryLog
-from oncekeeper.log.port import Unsent
+from oncekeeper.log.port import Costs, Unsent
 from oncekeeper.log.reach import OFFSETS_MAX, Front, Reach, stream_of
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.cluster.restored import RestoreNote
@@ -59,7 +59,7 @@ class Node:
         async def barrier() -> bool:
             return self.has_majority
 
-        part = cast(Any, SimpleNamespace(run_urgent=call, progress_every_ms=1_000))
+        part = cast(Any, SimpleNamespace(run_urgent=call, costs=Costs()))
         clock = cast(Any, SimpleNamespace(lease_ms=lambda: self.lease_ms, wall_ms=lambda: NOW_MS))
         clock.monotonic_ms = clock.lease_ms
         note = RestoreNote(Path("/nonexistent"))
