@@ -551,7 +551,8 @@ class App:
 
     def thread_stop(self, function: H) -> H:
         """Decorator: calls ``function`` on a thread for handlers, before the thread ends because it is not
-        needed. It can close what the thread has opened for itself, such as a connection to a database."""
+        needed or was interrupted. It can close what the thread has opened for itself, such as a connection to a
+        database."""
         if is_async(function):
             raise InvalidHandler(
                 f"thread_stop: {function_place(function)} must not be async: nothing would await it"

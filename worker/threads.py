@@ -104,7 +104,8 @@ class HandlerThreads:
         # the thread itself, when its task has ended, or the event loop, to interrupt the task.
         self._interruptible: dict[int, int] = {}
         self._interrupted: set[int] = set()
-        """The threads that the event loop has finished interrupting, until they have noticed that."""
+        """The threads that the event loop has finished interrupting. Each ends after its present task, because
+        TimeIsUp may have damaged what it keeps in thread-locals, such as a connection with an unread answer."""
         self._slow = bytearray(THREAD_CELLS)  # 1: this thread's task is slow, so it does not count as awake
         # Threads that store results, and since when. They are slow, but count as awake for tasks that keep results:
         # more threads would only wait for the same write, and slow it down by using the interpreter.
@@ -150,7 +151,6 @@ class HandlerThreads:
         while thread not in self._interrupted:
             time.sleep(0)
         time.sleep(0)  # Python raises the error after a call, at the latest
-        self._interrupted.discard(thread)
         return True
 
     def extend(self, task: CurrentTask, until_ns: int) -> bool:
@@ -296,7 +296,7 @@ class HandlerThreads:
             leave(error)
 
     def _work(self, thread: int, wakes: SimpleQueue[bool]) -> bool:
-        """Waits for a batch, and runs tasks of it. Returns False if this thread is not needed any more."""
+        """Waits for a batch, and runs tasks of it. Returns False if this thread must end."""
         found = self._next(thread, wakes)
         if found is None:
             return False
@@ -310,10 +310,25 @@ class HandlerThreads:
                 self._run(batch, thread, held)
             else:
                 self._run_measured(batch, pace, thread, held, now)
-            found = self._more_of(pace, thread) if held is not None and held.may_go_on else None
+            goes_on = held is not None and held.may_go_on and thread not in self._interrupted
+            found = self._more_of(pace, thread) if goes_on else None
         if held is not None and held.last is not None:
             self._store_held(held, held.last, thread)
+        if thread in self._interrupted:
+            self._hand_over(thread)
+            return False
         return True
+
+    def _hand_over(self, thread: int) -> None:
+        """Takes an interrupted thread out of the counts, and lets other threads go on with the waiting tasks."""
+        with self._lock:
+            self._forget_slow(thread)
+            self._awake -= 1
+            self._threads -= 1
+            self._interrupted.discard(thread)
+            self._free.append(thread)
+            self._wake()
+        self._on_waiting()
 
     def _more_of(self, pace: Pace, thread: int) -> tuple[Batch, Pace] | None:
         """Returns the next batch if it is of the same handler. Then its results share the write."""
@@ -411,7 +426,8 @@ class HandlerThreads:
             self._awake += 1
 
     def _run(self, batch: Batch, thread: int, held: HeldResults | None) -> int:
-        """Runs tasks of a batch, until none is left or it is time to report. Returns how many."""
+        """Runs tasks of a batch, until none is left, one was interrupted, or it is time to report. Returns how
+        many."""
         # The loop below uses only local names, because it runs a hundred thousand times a second.
         clock = time.clock_gettime_ns
         boot = BOOT_CLOCK
@@ -506,6 +522,7 @@ class HandlerThreads:
                     end_child()
                 if not is_closed(thread, 0):
                     self._was_interrupted(thread)
+                    tell_at = 0  # ends the loop after this task
             except BaseException as error:  # noqa: BLE001 - SystemExit too: a handler must not end its worker
                 if child:
                     end_child(error)
@@ -514,14 +531,13 @@ class HandlerThreads:
                 except TimeIsUp:
                     # It was raised only now, because the handler ended in a call that is not written in Python.
                     was_interrupted = self._was_interrupted(thread)
+                if was_interrupted:
+                    tell_at = 0  # ends the loop after this task
                 if was_interrupted and not is_check and is_by_interruption(error):
                     # The handler was interrupted somewhere, so nobody knows whether it took effect. Its state byte
                     # stays "started", as for coroutines.
-                    with self._lock:
-                        self._forget_slow(thread)
                     self._on_doubt(task, End(batch, position, now, clock(boot), Ended.TIMED_OUT))
-                    now = clock(boot)
-                    continue
+                    break
                 how, note, trace, cause, again_ms = failure_of(error, calls.outcome_of, bodies[position])
                 if is_check:
                     how = done

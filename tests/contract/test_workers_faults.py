@@ -179,6 +179,21 @@ async def test_a_thread_is_interrupted_at_its_time_and_only_its_own_task(tmp_pat
         assert [end.ended for end in await it.ends(neighbours, 3)] == [DONE] * 3
 
 
+@pytest.mark.nightly  # tests/unit/worker/test_worker_threads.py shows the same without processes
+async def test_a_process_that_cannot_be_replaced_yet_does_not_use_an_interrupted_thread_again(
+    tmp_path: Path,
+) -> None:
+    async with bench(tmp_path / "work") as it:
+        meeting = tmp_path / "meeting"
+        # The first process retires, and its long task keeps it alive. So there is no slot for a third one.
+        for number in (1, 2):
+            it.submit("bad.meet", [body(path=str(meeting), others=3)])
+            await eventually_async("a long task runs", lambda count=number: len(lines(meeting)) == count)
+            assert await it.states("bad.ask", body(question="slow")) == [DONE]
+        assert [end.results for end in await it.run("bad.ask", body(question="mine"))] == [(b'"mine"',)]
+        assert it.reports[-1].pid == it.reports[-2].pid
+
+
 @pytest.mark.nightly
 async def test_no_check_is_believed_in_a_process_in_which_a_thread_was_interrupted(tmp_path: Path) -> None:
     async with bench(tmp_path / "work") as it:

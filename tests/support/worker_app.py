@@ -12,9 +12,10 @@ import socket
 import stat
 import subprocess
 import sys
+import threading
 import time
 from collections.abc import Mapping
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, nullcontext, suppress
 
 import uvloop
 
@@ -256,6 +257,21 @@ def tidy(path: str, then: str) -> None:
             raise RuntimeError("nothing was sent") from None
         if then == "break":
             raise RuntimeError("cannot roll back: a COMMIT is on its way")  # noqa: B904 - as libraries do
+
+
+_connection = threading.local()
+
+
+@app.task(kind="io", ttr=0.4)
+def ask(question: str) -> str:
+    """Uses its thread's own connection, on which answers come in order. "slow" is interrupted before its answer."""
+    unread = vars(_connection).setdefault("unread", [])
+    unread.append(question)
+    with suppress(TimeIsUp):
+        while question == "slow":
+            time.sleep(0.005)
+        return unread.pop(0)
+    return "too late"
 
 
 @app.task(kind="io", ttr=0.4)

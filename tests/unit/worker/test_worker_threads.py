@@ -8,10 +8,11 @@ from collections import deque
 from collections.abc import Callable
 from contextvars import Context
 from pathlib import Path
-from threading import Event
+from threading import Event, local
 from unittest import mock
 
 import pytest
+from msgspec.structs import replace
 
 from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.context import CurrentTask
@@ -170,6 +171,44 @@ def test_an_interruption_hits_no_other_task_of_its_thread(tmp_path: Path) -> Non
         it.until(lambda ends=51 * number: len(it.ended) == ends)
     assert {end.ended for end in it.ended} == {Ended.DONE}
     assert it.caught == [1] * 50
+
+
+@pytest.mark.parametrize("then", ["lets it pass", "returns", "raises"])
+@pytest.mark.parametrize("later", ["in the same batch", "in another batch"])
+def test_no_task_gets_the_connection_of_a_thread_that_was_interrupted(
+    tmp_path: Path, then: str, later: str
+) -> None:
+    """The lease stays, as in a process that cannot be replaced yet."""
+    it = Threads(tmp_path)
+    connection = local()
+    answers = []
+
+    def ask(task: CurrentTask, body: bytes) -> None:
+        unread = vars(connection).setdefault("unread", deque())
+        unread.append(body)
+        try:
+            while body == b"slow":
+                it.is_spinning = True
+                time.sleep(0.001)
+        except TimeIsUp:
+            if then == "lets it pass":
+                raise
+            if then == "raises":
+                raise RuntimeError("nothing was sent") from None
+            return
+        answers.append(unread.popleft())
+
+    it.calls = replace(it.calls, run=ask)
+    others = b"first", b"second"
+    it.submit(b"slow", *(others if later == "in the same batch" else ()))
+    eventually("it waits for its answer", lambda: it.is_spinning)
+    thread = it.running(it.entry)
+    if later == "in another batch":
+        it.submit(*others)
+    it.threads.interrupt(thread, it.worker.cells[2 * thread])
+    eventually("all have ended", lambda: len(answers) == 2 and not it.threads.running)
+    assert answers == [b"first", b"second"]
+    assert (it.threads._threads, it.threads._awake) == (1, 0)
 
 
 def test_the_first_task_of_a_process_may_import_modules_and_does_not_say_how_much_others_compute(
