@@ -64,6 +64,7 @@ class Claimer:
     def __init__(self, state: CoordinatorState, intake: Intake, dispatcher: Dispatcher) -> None:
         self._state = state
         self._lanes = state.lanes  # the tasks that are ready for a claim, by pool of workers
+        self._slot_finder = state.slot_finder  # says which of them have a slot
         self._ledger = state.ledger  # this node's replica, which may lag
         self._settings = state.settings
         self._numbers = state.numbers  # gives out the numbers of proposals
@@ -307,7 +308,7 @@ class Claimer:
         yield from borrower.guests(state.paused, state.now_ms)
         if borrower.heard.has_any and self._lanes.counts:
             state.effects += borrower.wishes(state.session, state.paused, state.now_ms, only_urgent=True)
-        yield from self._lanes.claims(state.paused, self._gate, state.now_ms, enough)
+        yield from self._slot_finder.claims(state.paused, self._gate, state.now_ms, enough)
         if borrower.heard.has_any and not enough:
             state.effects += borrower.wishes(state.session, state.paused, state.now_ms, only_urgent=False)
 
@@ -318,7 +319,9 @@ class Claimer:
         claims: _Claims = {}
         for admitting in admits:
             pieces = admitting.pieces
-            if admitting.rule.merges or not self._lanes.takes_now(pieces, self._gate, self._state.now_ms):
+            if admitting.rule.merges or not self._slot_finder.takes_now(
+                pieces, self._gate, self._state.now_ms
+            ):
                 continue
             for piece in self._line_up.ready_at_once(pieces):
                 admitting.is_claimed = True

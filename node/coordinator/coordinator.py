@@ -169,7 +169,7 @@ class Coordinator:
             case m.HandlersKnown():
                 intake.know(event)
             case m.WorkersReady(slots):
-                state.lanes.ready.update(slots)
+                state.slot_finder.ready.update(slots)
             case m.WasParked(ticket):
                 self._dispatcher.parked(ticket)
             case m.Confirmed(ticket) if ticket in self._reading.unconfirmed:
@@ -252,8 +252,8 @@ class Coordinator:
         state.effects.extend(state.strays.confirms())
         if state.offering.has_news(state.paused, state.now_ms) and state.session:
             state.effects.append(m.TellOffers())
-        while state.lanes.lack_workers:
-            state.effects.append(m.StartWorker(state.lanes.lack_workers.popitem()[0]))
+        while state.slot_finder.lack_workers:
+            state.effects.append(m.StartWorker(state.slot_finder.lack_workers.popitem()[0]))
         state.effects += state.dependents.flows.walks()
         state.bodies.poll(self.in_hand, state.now_ms)
         self._reading.read_more(is_routine)

@@ -204,7 +204,7 @@ class Dispatcher:
                 for part in followed:
                     self._intake.wait(part, self._settings.held_look_ms, Outcome.HELD)
                 for part in [some for each in free for some, _ in by_past(self._ledger, each)]:
-                    part.seat = self._lanes.seat_at(worker, part)
+                    part.seat = self._state.slot_finder.seat_at(worker, part)
                     self._lanes.claimed(part)
                     work = make_work(0, Mode.RUN, part, claim.fence, claim.attempt, info)
                     state.effects.append(
@@ -268,7 +268,7 @@ class Dispatcher:
         fleet = self._state.fleet
         # ``takes`` is a digest of a handler's parameter types. ``own`` is "" if this node's own workers cannot run
         # the tasks. ``refused`` notes the types that have refused them, and returns whether a worker has others.
-        own = self._lanes.own_takes(piece)
+        own = self._state.slot_finder.own_takes(piece)
         if piece.seat is None:
             return fleet.refused(piece, own, own)
         worker = fleet.workers.get(piece.seat.lease)

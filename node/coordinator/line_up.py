@@ -289,7 +289,7 @@ class LineUp:
         """Whether a dependent waits for nothing but the tasks before it, not even for a worker."""
         if self._other_apps.unfit or self._lanes.rule_of(piece) is not None or not self._is_plain(piece):
             return False
-        return self._lanes.takes_now([piece], self._gate, self._state.now_ms)
+        return self._state.slot_finder.takes_now([piece], self._gate, self._state.now_ms)
 
     def ready_as_next(self, piece: TaskSlice) -> None:
         """Prepares a dependent for a claim in the proposal that reports the success of the task before it."""

@@ -28,6 +28,7 @@ from oncekeeper.node.coordinator.other_apps import OtherApps
 from oncekeeper.node.coordinator.scheduling.fleet import Fleet
 from oncekeeper.node.coordinator.scheduling.lanes import Lanes
 from oncekeeper.node.coordinator.scheduling.limit_gate import LimitGate
+from oncekeeper.node.coordinator.scheduling.slot_finder import SlotFinder
 from oncekeeper.node.coordinator.sharing.borrower import Borrower
 from oncekeeper.node.coordinator.sharing.offering import Offering
 from oncekeeper.node.coordinator.stops import Stops
@@ -96,6 +97,8 @@ class CoordinatorState:
         """The remote workers that this node reaches, and which of them has room."""
         self.lanes = Lanes(settings, self.fleet)
         """The pools of workers, each with the tasks that are ready for it."""
+        self.slot_finder = SlotFinder(settings, self.lanes, self.fleet)
+        """Says which of these tasks may be claimed now, and for which workers."""
         self.gate = LimitGate(ledger)
         """How much the limits of rate and concurrency, of queues and handlers, let this node claim."""
         self.bodies = BodyRoom(settings.bodies_bytes_max)
@@ -161,9 +164,11 @@ class CoordinatorState:
         """Asks the ledger for permits."""
         self.forwarding = Forwarder(settings.served, self.numbers, self.fleet.serves)
         """Moves the tasks of queues that this node does not serve to nodes that do."""
-        self.offering = Offering(ledger, self.lanes)
+        self.offering = Offering(ledger, self.lanes, self.slot_finder)
         """Offers other nodes the ready tasks for which this node's workers have no room."""
-        self.borrower = Borrower(ledger, self.lanes, self.gate, self.numbers, self.forwarding.serves)
+        self.borrower = Borrower(
+            ledger, self.lanes, self.slot_finder, self.gate, self.numbers, self.forwarding.serves
+        )
         """Borrows the ready tasks of other nodes."""
         self.other_apps = OtherApps()
         """During a deploy, this node's code may lack a task's handler, or refuse its arguments. This finds out

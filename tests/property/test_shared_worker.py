@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from oncekeeper.node.coordinator.scheduling.lanes import Lanes
+from oncekeeper.node.coordinator.scheduling.slot_finder import SlotFinder
 from oncekeeper.node.coordinator.sharing.offered_levels import OfferedLevels
 from tests.support.busy_cluster import slow_handler
 from tests.support.coordinated import PARTITIONS
@@ -44,7 +44,12 @@ def test_the_most_urgent_task_of_all_nodes_gets_the_next_free_slot(seed):
 @pytest.mark.parametrize(
     ("part", "name", "instead", "known"),
     [
-        (Lanes, "seat_guest", lambda self, *arguments: self.seat_offered(*arguments, is_urgent=True), 90),
+        (
+            SlotFinder,
+            "seat_guest",
+            lambda self, *arguments: self.seat_offered(*arguments, is_urgent=True),
+            90,
+        ),
         (OfferedLevels, "least_ms", lambda self, offer, own_ms: own_ms, 102),
     ],
     ids=[

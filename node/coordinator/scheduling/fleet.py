@@ -15,7 +15,7 @@ other how many slots they use, and for which queues they find no room: for those
   just ended would always be first, and the tasks of the other partitions would wait. The shares rotate with the
   ledger's clock, so that a worker with one slot serves all nodes, too.
 - A node with room may *borrow* waiting tasks from another node. Its share may rotate away before they arrive. So
-  these tasks, and no others, may take free slots beyond its share (``Lanes.seat_guest``).
+  these tasks, and no others, may take free slots beyond its share (``SlotFinder.seat_guest``).
 
 A handler's tasks become *short* below an average of 50 ms, and *long* above 100 ms; in between they stay what they
 were (learned_classes.py). They also count as long if they are declared so, are not measured yet, or must run alone

@@ -1,10 +1,10 @@
-"""The lanes of a node: in which one a task waits, and who gets it (pure).
+"""The lanes of a node: in which one a task waits, and how many are claimed for each (pure).
 
 A *lane* is a pool of workers with the tasks that wait for it. The pool has a *slot* for each task that it can hold
-at once. Before a task runs, the node *claims* it in the *ledger* (the cluster's replicated record of tasks), and
-lane.py says how much may be claimed for a pool. The *gate* says how much the cluster's limits of rate and
-concurrency allow. A *piece* is some neighbouring tasks of one batch, and a *stream* the waiting tasks of one queue,
-handler and level of urgency (urgency.py). *Pulled* tasks are fetched and run by a program outside of the cluster.
+at once. Before a task runs, the node *claims* it in the *ledger* (the cluster's replicated record of tasks). A
+*piece* is some neighbouring tasks of one batch, and a *stream* the waiting tasks of one queue, handler and level of
+urgency (urgency.py). *Pulled* tasks are fetched and run by a program outside of the cluster. A *seat* names the
+remote worker that gets a task.
 
 An I/O handler that turns out to compute moves to the lane COMPUTING, if the node has that lane, and moves back when
 it stops computing. Its tasks move with it, those that wait and those that run. So their counts stay right.
@@ -13,14 +13,7 @@ A task that was in a shared process when that crashed may be the cause, so it ru
 Such tasks have the lane APART, because there are few such processes. Otherwise they would take the slots of other
 tasks while they wait for a process.
 
-Tasks for which the node's own pool has no room go to remote workers, if there are any (fleet.py). The rest are
-*crowded*, and may be offered to the other nodes (node/coordinator/sharing/offering.py). That excludes pulled tasks,
-those of unknown handlers, and those in APART.
-
-A *guest* is a task that this node has borrowed from another one; its ``epoch``, which otherwise tells under
-which assignment of its partition a piece was read, is GUEST. A *seat* names the remote worker that gets a task. A
-queue counts as *paused* if a person has paused it, or no live node serves it. Which of the waiting tasks is next:
-see fair_queues.py.
+Which of the waiting tasks is next: see fair_queues.py. Who gets it: see slot_finder.py.
 """
 
 from __future__ import annotations
@@ -28,20 +21,16 @@ from __future__ import annotations
 import itertools
 from collections import Counter
 from collections.abc import Callable, Container, Iterator, Mapping
-from enum import Enum, auto
 
 from oncekeeper.dedup.value_rules import ValueRule, parse_rule, rule_in_force
-from oncekeeper.node.coordinator.base.fleet_messages import RemoteWorker
-from oncekeeper.node.coordinator.base.loans import Kind
 from oncekeeper.node.coordinator.base.messages import LedgerReads
 from oncekeeper.node.coordinator.base.settings import CoordinatorSettings
-from oncekeeper.node.coordinator.base.slices import GUEST, Seat, TaskSlice
+from oncekeeper.node.coordinator.base.slices import TaskSlice
 from oncekeeper.node.coordinator.scheduling.cancelled_search import CancelledSearch
 from oncekeeper.node.coordinator.scheduling.fair_queues import FairQueues, Stream, StreamCounts
-from oncekeeper.node.coordinator.scheduling.fleet import Fleet, parts_of
+from oncekeeper.node.coordinator.scheduling.fleet import Fleet
 from oncekeeper.node.coordinator.scheduling.lane import Lane, LaneHandlerStats
-from oncekeeper.node.coordinator.scheduling.learned_classes import IO, LONG, SHORT, UNKNOWN, LearnedClasses
-from oncekeeper.node.coordinator.scheduling.limit_gate import LimitGate
+from oncekeeper.node.coordinator.scheduling.learned_classes import IO, LONG, UNKNOWN, LearnedClasses
 from oncekeeper.node.coordinator.scheduling.round_trip import RoundTrip
 from oncekeeper.node.coordinator.scheduling.urgency import QueueOrder
 from oncekeeper.raft.ledger.commands import PutClass
@@ -61,22 +50,13 @@ UNKNOWN_SLOTS = 64  # how many slots that lane counts with, which bounds its cla
 LEARNED_LOOK_MS = 50  # how often ``learn`` reads the handlers' classes from the ledger
 
 
-class RemoteSlots(Enum):
-    """Which slots of remote workers a node may take for some tasks. While several nodes lack room, a worker's slots
-    are divided among them, and each node's part is its *share* (fleet.py)."""
-
-    NONE = auto()
-    SHARE = auto()  # free ones, but no more than its share while other nodes lack room, too
-    FREE = auto()  # those of its share first, and then any that are free
-
-
 class Lanes:
     """All lanes of a node, and which handler belongs to which lane."""
 
     def __init__(self, settings: CoordinatorSettings, fleet: Fleet) -> None:
         self._settings = settings
         self._fleet = fleet
-        """The remote workers."""
+        """The remote workers. Tasks that have a seat count there, and not in a lane."""
         self.handlers: Mapping[str, HandlerInfo] = {}
         """The present handlers by name, including those in ``remote``."""
         self.remote: frozenset[str] = frozenset()
@@ -94,21 +74,6 @@ class Lanes:
         """When ``learn`` next reads the classes from the ledger (monotonic clock)."""
         self._computing: set[str] = set()
         """The handlers that were moved to the lane COMPUTING."""
-        self.ready: dict[str, int] = {}
-        """For each lane: how many of its slots are in processes that have started. The coordinator fills it only on
-        a node without a disk, which claims for no other slots, except for handlers with ``on_doubt="rerun"``
-        (``_own_room``). All are 0 while that node's database refuses its login. A lane without an entry claims for
-        all its slots."""
-        self.lack_workers: dict[str, None] = {}
-        """An ordered set of the lanes that would claim more if they had more ``ready`` slots. The coordinator takes
-        each out, and has a process started for it."""
-        self.crowded: dict[Kind, int] = {}
-        """The pairs of queue and handler whose ready tasks found no slot when this node last chose what to claim.
-        Each has the time (monotonic clock) since which it has been crowded without any of its tasks being claimed
-        here. The wait before they are offered counts from then."""
-        self._was_crowded: dict[Kind, int] = {}
-        """What ``crowded`` was one choice earlier. A pair that is still crowded keeps its time from here. When one
-        of its tasks is claimed, the pair is removed from here, so that its time begins anew."""
         self.round_trip = RoundTrip()
         """How long the ledger usually takes to answer a claim."""
         self.counts = StreamCounts()
@@ -155,7 +120,7 @@ class Lanes:
                 of_kind = self._lanes.get(info.kind) if info.kind == "pulled" else None
                 self._lanes[info.lane] = self._lane(info.lane, of_kind.slots if of_kind else 0)
             if (former := self._ever.get(name)) is not None and former.lane != info.lane:
-                self._lane_of(name).give(name, self._lanes[info.lane])
+                self.of_handler(name).give(name, self._lanes[info.lane])
                 self._computing.discard(name)
         # A copy, because the caller may change its mapping later.
         self.handlers = self.learned.handlers = dict(handlers)
@@ -165,7 +130,7 @@ class Lanes:
             name, queue = unknown
             count = self._unknown_claims.pop(unknown)
             self._lanes[UNKNOWN_KIND].claimed(queue, UNKNOWN_KIND, -count)
-            self._lane_of(name).claimed(queue, name, count)
+            self.of_handler(name).claimed(queue, name, count)
         return waiting
 
     @property
@@ -194,9 +159,10 @@ class Lanes:
     def of(self, piece: TaskSlice) -> Lane:
         if piece.is_apart and APART in self._lanes:
             return self._lanes[APART]
-        return self._lane_of(piece.batch.handler)
+        return self.of_handler(piece.batch.handler)
 
-    def _lane_of(self, handler: str) -> Lane:
+    def of_handler(self, handler: str) -> Lane:
+        """Returns the lane of the handler's tasks, except for those that run apart."""
         info = self._ever.get(handler)
         if info is None:
             return self._lanes[UNKNOWN_KIND]
@@ -217,12 +183,15 @@ class Lanes:
     def is_slow(self, handler: str) -> bool:
         """Whether the handler's tasks are known to be long, are ``stuck``, or wait for programs to pull them."""
         info = self.handlers.get(handler)
-        return info is not None and (info.kind == "pulled" or self._lane_of(handler).length(handler) == LONG)
+        return info is not None and (
+            info.kind == "pulled" or self.of_handler(handler).length(handler) == LONG
+        )
 
     def wait_only_below(self, run_us: int) -> bool:
         """Whether tasks wait here, and all their handlers were measured to run for less than ``run_us``."""
         each_stats = (
-            self._lane_of(name[1]).handler(name[1]) if name[1] in self._ever else None for name in self.counts
+            self.of_handler(name[1]).handler(name[1]) if name[1] in self._ever else None
+            for name in self.counts
         )
         return bool(self.counts) and all(
             stats and stats.is_measured and stats.run_us < run_us for stats in each_stats
@@ -231,7 +200,7 @@ class Lanes:
     def open_tasks(self, handler: str, paused: Container[str]) -> int:
         """Returns how many tasks of a pulled handler are claimed, or wait for a claim in a queue that is not
         paused."""
-        lane = self._lane_of(handler)
+        lane = self.of_handler(handler)
         return lane.handler(handler).outstanding + lane.waiting.tasks(but=paused)
 
     def push(self, piece: TaskSlice, now_ms: int, since_ms: int | None = None) -> None:
@@ -244,127 +213,10 @@ class Lanes:
             priority = info.priority if info is not None else 0
         self.of(piece).waiting.push(piece, self._stream(piece), now_ms, priority, since_ms)
 
-    def claims(
-        self, paused: frozenset[str], gate: LimitGate, now_ms: int, enough: set[str]
-    ) -> Iterator[TaskSlice]:
-        """Takes out and yields what may be claimed now. If the caller claims a piece, it must call ``claimed``
-        before it takes the next one.
-
-        The caller may add handlers to ``enough`` while it iterates. After a piece of such a handler, its lane
-        yields no more. So the handler keeps its place and the free slots for the next call."""
-        self._was_crowded = self.crowded
-        self.crowded = {}
-        for lane in self:
-            if lane.waiting:
-                yield from self._claims(lane, paused, gate, now_ms, enough)
-
-    def _claims(
-        self, lane: Lane, paused: frozenset[str], gate: LimitGate, now_ms: int, enough: set[str]
-    ) -> Iterator[TaskSlice]:
-        blocked: set[tuple[str, str]] = set()
-        before: Stream | None = None
-        room = 0
-        seat = None
-        while (stream := lane.waiting.next_stream(paused, blocked)) is not None:
-            queue = stream.queue.name
-            handler = stream.handler
-            # While the same stream goes on, ``room`` is what it has left.
-            if stream is not before or room <= 0 or self._fleet.workers:
-                seat, room = self._room(lane, stream.handler, stream.pieces[0], gate, now_ms)
-                if room <= 0:
-                    # Another node or lane may wait for the same limit. If its tasks are more urgent, count them as
-                    # having overtaken this stream, so that the stream gets a turn in the end.
-                    if (rival := gate.rival(queue, handler, lane.number)) is not None:
-                        stream.passed(rival, lane.handler(handler).run_us)
-                    blocked.add((queue, handler))
-                    continue
-            before = stream
-            if self._was_crowded:
-                self._was_crowded.pop((queue, handler), None)
-            slot_us = lane.handler(handler).run_us  # what one task uses of its queue's share of the pool
-            if lane.name in self.ready and not self._is_rerun(handler):
-                # On a node without a disk, the slot also stands idle until the ledger has answered the claim.
-                slot_us += 1000 * gate.answer_ms
-            taken = lane.waiting.take(stream, room, slot_us, gate.weight(queue))
-            taken.seat = seat
-            room -= taken.count
-            yield taken
-            if handler in enough:
-                return
-
-    def _room(
-        self,
-        lane: Lane,
-        handler: str,
-        first: TaskSlice,
-        gate: LimitGate,
-        now_ms: int,
-        remote: RemoteSlots = RemoteSlots.SHARE,
-    ) -> tuple[Seat | None, int]:
-        """Returns who runs ``first`` and the tasks behind it (None: this node's own pool), and how many of them may
-        be claimed. If it finds no slot, it notes that in ``crowded`` and tells the fleet, as far as these apply."""
-        assert first.sort_key is not None
-        queue = first.batch.queue
-        is_guest = first.epoch == GUEST
-        # ``gate.room`` may allow one task beyond a limit, whose refused claim gets the lane a place among those
-        # that wait for the limit. Guests do not wait here, so they must take no such place.
-        allows = gate.free if is_guest else gate.room
-        room = 0
-        if lane.name == UNKNOWN_KIND or self.is_own(first):
-            room = self._own_room(lane, handler, now_ms, lane.kept_for_others(gate.reserved, queue))
-        if self._fleet.workers and room > 0 and (takes := self.own_takes(first)):
-            # During a deploy, this node's own code may have refused the tasks' arguments already. ``unfit``:
-            # the digests of the parameter types that have refused the first ``count`` tasks.
-            count, unfit = self._fleet.unfit(first)
-            room = 0 if takes in unfit else min(room, count)
-        if room > 0:
-            return None, min(room, allows(queue, handler, lane.number, first.sort_key))
-        if self._fleet.workers and lane.name != UNKNOWN_KIND and remote is not RemoteSlots.NONE:
-            if (allowed := allows(queue, handler, lane.number, first.sort_key)) <= 0:
-                return None, 0
-            parts = self._parts(lane, handler)
-            found = self._fleet.seat(first, lane.name, parts, gate.reserved)
-            if found is None and remote is RemoteSlots.FREE:
-                found = self._fleet.seat(first, lane.name, parts, gate.reserved, beyond_share=True)
-            if found is not None:
-                return found[0], min(found[1], allowed)
-            self._fleet.lacks_room(lane.name, queue)
-        if not is_guest and self.for_guests(handler) is lane:
-            self.crowded[queue, handler] = self._was_crowded.get((queue, handler), now_ms)
-        return None, 0
-
     def for_guests(self, handler: str) -> Lane | None:
         """Returns the handler's lane, if nodes may lend its tasks to each other. None: it is unknown or pulled."""
         info = self.handlers.get(handler)
-        return None if info is None or info.kind == "pulled" else self._lane_of(handler)
-
-    def seat_offered(
-        self, piece: TaskSlice, gate: LimitGate, now_ms: int, is_urgent: bool
-    ) -> TaskSlice | None:
-        """Returns as many of the tasks that another node offers as there is room for, with their seat; None if
-        there is none.
-
-        If each node reaches the remote workers of all others (``has_links``), the lending node finds idle ones by
-        itself. Then guests go to a remote worker only with ``is_urgent``: tasks of this node wait that could run,
-        and the offered ones are more urgent."""
-        remote = RemoteSlots.NONE if self._settings.has_links and not is_urgent else RemoteSlots.SHARE
-        return self._seated(piece, gate, now_ms, remote)
-
-    def seat_guest(self, piece: TaskSlice, gate: LimitGate, now_ms: int) -> TaskSlice | None:
-        """The same for tasks that this node has borrowed. It had room for them when it asked, but its share of a
-        remote worker may have moved to another node since. Then they take a free slot all the same, because that
-        node cannot see them, and would give the slot to a less urgent task."""
-        return self._seated(piece, gate, now_ms, RemoteSlots.FREE)
-
-    def _seated(
-        self, piece: TaskSlice, gate: LimitGate, now_ms: int, remote: RemoteSlots
-    ) -> TaskSlice | None:
-        seat, room = self._room(self.of(piece), piece.batch.handler, piece, gate, now_ms, remote)
-        if room <= 0:
-            return None
-        seated = piece.part(0, min(room, piece.count))
-        seated.seat = seat
-        return seated
+        return None if info is None or info.kind == "pulled" else self.of_handler(handler)
 
     def first_stream(self, queue: str, handler: str) -> tuple[Lane, Stream] | None:
         """Returns the lane and the stream with the most urgent task of this queue and handler, if one waits and may
@@ -375,71 +227,6 @@ class Lanes:
             each for each in lane.waiting.streams() if (each.queue.name, each.handler) == (queue, handler)
         ]
         return (lane, min(streams, key=lambda stream: stream.sort_key)) if streams else None
-
-    def crowded_firsts(self, paused: frozenset[str]) -> dict[Kind, tuple[Lane, TaskSlice]]:
-        """Returns the next piece of each crowded pair of queue and handler, with its lane."""
-        found: dict[Kind, tuple[Lane, TaskSlice]] = {}
-        for lane in self:
-            for stream in sorted(lane.waiting.streams(), key=lambda stream: stream.sort_key):
-                kind = stream.queue.name, stream.handler
-                if kind in self.crowded and kind[0] not in paused and self.for_guests(kind[1]) is lane:
-                    found.setdefault(kind, (lane, stream.pieces[0]))
-        return found
-
-    def _own_room(self, lane: Lane, handler: str, now_ms: int, reserved: int = 0) -> int:
-        """Returns how many tasks of the handler may be claimed for this node's own pool; 0 or less: none.
-        ``reserved``: slots that long tasks must leave free for other queues.
-
-        When a node without a disk dies, no record shows which of its claimed tasks had not begun, so all of them
-        are in doubt. Therefore it claims only for idle slots of processes that have started. Handlers with
-        ``on_doubt="rerun"`` are exempt, because their tasks in doubt simply run again."""
-        is_rerun = self._is_rerun(handler)
-        room = lane.room(handler, is_rerun, now_ms, reserved)
-        if is_rerun or (ready := self.ready.get(lane.name)) is None:
-            return room
-        idle = lane.idle_slots(handler, ready, self._is_rerun)
-        if idle <= 0 < room and ready < lane.slots:
-            self.lack_workers[lane.name] = None
-        return min(room, idle)
-
-    def takes_now(self, pieces: list[TaskSlice], gate: LimitGate, now_ms: int) -> bool:
-        """Whether this node's own pool has room for all these tasks of one handler, and no other task waits for
-        that pool. Always False if there are remote workers, or a queue has reserved slots: then ``claims``
-        decides."""
-        first = pieces[0]
-        handler = pieces[0].batch.handler
-        lane = self._lane_of(handler)
-        if lane.waiting.tasks() or self._fleet.workers or gate.reserved or not self.is_own(first):
-            return False
-        return sum([piece.count for piece in pieces]) <= self._own_room(lane, handler, now_ms)
-
-    def _parts(self, lane: Lane, handler: str) -> int:
-        """Returns how much of a remote worker's slot one task takes, in 40ths. Short tasks take less than a whole
-        slot, so that several can queue for it."""
-        return parts_of(lane.handler(handler).run_us, lane.length(handler) == SHORT and lane.name != APART)
-
-    def seat_at(self, worker: RemoteWorker, piece: TaskSlice) -> Seat:
-        lane = self.of(piece)
-        return Seat(worker.lease, worker.name, lane.name, self._parts(lane, piece.batch.handler))
-
-    def is_own(self, piece: TaskSlice) -> bool:
-        """Whether this node's own workers may get the tasks. For a queue that they do not serve, they may only if
-        no remote worker serves it either: the caller has then decided that the tasks cannot go to another node."""
-        if piece.batch.handler in self.remote:
-            return False
-        served = self._settings.served
-        queue = piece.batch.queue
-        return not served or queue in served or not self._fleet.serves(queue)
-
-    def own_takes(self, piece: TaskSlice) -> str:
-        """Returns the digest of the handler's parameter types in this node's own code; "" if it is unknown, or this
-        node's own workers must not get the piece."""
-        info = self.info(piece)
-        return info.takes if info is not None and self.is_own(piece) else ""
-
-    def _is_rerun(self, handler: str) -> bool:
-        info = self.handlers.get(handler)
-        return info is not None and info.on_doubt == "rerun"
 
     def claimed(self, piece: TaskSlice) -> None:
         self._count(piece, piece.count)

@@ -47,6 +47,7 @@ from oncekeeper.node.coordinator.base.slices import GUEST, SliceState, TaskSlice
 from oncekeeper.node.coordinator.scheduling.lane import Lane
 from oncekeeper.node.coordinator.scheduling.lanes import Lanes
 from oncekeeper.node.coordinator.scheduling.limit_gate import ANSWER_TIME_FACTOR, LimitGate
+from oncekeeper.node.coordinator.scheduling.slot_finder import SlotFinder
 from oncekeeper.node.coordinator.scheduling.urgency import ready_ms_of
 from oncekeeper.node.coordinator.sharing.heard_offers import HeardOffers
 from oncekeeper.node.coordinator.sharing.offered_levels import OfferedLevels
@@ -77,6 +78,7 @@ class _Asking:
 class Borrower:
     _ledger: m.LedgerReads
     _lanes: Lanes  # this node's pools, with its own waiting tasks
+    _slot_finder: SlotFinder  # finds room for the tasks of other nodes
     _gate: LimitGate
     """Says how much the limits of rate and concurrency allow, and how long the ledger takes to answer."""
     _numbers: Iterator[int]  # gives out the tickets, by which answers name their wishes
@@ -153,7 +155,7 @@ class Borrower:
                 asking = self._asking_for(owner, kind)
                 if (count := _unasked(offer, asking)) <= 0:
                     continue
-                slots = self._lanes.seat_offered(
+                slots = self._slot_finder.seat_offered(
                     _stand_in(offer, count, now_ms), self._gate, now_ms, least_ms is not None
                 )
                 if slots is None:
@@ -233,7 +235,7 @@ class Borrower:
         for rest, until_ms in guests:
             lane = self._lane_for(rest.batch.queue, rest.batch.handler, paused) if now_ms < until_ms else None
             while lane is not None:
-                if (piece := self._lanes.seat_guest(rest, self._gate, now_ms)) is None:
+                if (piece := self._slot_finder.seat_guest(rest, self._gate, now_ms)) is None:
                     # There is no room now, but keep the guest: the room for short tasks changes from moment to
                     # moment. If this node forgot the guest, nobody would run it until its owner takes it back.
                     self._guests.append((rest, until_ms))

@@ -24,6 +24,7 @@ from oncekeeper.node.coordinator.base.messages import LedgerReads
 from oncekeeper.node.coordinator.scheduling.lane import Lane
 from oncekeeper.node.coordinator.scheduling.lanes import Lanes
 from oncekeeper.node.coordinator.scheduling.learned_classes import LONG, SHORT
+from oncekeeper.node.coordinator.scheduling.slot_finder import SlotFinder
 
 LOOK_MS: Final = 20
 """``has_news`` computes the offers no more often than this. Tasks that are not yet known to be short or long also
@@ -44,9 +45,10 @@ its urgent task has left. (OLDER_MS is the least difference in urgency that matt
 
 
 class Offering:
-    def __init__(self, ledger: LedgerReads, lanes: Lanes) -> None:
+    def __init__(self, ledger: LedgerReads, lanes: Lanes, slot_finder: SlotFinder) -> None:
         self._ledger = ledger
-        self._lanes = lanes  # the pools, with the tasks that wait for them and the kinds that are crowded
+        self._lanes = lanes  # the pools, with the tasks that wait for them
+        self._slot_finder = slot_finder  # knows which kinds are crowded: their ready tasks found no slot
         self._numbers = itertools.count(1)
         """Numbers the offers, so that other nodes can tell which are newer."""
         self._told: dict[Kind, int] = {}
@@ -67,8 +69,8 @@ class Offering:
         take for its own workers. ``paused``: the queues whose tasks are not offered."""
         self.look_ms = None
         if not self._lanes.counts:
-            self._lanes.crowded.clear()
-        if not (self._lanes.crowded or self._is_outdated) or len(self._ledger.sessions) < 2:
+            self._slot_finder.crowded.clear()
+        if not (self._slot_finder.crowded or self._is_outdated) or len(self._ledger.sessions) < 2:
             return False
         if now_ms < self._looked_ms + LOOK_MS:
             self.look_ms = self._looked_ms + LOOK_MS
@@ -102,14 +104,14 @@ class Offering:
         return Offers(next(self._numbers), offers)
 
     def _offers(self, paused: frozenset[str], now_ms: int) -> tuple[Offer, ...]:
-        if not self._lanes.crowded or len(self._ledger.sessions) < 2:
+        if not self._slot_finder.crowded or len(self._ledger.sessions) < 2:
             return ()
         counts = Counter[Kind]()
         for name in self._lanes.counts:
             counts[name[0], name[1]] += self._lanes.counts.of(name)
         offers = []
-        for kind, (lane, first) in self._lanes.crowded_firsts(paused).items():
-            from_ms = self._lanes.crowded[kind] + _patience_ms(lane, kind[1], counts[kind])
+        for kind, (lane, first) in self._slot_finder.crowded_firsts(paused).items():
+            from_ms = self._slot_finder.crowded[kind] + _patience_ms(lane, kind[1], counts[kind])
             if now_ms < from_ms:
                 self.look_ms = from_ms if self.look_ms is None else min(self.look_ms, from_ms)
                 continue

@@ -13,6 +13,7 @@ from oncekeeper.node.coordinator.base.settings import CoordinatorSettings
 from oncekeeper.node.coordinator.base.slices import GUEST, TaskSlice
 from oncekeeper.node.coordinator.scheduling.fleet import REST_MS, ROTATE_MS, SLOT, Fleet, parts_of
 from oncekeeper.node.coordinator.scheduling.lanes import Lanes
+from oncekeeper.node.coordinator.scheduling.slot_finder import SlotFinder
 from tests.support.busy_cluster import slow_handler
 
 NODES = "n1", "n2", "n3"
@@ -154,7 +155,9 @@ def test_refused_tasks_do_not_wait_for_a_code_whose_workers_have_gone():
 def test_a_borrowed_task_takes_a_slot_of_another_nodes_share_only_if_its_own_node_has_none():
     fleet = fleet_of(worker(1, 1), worker(2, 1))
     fleet.others_use("n2", HUNGRY)
-    lanes = Lanes(CoordinatorSettings(node="n1"), fleet)
+    settings = CoordinatorSettings(node="n1")
+    lanes = Lanes(settings, fleet)
+    finder = SlotFinder(settings, lanes, fleet)
     lanes.know({"send": slow_handler("send")})
     lanes.remote = frozenset({"send"})
     gate = SimpleNamespace(reserved={}, free=lambda *_: 1)
@@ -165,8 +168,8 @@ def test_a_borrowed_task_takes_a_slot_of_another_nodes_share_only_if_its_own_nod
         piece.sort_key = 0, 0
         return piece
 
-    kept = lanes.seat_offered(guest(), gate, 0, is_urgent=True)
-    first = lanes.seat_guest(guest(), gate, 0)
+    kept = finder.seat_offered(guest(), gate, 0, is_urgent=True)
+    first = finder.seat_guest(guest(), gate, 0)
     lanes.claimed(first)
-    assert lanes.seat_offered(guest(), gate, 0, is_urgent=True) is None
-    assert [each.seat.lease for each in (kept, first, lanes.seat_guest(guest(), gate, 0))] == [2, 2, 1]
+    assert finder.seat_offered(guest(), gate, 0, is_urgent=True) is None
+    assert [each.seat.lease for each in (kept, first, finder.seat_guest(guest(), gate, 0))] == [2, 2, 1]

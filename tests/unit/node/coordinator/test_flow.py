@@ -28,6 +28,7 @@ from oncekeeper.node.coordinator.scheduling.learned_classes import (
 )
 from oncekeeper.node.coordinator.scheduling.limit_gate import LimitGate
 from oncekeeper.node.coordinator.scheduling.round_trip import RoundTrip
+from oncekeeper.node.coordinator.scheduling.slot_finder import SlotFinder
 from oncekeeper.node.coordinator.working import Working
 from oncekeeper.raft.ledger.commands import Claim, PutClass
 from oncekeeper.raft.ledger.ledger import Ledger
@@ -107,8 +108,15 @@ def test_a_handler_that_rests_is_claimed_carefully_again() -> None:
     assert one.room("app.work", rerun=False, now_ms=3_000) == 3
 
 
+def lanes_and_finder() -> tuple[Lanes, SlotFinder]:
+    settings = CoordinatorSettings("n1")
+    fleet = Fleet(Ledger(1), "n1")
+    lanes = Lanes(settings, fleet)
+    return lanes, SlotFinder(settings, lanes, fleet)
+
+
 def test_tasks_that_programs_fetch_do_not_wait_for_the_programs_of_another_handler() -> None:
-    lanes = Lanes(CoordinatorSettings("n1"), Fleet(Ledger(1), "n1"))
+    lanes, finder = lanes_and_finder()
     letters, parcels = (
         msgspec.structs.replace(handler(name), kind="pulled", length="long")
         for name in ("app.letter", "app.parcel")
@@ -119,19 +127,19 @@ def test_tasks_that_programs_fetch_do_not_wait_for_the_programs_of_another_handl
     for name in (parcels.name, letters.name):
         lanes.push(piece("post", 50, name), now_ms=0)
     taken = Counter[str]()
-    for each in lanes.claims(frozenset(), LimitGate(Ledger(1)), now_ms=0, enough=set()):
+    for each in finder.claims(frozenset(), LimitGate(Ledger(1)), now_ms=0, enough=set()):
         lanes.claimed(each)
         taken[each.batch.handler] += each.count
     assert taken == {letters.name: 4}
 
 
 def test_in_a_container_a_queue_is_charged_for_the_time_in_which_its_claims_keep_slots_idle():
-    lanes = Lanes(CoordinatorSettings("n1"), Fleet(Ledger(1), "n1"))
+    lanes, finder = lanes_and_finder()
     gate = LimitGate(Ledger(1))
     quick = handler("app.quick", "check")
     slow = handler("app.slow", "check")
     lanes.size({quick.lane: 1})
-    lanes.ready[quick.lane] = 1
+    finder.ready[quick.lane] = 1
     lanes.know({quick.name: quick, slow.name: slow})
     gate.answered(0, (), 1, after_ms=19)
     for queue, info, run_us in (("bulk", quick, 1_000), ("mail", slow, 181_000)):
@@ -139,7 +147,7 @@ def test_in_a_container_a_queue_is_charged_for_the_time_in_which_its_claims_keep
         lanes.stats(each).measured(100, 100 * run_us)
     taken = Counter[str]()
     for _ in range(110):
-        taken[next(lanes.claims(frozenset(), gate, now_ms=0, enough=set())).batch.queue] += 1
+        taken[next(finder.claims(frozenset(), gate, now_ms=0, enough=set())).batch.queue] += 1
     assert taken == {"bulk": 100, "mail": 10}
 
 
