@@ -521,9 +521,9 @@ class App:
 
         It gets the current task, and must have one ``yield``, at which the task runs. An error before the ``yield``
         fails the attempt, which is tried again also with ``strict``, because the handler has not run.
-        An error after the ``yield`` is only logged. But with ``strict``, an error of a database, or ``InDoubt``,
-        puts a task in doubt that has returned, because its commit may have failed. The first middleware that was
-        declared is the outermost.
+        An error after the ``yield`` is only logged. But with ``strict``, a task that has returned is in doubt if
+        the error may have stopped its commit: an error of a database, ``InDoubt``, or any error in or before a call
+        of ``commit``. The first middleware that was declared is the outermost.
         """
         check_middleware(function)
         self._middleware.append(function)

@@ -95,9 +95,9 @@ class _AppContext:
             self._end(error)
 
     def _end_after_return(self, task: CurrentTask) -> None:
-        """Raises InDoubt if the teardown may have failed to commit the handler's writes."""
+        """Raises InDoubt if the teardown may have failed to commit a strict handler's writes."""
         for error in self._end(None):
-            if (doubt := doubt_after_return(task, error, "Flask's teardown")) is not None:
+            if task.strict and (doubt := doubt_after_return(task, error, "Flask's teardown")) is not None:
                 raise doubt
 
     def _end(self, error: BaseException | None) -> list[BaseException]:

@@ -111,6 +111,8 @@ class Hooks:
                     BaseException.with_traceback(error, trace)  # without the frames of the middleware
 
     def _doubt(self, middleware: Middleware, error: BaseException) -> InDoubt | None:
+        if not self._task.strict:
+            return None
         if str(getattr(middleware, "__module__", "")).startswith("oncekeeper.django."):
             return None  # ours closes connections and sends signals, and commits nothing for the handler
         return doubt_after_return(self._task, error, f"middleware {_name(middleware)}")

@@ -264,6 +264,71 @@ def test_only_some_errors_of_middleware_put_a_task_in_doubt(
     assert shop.outcome(lambda session: None, strict=strict)[0] == state
 
 
+class Store:
+    """A client whose errors have no class of a database."""
+
+    def commit(self) -> None:
+        raise TimeoutError
+
+    commit_transaction = commit
+
+
+def commits_to_a_store(session: Any) -> None:
+    Store().commit()
+
+
+def commits_as_mongodb_does(session: Any) -> None:
+    Store().commit_transaction()
+
+
+def wraps_the_error(session: Any) -> None:
+    try:
+        Store().commit()
+    except TimeoutError:
+        raise RuntimeError("not saved") from None
+
+
+def is_refused_by_a_listener(session: Any) -> None:
+    sa.event.listen(session(), "before_commit", lambda _: int("no number"))
+    session.commit()
+
+
+def fails_before_its_commit(session: Any) -> None:
+    int("no number")
+    session.commit()
+
+
+def fails_after_its_commit(session: Any) -> None:
+    session.commit()
+    int("no number")
+
+
+@pytest.mark.parametrize(
+    ("late", "strict", "state"),
+    [
+        (commits_to_a_store, True, "suspect"),
+        (commits_as_mongodb_does, True, "suspect"),
+        (wraps_the_error, True, "suspect"),
+        (is_refused_by_a_listener, True, "suspect"),
+        (fails_before_its_commit, True, "suspect"),
+        (fails_after_its_commit, True, "executed"),
+        (commits_to_a_store, False, "executed"),
+    ],
+)
+def test_an_error_of_any_class_that_stops_a_commit_puts_a_strict_task_in_doubt(
+    shop: Shop, late: Callable[[Any], None], strict: bool, state: str
+) -> None:
+    @shop.app.middleware
+    def transaction(task: CurrentTask) -> Iterator[None]:
+        yield
+        try:
+            late(shop.session)
+        finally:
+            shop.session.remove()
+
+    assert shop.outcome(adds, strict=strict)[0] == state
+
+
 # --- Flask ----------------------------------------------------------------------------------------------------
 
 
