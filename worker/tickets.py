@@ -43,9 +43,12 @@ class CodeStage(IntEnum):
     RETURNED = 1
     EXITED = 2  # it has raised SystemExit by itself
     RECORDED = 3  # Celery has recorded its end, and only what it has sent is left to store
+    RETURNED_OPEN = 4  # it has returned with an open transaction, which one of its hooks may commit
 
 
-CODE_ENDED = (CodeStage.RETURNED, CodeStage.RECORDED)
+CODE_RETURNED = (CodeStage.RETURNED, CodeStage.RETURNED_OPEN)
+"""A task in these stages may be in one of its hooks."""
+CODE_ENDED = (*CODE_RETURNED, CodeStage.RECORDED)
 """A task in these stages needs no grace. It may wait for the database however long that is away."""
 
 

@@ -21,6 +21,7 @@ from celery.exceptions import NotRegistered, TimeLimitExceeded, WorkerLostError
 from oncekeeper import App, ClusterUnreachable, Letter, Retry, Task, current_task
 from oncekeeper.celery import revokes
 from oncekeeper.celery.backends import closing_databases
+from oncekeeper.celery.errors import LateCommitFailed
 from oncekeeper.celery.message import CeleryCall
 from oncekeeper.celery.names import APP, OWN, OWN_QUEUE
 from oncekeeper.celery.runner import TaskRunner, mark_failed, sending
@@ -31,8 +32,9 @@ _NOT_STARTED = (states.PENDING, states.RECEIVED, states.RETRY, states.REJECTED)
 _RETRIES = 20
 _OTHER_WORKER_S = 0.5
 _AT_LIMIT = "killed at its time limit"
+_LATE_COMMIT = f"{LateCommitFailed.__name__}: "
 _RAISED = re.compile(
-    rf"(?!InDoubt|InvalidHandler|MemoryError|TimeIsUp|Retry: {RETRIED})\w+(: |$)"
+    rf"(?!InDoubt|InvalidHandler|LateCommitFailed|MemoryError|TimeIsUp|Retry: {RETRIED})\w+(: |$)"
     r"|.*the error was lost with (the node$|its worker: )"
 )
 """Matches the reasons of dead letters that the task has raised. All others are the cluster's own."""
@@ -107,6 +109,8 @@ def declare(app: App, worker: CeleryWorker, runners: Mapping[str, TaskRunner]) -
             if letter.reason.startswith(_AT_LIMIT):
                 of_call = arguments.celery.get("headers", {}).get("timelimit") or [None]
                 error = TimeLimitExceeded(of_call[0] or runner.task.time_limit)
+            elif letter.reason.startswith(_LATE_COMMIT):
+                error = LateCommitFailed(letter.reason.removeprefix(_LATE_COMMIT))
         else:
             name = arguments.celery.get("headers", {}).get("task") or letter.handler.removeprefix(f"{APP}.")
             error = NotRegistered(name)

@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from contextvars import ContextVar
 from copy import deepcopy
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from functools import cached_property, partial, wraps
 from typing import Any
@@ -49,15 +49,15 @@ from oncekeeper import (
     TimeIsUp,
     current_task,
 )
-from oncekeeper.celery import backends, revokes
+from oncekeeper.celery import backends, late_commits, resends, revokes
 from oncekeeper.celery.bindings import priority_max_of
 from oncekeeper.celery.clients import persistently
-from oncekeeper.celery.errors import NotSupported
+from oncekeeper.celery.errors import LateCommitFailed
 from oncekeeper.celery.interrupter import Interrupted, Watched
 from oncekeeper.celery.merged import merged_calls
 from oncekeeper.celery.message import STEP, CeleryCall, message_of, ready
 from oncekeeper.celery.names import fit
-from oncekeeper.celery.sends import Sends, sends_here
+from oncekeeper.celery.sends import Sends
 from oncekeeper.celery.values import value_options
 from oncekeeper.celery.worker import CeleryWorker
 
@@ -82,6 +82,8 @@ class _Attempt:
     """Whether Celery has rejected the message, and it was sent again."""
     has_returned: bool = False
     """Whether the task's code has returned. From then on the task has taken effect, whatever Celery reports."""
+    commits: late_commits.CommitWatch = field(init=False)
+    """Hears of the errors of the task's hooks."""
     reported: object = None
     """The error that Celery has logged as the task's failure."""
 
@@ -254,6 +256,12 @@ class TaskRunner:
             sends.add(self._app.client, again)
 
     def _trace(self, attempt: _Attempt) -> object:
+        with late_commits.CommitWatch(self.declared) as attempt.commits:
+            told = self._trace_leniently(attempt)
+        attempt.commits.raise_if_failed(self.task.backend, attempt.request.id, self._deduplicates)
+        return told
+
+    def _trace_leniently(self, attempt: _Attempt) -> object:
         """Celery reports a failure if it cannot serialize a result, or if a hook raises. The task is executed all
         the same: a dead letter would say that it had no effect, and a retry would repeat the effect."""
         try:
@@ -336,16 +344,20 @@ class TaskRunner:
         code = task if has_custom(task, "__call__") else task.run
         if not self._prepared_in:
             if self.retries_in_place:
-                _refuse_changes(task)
+                resends.refuse_changes(task)
             for name in ("retry", "replace"):
-                setattr(task, name, _held(getattr(task, name)))
+                setattr(task, name, resends.held(getattr(task, name)))
         self._prepared_in = os.getpid()
+        late_commits.watch_signals()
         with (
+            ExitStack() as hooks,
             replacing(task, "run", wraps(task.run)(partial(self._call, code))),
             replacing(
                 trace, "task_has_custom", lambda each, name: name != "__call__" and has_custom(each, name)
             ),
         ):
+            for name in late_commits.HOOKS:
+                hooks.enter_context(replacing(task, name, late_commits.watched(getattr(task, name), name)))
             app = self._worker.app
             self._tracer = trace.build_tracer(task.name, task, app.loader, self._worker.hostname, app=app)
 
@@ -399,8 +411,9 @@ class TaskRunner:
         pid = os.getpid()
         try:
             with self.recording(running), self._watching(attempt.request):
-                return code()
+                value = code()
         except Ignore:
+            attempt.commits.begin()
             raise
         except BaseException as raised:
             if os.getpid() != pid or not (isinstance(raised, Exception) or self._cuts_short(raised)):
@@ -419,6 +432,8 @@ class TaskRunner:
             if isinstance(raised, Retry) and handler.on_doubt == "hold":
                 handler.errors.advise_on_asked_retry(error)
             raise
+        attempt.commits.begin()
+        return value
 
     def _cuts_short(self, error: BaseException) -> bool:
         """Whether it is a time limit or an exit. A terminated task needs no check, because it never runs again."""
@@ -451,7 +466,7 @@ def sending(
     with Sends(app.client, task_id, arguments.since, is_repeated) as sends:
         try:
             yield sends
-        except InDoubt:
+        except (InDoubt, LateCommitFailed):  # what follows the task must not build on writes that are lost
             raise
         except Exception:
             sends.retry_if_asked()
@@ -488,47 +503,3 @@ def mark_failed(
     }
     stores = worker.has_results and not fields["ignore_result"]
     worker.app.backend.mark_as_failure(fields["id"], error, request=Context(fields), store_result=stores)
-
-
-def _refuse_changes(task: Any) -> None:
-    """For a task that is retried in place. Its stored message cannot change, and no other can take its place."""
-    retry = task.retry
-    replace = task.replace
-
-    def refuse(what: str) -> None:
-        if not (task.request.called_directly or task.request.is_eager):
-            raise NotSupported(
-                f"{what} in {task.name}",
-                "an ordered, unique or debounced task keeps its place, so it can only run again as it was sent",
-            )
-
-    @wraps(retry)
-    def retry_unchanged(args: Any = None, kwargs: Any = None, *more: Any, **options: Any) -> Any:
-        changed = options.keys() - {"exc", "throw", "eta", "countdown", "max_retries"}
-        if args is not None and list(args) != list(task.request.args or ()):
-            changed.add("args")
-        if kwargs is not None and kwargs != task.request.kwargs:
-            changed.add("kwargs")
-        if changed:
-            refuse(f"retry({min(changed)}=…)")
-        return retry(args, kwargs, *more, **options)
-
-    @wraps(replace)
-    def replace_never(*args: Any, **kwargs: Any) -> Any:
-        refuse("replace")
-        return replace(*args, **kwargs)
-
-    task.retry = retry_unchanged
-    task.replace = replace_never
-
-
-def _held(method: Callable[..., Any]) -> Callable[..., Any]:
-    """Wraps ``retry`` or ``replace``, so that the message which it sends is stored only with the task's end."""
-
-    @wraps(method)
-    def holding(*args: Any, **kwargs: Any) -> Any:
-        sends = sends_here()
-        with nullcontext() if sends is None else sends.holding():
-            return method(*args, **kwargs)
-
-    return holding

@@ -13,7 +13,7 @@ TESTED: Final = {"celery": (5, 7), "kombu": (5, 7), "billiard": (4, 3)}
 """The newest series of each library that the tests run. A test compares them with requirements.lock."""
 
 PARTS: Final = {
-    "celery.app.trace": "build_tracer task_has_custom setup_worker_optimizations",
+    "celery.app.trace": "build_tracer task_has_custom setup_worker_optimizations send_postrun send_success",
     "celery.app.base": "Celery.set_current Celery.set_default",
     "celery._state": "_set_task_join_will_block",
     "celery.worker.request": (

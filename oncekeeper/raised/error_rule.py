@@ -29,6 +29,7 @@ from typing import TypeVar, cast
 from oncekeeper.context import CurrentTask, attempt_of
 from oncekeeper.errors import AlreadyExecuted, InDoubt, InvalidHandler, ResultLost, SecondTransaction
 from oncekeeper.raised.asking import answer_of, ask_apart
+from oncekeeper.raised.late_errors import doubt_after_return
 from oncekeeper.raised.reading import chain, field_of, is_a, one_line, single
 from oncekeeper.raised.unanswered import is_unanswered
 from oncekeeper.retries import GiveUp, Retry
@@ -152,6 +153,9 @@ class ErrorRule:
     ) -> BaseException:
         """Returns a CutShort if ``cuts_short`` holds for the error or one that led to it, and else the error."""
         return CutShort(one_line(error)) if any(map(cuts_short, chain(error))) else error
+
+    doubt_after_return = staticmethod(doubt_after_return)
+    """For adapters, whose frameworks run hooks after a task's code has returned."""
 
     # --- advice -------------------------------------------------------------------------------------------------
 

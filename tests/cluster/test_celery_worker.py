@@ -108,6 +108,25 @@ def test_a_check_decides_about_an_interrupted_task(shop: OwnShop, how: str, limi
 
 
 @nightly
+def test_a_task_whose_commit_fails_in_a_receiver_waits_for_a_person(shop: OwnShop):
+    held = (shop.leave_open.s(name="open") | shop.held.si(name="after-open")).delay().parent
+    dead = (shop.leave_open_late.s(name="open-late") | shop.held.si(name="after-open")).delay().parent
+    eventually("one is in doubt", lambda: held.id in shop.in_state("suspect"))
+    eventually("the other has failed", lambda: shop.app.backend.get_state(dead.id) == "FAILURE")
+    assert end_of(dead) == ("FAILURE", "LateCommitFailed")
+    assert "may have taken effect" in shop.command("why", dead.id)["summary"][-1]
+    assert [shop.effects(each) for each in ("open", "open-late", "after-open")] == [["wrote"], ["wrote"], []]
+    shop.command("in-doubt", "resolve", held.id, "--executed", "--reason", "its rows are there")
+    assert eventually("its chain goes on", lambda: shop.effects("after-open")) == ["[]"]
+
+
+@nightly
+def test_a_task_that_is_killed_before_its_late_commit_is_a_dead_letter(shop: OwnShop):
+    result = shop.leave_open.apply_async(kwargs={"name": "open-hangs", "hangs": True}, time_limit=1)
+    eventually("it is a dead letter", lambda: result.id in shop.in_state("dead"))
+
+
+@nightly
 def test_the_log_names_the_task_whose_check_has_found_its_effect(shop: OwnShop):
     assert end_of(result := shop.transfer.delay("logged", "raises", 0))[0] == "SUCCESS"
     assert f"Task transfer[{result.id}]: its check found its effect" in shop.workers[0].log.read_text()

@@ -292,6 +292,27 @@ def celery_of(home: Path) -> Celery:
             book.run(name=name)
             raise OSError(name)
 
+        from sqlalchemy.orm import Session
+
+        session = Session(create_engine("sqlite://"))
+
+        def commit_late(kwargs: Any, **_: Any) -> None:
+            try:
+                if kwargs.get("hangs"):
+                    wait_for(kwargs["name"])
+                session.execute(text("INSERT INTO missing VALUES (1)"))
+                session.commit()
+            finally:
+                session.close()
+
+        def leave_open(name: str, hangs: bool = False) -> None:
+            write(home, f"{name} wrote")
+            session.execute(text("CREATE TABLE IF NOT EXISTS notes (name)"))
+
+        for name, acks_late in (("leave_open", False), ("leave_open_late", True)):
+            leaving = task(name=name, acks_late=acks_late, lazy=False)(leave_open)
+            signals.task_postrun.connect(commit_late, sender=leaving, weak=False)
+
     class Base(Task):
         def __call__(self, *args: Any, **kwargs: Any) -> Any:
             return ["base", super().__call__(*args, **kwargs)]

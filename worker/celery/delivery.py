@@ -42,7 +42,7 @@ from oncekeeper.worker.celery.pool_side import REVOKED, DeclaredTasks, error_in
 from oncekeeper.worker.companion_frames import TaskEnded, TaskHanded
 from oncekeeper.worker.messages import Culprit, Ended, Mode, Part
 from oncekeeper.worker.ticket_runner import task_of
-from oncekeeper.worker.tickets import CodeStage, TicketTable
+from oncekeeper.worker.tickets import CODE_RETURNED, CodeStage, TicketTable
 from oncekeeper.worker.work_journal import State
 
 RETURNED_S = 30.0
@@ -96,7 +96,7 @@ class Delivery:
         """Ask it from the hard time limit on. A task whose code has ended may only be waiting for the database."""
         ticket = self.handed.ticket
         now_s = time.monotonic()
-        if (stage := self._table.stage(ticket)) is not CodeStage.RETURNED:
+        if (stage := self._table.stage(ticket)) not in CODE_RETURNED:
             return stage is CodeStage.RECORDED
         # It may also hang in a hook. A lost lease shows an outage, but only after some seconds.
         if not self._spared_until_s or not self._table.has_lease(ticket):
@@ -247,10 +247,7 @@ class Delivery:
         keeps_place = getattr(task, "retry_on_worker_lost", False) and value_options(task).retries_in_place
         is_celerys = task.name.startswith("celery.") and self._runner.doubt_reruns
         return (
-            stage is CodeStage.RETURNED
-            or getattr(task, "on_doubt", None) is not None
-            or keeps_place
-            or is_celerys
+            stage in CODE_RETURNED or getattr(task, "on_doubt", None) is not None or keeps_place or is_celerys
         )
 
     def _verdict(self, error: BaseException, stage: CodeStage, why: str) -> tuple[Ended, str]:
@@ -260,7 +257,7 @@ class Delivery:
             return Ended.DONE, "its process was lost, and it was sent again"
         if self.is_requeued:
             return Ended.CRASHED, why
-        if stage is CodeStage.RETURNED:
+        if stage is CodeStage.RETURNED:  # not RETURNED_OPEN: the kill may have stopped that task's commit
             return Ended.DONE, f"it has returned, but Celery failed after that: {type(error).__name__}"
         if stage is CodeStage.EXITED:
             return Ended.INVALID, f"{WorkerLostError.__name__}: the task has exited"

@@ -22,7 +22,7 @@ from celery.exceptions import Reject, SoftTimeLimitExceeded, WorkerShutdown, Wor
 from celery.worker.request import Request
 
 from oncekeeper import App, Client, OncekeeperError, current_task
-from oncekeeper.celery import clients, endings
+from oncekeeper.celery import clients, endings, late_commits
 from oncekeeper.celery.application import declare_firings, declare_tasks
 from oncekeeper.celery.names import APP, OWN_WORKER
 from oncekeeper.celery.runner import TaskRunner
@@ -120,7 +120,8 @@ class PoolRunner(TaskRunner):
             raise
         if os.getpid() != pid:
             end_child()
-        job.table.reach(job.ticket, CodeStage.RETURNED)
+        stage = CodeStage.RETURNED_OPEN if late_commits.may_commit_later() else CodeStage.RETURNED
+        job.table.reach(job.ticket, stage)
 
 
 class _PoolSteward:

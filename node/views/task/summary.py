@@ -41,9 +41,9 @@ _OF_CELERY = "celery."
 _OF_ALL_WORKERS = "celery.oncekeeper"  # a queue
 _INTERRUPTED = re.compile(
     r"(Soft)?TimeLimitExceeded|WorkerLostError|SystemExit|killed at |the worker |the main process |its process "
-    r"|.*(the error was lost with|was lost too often)"
+    r"|LateCommitFailed|.*(the error was lost with|was lost too often)"
 )
-"""Matches the errors of Celery's tasks that have failed at an unknown line."""
+"""Matches the errors of Celery's tasks that have failed at an unknown line, or in their commit."""
 _DECIDES = {
     "check": "The handler's check will decide whether it runs again. If it cannot tell, `oncekeeper logs` says "
     "why, and a person is asked after some minutes.",
