@@ -6,7 +6,8 @@ another, so a run is sent as long as one of them lives.
     an interval     the number of whole intervals since 1970. Each beat counts from its own start, but sends once
                     in each
     solar           the hour of the event
-    anything else   the run before it, which only senders with the same state know
+    anything else   like a crontab or an interval, as its own estimates show (beat_estimates.py). If they do not
+                    explain the run: the run before it, which only senders with the same state know
 """
 
 from __future__ import annotations
@@ -26,6 +27,7 @@ from celery.schedules import solar
 from celery.utils.time import maybe_make_aware
 
 from oncekeeper import Client, InvalidSchedule
+from oncekeeper.celery.beat_estimates import time_of_run
 from oncekeeper.celery.beat_times import timing
 from oncekeeper.celery.message import ReadyMessage
 from oncekeeper.celery.names import fit
@@ -68,6 +70,12 @@ def key_of_due(entry: Any) -> str:
     if isinstance(entry.schedule, solar):
         event = datetime.now(UTC) + entry.schedule.remaining_estimate(last)
         return key_at(entry, f"{event:%Y-%m-%dT%H}")
+    own_now = entry.default_now()  # by the schedule's clock
+    # A shifted clock gets its own keys. Otherwise runs would find their keys taken after the shift changes.
+    shift_minutes = round((maybe_make_aware(own_now).timestamp() - time.time_ns() / 1e9) / 60)
+    if (at_ms := time_of_run(entry.schedule, entry.last_run_at or own_now, own_now)) is not None:
+        is_shifted = abs(shift_minutes) > 1  # timing() accepts up to a minute, and its keys have no shift
+        return key_at(entry, f"{at_ms}{shift_minutes:+}" if is_shifted else at_ms)
     return key_at(entry, f"after-{last.timestamp()}")
 
 
