@@ -115,7 +115,7 @@ def move_rows(log: TaskLog, known: FoundCopies, task_id: TaskId, due_ms: int) ->
     if missing := [
         each for each in places if is_delayed(each.batch) and (each.partition, each.offset) not in stored
     ]:
-        delays.defer([_deferral(place, due_ms) for place in missing])
+        delays.defer([deferral_of(place, due_ms) for place in missing])
     if missing or not rows:
         rows = delays.find(task_id)  # the owner may have stored the task first, with the old time
     # A copy that has joined its queue must get no time, or ``_in_queue`` would take it for a retry.
@@ -141,7 +141,7 @@ def move_rows(log: TaskLog, known: FoundCopies, task_id: TaskId, due_ms: int) ->
     return MovedRows(frozenset(partitions), stands, takes_turn, positions, is_overtaken)
 
 
-def _deferral(place: Located, due_ms: int) -> Deferral:
+def deferral_of(place: Located, due_ms: int) -> Deferral:
     way = ENQUEUE if place.batch.then == ENQUEUE else RUN
     return Deferral(place.partition, place.offset, due_ms, way, place.batch)
 

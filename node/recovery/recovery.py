@@ -176,6 +176,7 @@ class Recovery:
             life=seen.life if self.ledger.version >= HORIZONS_SINCE else "",
             recovered_by=self.config.node_id,
             recovered_ms=now_ms,
+            rescheduled_ms=min(begun.rescheduled_ms, 1),
             recovery_entries=(before, self.ledger.applied_index),
         )
         if seen.life:

@@ -14,46 +14,74 @@ from functools import partial
 
 from oncekeeper.dedup.ids import TaskId, ids_of
 from oncekeeper.log.delay_port import LogPosition, WaitsFor
-from oncekeeper.log.port import TaskLog
+from oncekeeper.log.pages import PartitionCursor, pages
+from oncekeeper.log.port import PAGE_BYTES, Located, TaskLog
 from oncekeeper.message.envelope import ENQUEUED
+from oncekeeper.node.coordinator.base.slices import is_delayed
 from oncekeeper.node.effects.proposer import Proposer
 from oncekeeper.node.effects.retrying_log import RetryingLog
+from oncekeeper.node.operations.reschedule_rows import deferral_of
 from oncekeeper.raft.ledger.commands import Hold
 from oncekeeper.raft.ledger.ledger import Ledger
 
 LONG_AGO_MS = 1  # a wall-clock time that has passed; in a Hold, 0 would mean "no new time"
+PAGE_TASKS = 100_000
 
 
 async def correct_ledger(ledger: Ledger, log: RetryingLog, proposer: Proposer) -> None:
-    """For a log that is newer than the ledger. A task that was moved to an earlier time gets that time in the
-    ledger, too. One that was moved to a later time needs nothing, because it waits for its row."""
+    """For a log that is newer than the ledger. Each rescheduled task gets the log's time in the ledger. That
+    includes a later time: the next recovery may take the ledger for the newer copy."""
+    unstored = await _without_rows(ledger, log)
     for task, due_ms in ledger.rescheduled():
-        log_ms = await log.run(partial(_due_by_log, task))
-        if log_ms is not None and log_ms < due_ms:
+        log_ms = await log.run(partial(_due_by_log, task, unstored.get(task, [])))
+        if log_ms is not None and log_ms != due_ms:
             await proposer.propose((Hold(ids_of([task]), 0, log_ms),))
 
 
 async def correct_rows(ledger: Ledger, log: RetryingLog) -> None:
     """For a ledger that is newer than the log. Each rescheduled task gets the ledger's time in its rows."""
+    unstored = await _without_rows(ledger, log)
     for task, due_ms in ledger.rescheduled():
-        # While a reschedule works, the ledger has the earlier of its two times, and the row may have the new one.
-        if not ledger.is_being_rescheduled(task):
-            await log.run(partial(_move_rows, task, due_ms))
+        # After a reschedule that failed or is still at work, the ledger has the earlier of its two times.
+        if ledger.was_moved(task):
+            await log.run(partial(_move_rows, task, unstored.get(task, []), due_ms))
 
 
-def _due_by_log(task: TaskId, log: TaskLog) -> int | None:
-    """Returns the earliest time that the log has for the task; None if the log does not tell."""
+async def _without_rows(ledger: Ledger, log: RetryingLog) -> dict[TaskId, list[Located]]:
+    """Returns the copies of rescheduled tasks that wait in a partition, and have no row. It reads the partitions
+    once for all of them. On Kafka, ``TaskLog.find`` would read them for each task, and fail on a long backlog."""
+    found: dict[TaskId, list[Located]] = {}
+    committed = await log.run(lambda log: log.committed()) if ledger.rescheduled() else {}
+    for partition, offset in committed.items():
+        cursor = PartitionCursor(partition, offset, PAGE_TASKS, PAGE_BYTES, with_rows=True)
+        async for entries in pages(log.run, cursor):
+            items = (item for item, row in entries if row is None and ledger.has_due_times(item.batch.ids))
+            for item in items:
+                for at, task in enumerate(item.batch.ids):
+                    if ledger.rescheduled_to_ms(task):
+                        copy = Located(partition, item.base + at, item.batch.part(at, 1))
+                        found.setdefault(task, []).append(copy)
+    return found
+
+
+def _due_by_log(task: TaskId, unstored: list[Located], log: TaskLog) -> int | None:
+    """Returns the earliest time that the log has for the task; None if the log does not tell. ``unstored``: its
+    copies that have no row."""
     if rows := log.delays.find(task):
         # A row that waits for something else, such as a paused queue, has waited for its time already.
         return min(
             max(LONG_AGO_MS, row.due_ms) if row.reason is WaitsFor.TIME else LONG_AGO_MS for row in rows
         )
-    # Its time has come if it has failed and was parked for a person, or was appended to its queue as due.
-    was_due = log.find_parked(ids_of([task])) or any(each.batch.then == ENQUEUED for each in log.find(task))
+    # Its time has come if it was appended to its queue as due, or has failed and was parked for a person.
+    was_due = any(each.batch.then == ENQUEUED for each in unstored) or log.find_parked(ids_of([task]))
     return LONG_AGO_MS if was_due else None
 
 
-def _move_rows(task: TaskId, due_ms: int, log: TaskLog) -> None:
+def _move_rows(task: TaskId, unstored: list[Located], due_ms: int, log: TaskLog) -> None:
+    """``unstored``: the task's copies that have no row. They get one, or they would wait for their message's time.
+    But a task that has joined its queue has waited already."""
+    if unstored and all(is_delayed(each.batch) for each in unstored):
+        log.delays.defer([deferral_of(each, due_ms) for each in unstored])
     rows = [row for row in log.delays.find(task) if row.reason is WaitsFor.TIME and row.due_ms != due_ms]
     if rows:
         log.delays.move([LogPosition(row.partition, row.offset) for row in rows], due_ms)

@@ -250,12 +250,25 @@ class TaskRecovery:
             for item, row in entries:
                 if row is None and lost.has_reschedules:
                     perhaps_moved.append((item, lost.submitted(item)))
-                elif row is None and self.ledger.has_reschedules(item.batch.ids):
-                    as_before.append((item, lost.submitted(item)))  # the ledger knows the new time
+                elif row is None and item.batch.due_ms >= lost.due_ms:
+                    as_before.append((item, self._moved_before(lost.submitted(item))))
                 else:
                     as_before.append((item, lost.begun(item)))
             await self._doubt_begun(as_before, lost)
             await self._doubt_begun(perhaps_moved, lost, trusts_times=False)
+
+    def _moved_before(self, ids: Ids) -> Ids:
+        """Returns those of the tasks for which the ledger shows that the time in their message may be outdated:
+        a reschedule has worked on them, or they wait for a further attempt."""
+        if not self.ledger.counts().retrying:  # it counts all tasks that the ledger has as waiting
+            return NO_IDS
+
+        def was_touched(task: TaskId) -> bool:
+            known = self.ledger.describe(task)
+            # Before version 8, "held" is the only trace of a reschedule.
+            return known.fence > 0 or known.why == "held" or self.ledger.has_reschedules(ids_of([task]))
+
+        return ids_of(filter(was_touched, ids))
 
     async def _doubt_delayed(self, partitions: Sequence[int], lost: UnrecordedTime) -> None:
         """Puts stored tasks in doubt if they were due in the lost time, or if their queue was paused: it may have

@@ -49,7 +49,7 @@ class Generation(msgspec.Struct, frozen=True, kw_only=True):
     """Which of the tasks before the horizon may have started. Like ``horizon_ms``, it is valid only in ``life``."""
     rescheduled_ms: int = 0
     """Each reschedule that has changed this log began at this time of the ledger, or before; 0: there was none
-    (node/recovery/reschedules.py)."""
+    (node/recovery/reschedules.py). A recovery lowers it to 1, because the ledger's clock may have gone back."""
 
     recovered_by: str = ""
     recovered_ms: int = 0
@@ -66,16 +66,18 @@ class Generation(msgspec.Struct, frozen=True, kw_only=True):
         return self.number, not self.is_recovering
 
     def merged(self, new: Generation) -> Generation:
-        """Returns the record after a write of ``new``. No value moves backwards, so a late write does no harm."""
+        """Returns the record after a write of ``new``. Only the end of a recovery moves a value backwards, so a
+        late write does no harm."""
         if new.stage < self.stage:
             return self
         has_recovered = self.is_recovering and not new.is_recovering
+        rescheduled_ms = max(self.rescheduled_ms, new.rescheduled_ms)
         return replace(
             new,
             reach=new.reach if has_recovered else self.reach.merged(new.reach),
             progress=max(self.progress, new.progress),
             horizon_ms=max(self.horizon_ms, new.horizon_ms),
-            rescheduled_ms=max(self.rescheduled_ms, new.rescheduled_ms),
+            rescheduled_ms=new.rescheduled_ms if has_recovered else rescheduled_ms,
             asked=max(self.asked, new.asked),
             answered=max(self.answered, new.answered),
         )

@@ -258,7 +258,8 @@ def hold(state: LedgerState, command: Hold) -> Answered:
         # After two thirds of the hold, another reschedule may take the turn. So if this one dies, its repeat can
         # take over before the task starts.
         if fence:
-            state.steering.turns.set(ids, Turn(fence, state.now_ms + command.hold_ms * 2 // 3))
+            is_stored = bool(new_ms) and not command.hold_ms
+            state.steering.turns.set(ids, Turn(fence, state.now_ms + command.hold_ms * 2 // 3, is_stored))
 
     spans: list[Span] = []
     for part, count, value in state.parts(command.ids):

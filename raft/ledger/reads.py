@@ -384,10 +384,11 @@ class LedgerReads:
         turns = self._state.steering.turns
         return bool(turns) and any(turn for _, turn in turns.spans(ids))
 
-    def is_being_rescheduled(self, task_id: TaskId) -> bool:
-        """Whether a reschedule has its turn to work on the task, and has not ended."""
+    def was_moved(self, task_id: TaskId) -> bool:
+        """Whether the last reschedule of the waiting task has succeeded. Only then is ``rescheduled_to_ms`` surely
+        the time that the task log was given."""
         turn = self._state.steering.turns.get(task_id)
-        return turn is not None and turn.until_ms > self._state.now_ms
+        return turn is not None and turn.is_stored
 
     def rescheduled(self) -> list[tuple[TaskId, int]]:
         """Returns each task that has a ``rescheduled_to_ms``, with that time."""

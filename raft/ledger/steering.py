@@ -50,6 +50,9 @@ class Turn(msgspec.Struct, frozen=True, array_like=True):
     is."""
     until_ms: int
     """From this ledger time on, another reschedule may take over. One that ends sets it to the present."""
+    is_stored: bool = False
+    """Whether the reschedule has ended, and the task log has its time. If not, the task's time in ``due_times``
+    only says that it must not start earlier: the reschedule may have failed, or may still be at work."""
 
 
 class SteeringRow(msgspec.Struct, frozen=True, array_like=True):

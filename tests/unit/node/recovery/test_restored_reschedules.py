@@ -5,6 +5,7 @@ tests/chaos/test_generations.py tries whole clusters."""
 from __future__ import annotations
 
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from msgspec.structs import replace
@@ -14,9 +15,10 @@ from oncekeeper.log.delay_port import RUN, Deferral, enqueued, when_resumed
 from oncekeeper.log.generation import Generation
 from oncekeeper.log.memory import MemoryLog
 from oncekeeper.log.port import ParkedTask
+from oncekeeper.node.cluster.restored import RestoreNote
 from oncekeeper.node.operations.reschedule_rows import note_reschedule
 from oncekeeper.node.session.generation import progress_of
-from oncekeeper.raft.ledger.commands import Advance, Hold
+from oncekeeper.raft.ledger.commands import Advance, Hold, Result
 from oncekeeper.raft.ledger.versions import NEWEST
 from tests.unit.node.recovery.test_restored import COPIED_MS, RESTORED_MS, Restored, batch
 
@@ -145,6 +147,88 @@ def test_a_recovery_that_was_interrupted_comes_to_the_same_time(tmp_path, has_mo
         moved_since(restored)
     restored.log.put_generation(replace(restored.log.generation(), number=1, is_recovering=True))
     assert recovered(restored) == ("waiting", expected)
+
+
+@pytest.mark.parametrize("ledger_ms", [0, NEXT_MONTH_MS])
+def test_a_reschedule_that_failed_and_changed_nothing_moves_no_row(tmp_path, ledger_ms):
+    restored = copies(tmp_path, ledger_ms, NEXT_MONTH_MS)
+    turn = restored.driver.do(Hold(IDS, 5000, TOMORROW_MS, turn=0)).spans[0].fence
+    restored.driver.do(Hold(IDS, 0, 0, turn))
+    assert recovered(restored) == ("waiting", NEXT_MONTH_MS)
+
+
+def recovered_again(restored: Restored, folder: Path) -> tuple[str, int]:
+    for _ in range(3):
+        restored.driver.do(Advance("n1", 1000))
+    RestoreNote(folder).write(RESTORED_MS)
+    return recovered(restored)
+
+
+def test_a_later_time_that_only_the_log_had_outlasts_a_second_recovery(tmp_path):
+    restored = moved_since(copies(tmp_path, TOMORROW_MS, NEXT_WEEK_MS))
+    assert recovered(restored) == ("waiting", NEXT_WEEK_MS)
+    assert recovered_again(restored, tmp_path) == ("waiting", NEXT_WEEK_MS)
+
+
+def test_the_clock_of_a_lost_ledger_does_not_count_at_the_next_recovery(tmp_path):
+    restored = copies(tmp_path, 0, TOMORROW_MS)
+    driver = restored.driver
+    note_reschedule(restored.log, driver.ledger.now_ms + DAY_MS)
+    restored.recover()
+    # The log is copied here, and lacks the next reschedule.
+    turn = driver.do(Hold(IDS, 5000, NEXT_WEEK_MS, turn=0)).spans[0].fence
+    driver.do(Hold(IDS, 0, NEXT_WEEK_MS, turn))
+    assert recovered_again(restored, tmp_path) == ("waiting", NEXT_WEEK_MS)
+
+
+def test_a_ledger_from_before_the_last_recovery_may_lack_its_reschedules(tmp_path):
+    first = moved_since(copies(tmp_path, NEXT_WEEK_MS, TOMORROW_MS))
+    first.recover()
+    second = copies(tmp_path, NEXT_WEEK_MS, None)
+    second.log = first.log
+    assert recovered(second) == ("waiting", TOMORROW_MS)
+
+
+def test_a_task_that_no_node_had_read_in_the_older_log_gets_a_row(tmp_path):
+    """Without one, it would wait for the time in its message."""
+    restored = copies(tmp_path, TOMORROW_MS, None)
+    restored.recover()
+    assert [row.due_ms for row in restored.log.delays.find(TASK)] == [TOMORROW_MS]
+
+
+def test_a_recovery_does_not_search_the_log_for_single_tasks(tmp_path):
+    """On Kafka, a search reads the whole backlog, and always fails if that is long."""
+    restored = moved_since(copies(tmp_path, NEXT_WEEK_MS, None, True))
+    restored.log = Mock(wraps=restored.log, life="", bases={})
+    assert (recovered(restored)[0], restored.log.find.call_count) == ("executed", 0)
+
+
+def test_the_retry_of_a_task_that_was_moved_earlier_may_have_run(tmp_path):
+    restored = copies(tmp_path, DUE_MS, None)
+    driver = restored.driver
+    session = driver.join("n2")
+    driver.settle(session, driver.claim(session, IDS), IDS, Result.RETRY)
+    assert recovered(restored) == ("suspect", 0)
+
+
+def test_a_task_that_was_moved_under_ledger_7_may_have_run(tmp_path):
+    restored = Restored(tmp_path, 1)
+    restored.driver.raise_version(7)
+    restored.driver.apply(Hold(IDS, 5000), Hold(IDS, 0))
+    restored.log = MemoryLog(1)
+    restored.log.append([MESSAGE])
+    assert recovered(restored) == ("suspect", 0)
+
+
+def test_a_reschedule_puts_no_other_task_of_its_batch_in_doubt(tmp_path):
+    restored = copies(tmp_path, DUE_MS, None)
+    restored.log = MemoryLog(1)
+    restored.log.put_generation(
+        Generation(progress=progress_of(restored.driver.ledger)._replace(now_ms=DAY_MS))
+    )
+    restored.log.append([batch(Ids(((TASK, 2),)), COPIED_MS, NEXT_MONTH_MS)])
+    restored.recover()
+    assert [restored.driver.ledger.describe(each).state for each in (TASK, TASK + 1)] == ["suspect", "new"]
 
 
 def test_reschedules_within_a_second_write_the_record_once():
