@@ -41,6 +41,11 @@ CAUSES: Final = {
         "again with their keys: executed ones do not run again. Only if you cannot, resolve those that `oncekeeper "
         "in-doubt list` shows, and cancel the rest, which uses up their keys.",
     ),
+    "not_due": Advice(
+        "Tasks are in doubt, and no node decides about them before their due time",
+        "They may have run early. Look for their effects, and resolve them with `oncekeeper in-doubt resolve`. "
+        "Those that were not executed still wait for their time.",
+    ),
     "no_owner": Advice(
         "No node reads some partitions of the task log",
         "Their tasks wait. Look at the members of the nodes' consumer group: stop any other program that has "
@@ -146,8 +151,8 @@ SILENT_CONTAINER = "A container that was killed or paused leaves the cluster by 
 OF_VALUES: Final = frozenset({"dead_first", "doubt_first", "long_first"})
 """For these causes, a stall counts the tasks that hold back others, and not those behind them."""
 OF_OUTBOX: Final = frozenset({"outbox", "unwatched", "stray", "refused"})
-"""The causes in the outbox, whose rows all nodes see alike, as they do OF_VALUES and "missing". For other causes,
-each node sees the tasks of its own partitions."""
+"""The causes in the outbox, whose rows all nodes see alike, as they do OF_VALUES, "missing" and "not_due". For
+other causes, each node sees the tasks of its own partitions."""
 
 
 def by_cause(stalls: Iterable[Stall]) -> list[Stall]:
@@ -160,7 +165,7 @@ def by_cause(stalls: Iterable[Stall]) -> list[Stall]:
 
 def _united(stalls: list[Stall]) -> Stall:
     oldest = max(stalls, key=lambda stall: (bool(stall.detail), stall.for_ms))
-    count = max if oldest.cause in {*OF_OUTBOX, *OF_VALUES, "missing"} else sum
+    count = max if oldest.cause in {*OF_OUTBOX, *OF_VALUES, "missing", "not_due"} else sum
     return msgspec.structs.replace(
         oldest,
         tasks=count([stall.tasks for stall in stalls]),

@@ -1,10 +1,12 @@
-"""Finds the tasks that the ledger has in doubt or waiting for another attempt, and that the task log has lost.
+"""Finds the tasks that the ledger has in doubt or waiting for another attempt, and that no node will read soon. So
+none decides about them or runs them. There are two causes:
 
-That happens if only the log goes back: by a restore, or when a replica that was behind takes over. No node reads
-these tasks, so none decides about them or runs them.
+    missing   The task log has lost them: it went back by a restore, or a replica that was behind took over.
+    not_due   They are in doubt, and wait in the log's store for a later time. A recovery from a backup doubts such
+              tasks if they may have been moved to an earlier time. Or a clock that was ahead has started them.
 
-They are only reported, and not held for a person. So a repeated submit of their keys lets the handler's
-``on_doubt`` decide.
+They are only reported, and not held for a person. So the handler's ``on_doubt`` still decides, when their keys are
+submitted again or their time comes.
 """
 
 from __future__ import annotations
@@ -16,7 +18,8 @@ from itertools import chain, islice
 from attrs import define, field
 
 from oncekeeper.dedup.ids import TaskId, id_text
-from oncekeeper.log.locating import locate, parked_among
+from oncekeeper.log.delay_port import WaitRow, WaitsFor
+from oncekeeper.log.locating import Whereabouts, locate, parked_among
 from oncekeeper.log.port import TaskLog
 from oncekeeper.node.api import LedgerAndLog
 from oncekeeper.node.telemetry.stall import Stall
@@ -37,33 +40,44 @@ class MissingTasks:
     _age_ms: int
     """The log is asked only for tasks that have been due, or in doubt, for this long."""
 
-    ids: dict[TaskId, None] = field(factory=dict, init=False)
-    """An ordered set of the tasks that the log lacked when it was last asked for them."""
+    causes: dict[TaskId, str] = field(factory=dict, init=False)
+    """The tasks that were found, each with its cause as of the last look into the log."""
     _page: list[TaskId] = field(factory=list, init=False)
     """The tasks to ask for next."""
     _rest: Iterator[TaskId] = field(factory=lambda: iter(()), init=False)
     """Those after them in the present pass through the ledger."""
 
-    async def scan(self) -> Stall | None:
+    async def scan(self, wall_ms: int) -> list[Stall]:
         """A task may seem to be missing for a moment, while the ledger or an index of the log is behind. So report
         only a stall that lasts. Raises LogUnusable."""
         ledger = self._node.ledger
         old_ms = ledger.now_ms - self._age_ms
-        self.ids = {each: None for each in self.ids if self._waits(each, ledger.now_ms)}
+        self.causes = {each: why for each, why in self.causes.items() if self._waits(each, ledger.now_ms)}
         self._page = [each for each in self._page or self._next_page(old_ms) if self._waits(each, old_ms)]
-        # The stall lasts as long as its first task, so ask for that one at each scan.
-        asked = [*islice(self.ids, 1), *self._page[:ASKED_MAX]]
-        answers = await self._node.with_log(partial(_are_missing, asked)) if asked else {}
+        # A stall lasts as long as its first task, so ask for that one at each scan.
+        asked = [*(ids[0] for ids in self._by_cause().values()), *self._page[:ASKED_MAX]]
+        answers = await self._node.with_log(partial(_look_for, asked)) if asked else {}
         self._page = [each for each in self._page if each not in answers]
-        for task_id, is_missing in answers.items():
-            if not is_missing:
-                self.ids.pop(task_id, None)
-            elif len(self.ids) < KNOWN_MAX:
-                self.ids[task_id] = None
-        if not (answers and self.ids):
-            return None
-        names = [id_text(each) for each in islice(self.ids, NAMED_MAX)]
-        return Stall("missing", len(self.ids), task=names[0], detail=f"Their ids include {', '.join(names)}")
+        for task_id, copies in answers.items():
+            if not (cause := self._cause_of(task_id, copies, wall_ms)):
+                self.causes.pop(task_id, None)
+            elif task_id in self.causes or len(self.causes) < KNOWN_MAX:
+                self.causes[task_id] = cause
+        return [_stall(cause, ids) for cause, ids in self._by_cause().items()] if answers else []
+
+    def _by_cause(self) -> dict[str, list[TaskId]]:
+        found: dict[str, list[TaskId]] = {}
+        for task_id, cause in self.causes.items():
+            found.setdefault(cause, []).append(task_id)
+        return found
+
+    def _cause_of(self, task_id: TaskId, copies: Whereabouts, wall_ms: int) -> str:
+        """Returns "" if a node will read the task."""
+        if _is_missing(copies):
+            return "missing"
+        row = copies.current
+        waits = isinstance(row, WaitRow) and row.reason is WaitsFor.TIME and row.due_ms > wall_ms
+        return "not_due" if waits and self._node.ledger.describe(task_id).state == "suspect" else ""
 
     def _next_page(self, old_ms: int) -> list[TaskId]:
         if page := list(islice(self._rest, PAGE)):
@@ -80,15 +94,23 @@ class MissingTasks:
         return known.state == "waiting" and known.why != "held" and known.due_ms <= since_ms
 
 
-def _are_missing(ids: Sequence[TaskId], log: TaskLog) -> dict[TaskId, bool]:
+def _stall(cause: str, ids: Sequence[TaskId]) -> Stall:
+    names = [id_text(each) for each in ids[:NAMED_MAX]]
+    return Stall(cause, len(ids), task=names[0], detail=f"Their ids include {', '.join(names)}")
+
+
+def _look_for(ids: Sequence[TaskId], log: TaskLog) -> dict[TaskId, Whereabouts]:
     """Answers for as many of the first tasks as SEARCHED_MAX allows."""
-    found = locate(log, ids[: SEARCHED_MAX // max(1, log.find_cost())])
-    return {task_id: copies.current is None and not copies.parked for task_id, copies in found.items()}
+    return locate(log, ids[: SEARCHED_MAX // max(1, log.find_cost())])
+
+
+def _is_missing(copies: Whereabouts) -> bool:
+    return copies.current is None and not copies.parked
 
 
 def missing_among(ids: Sequence[TaskId], log: TaskLog) -> list[TaskId]:
     """Returns those of the first tasks that the log lacks. Runs in the log's thread."""
     asked = ids[:ASKED_MAX]
     parked = {task.id for task in parked_among(log, asked)}  # for these, no search is needed
-    answers = _are_missing([each for each in asked if each not in parked], log)
-    return [task_id for task_id, is_missing in answers.items() if is_missing]
+    answers = _look_for([each for each in asked if each not in parked], log)
+    return [task_id for task_id, copies in answers.items() if _is_missing(copies)]

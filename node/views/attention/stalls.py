@@ -18,7 +18,7 @@ over the slices in memory. Of the tasks that are not in memory, it reads only th
 log has not moved.
 
 Tasks that wait for other tasks are in blocked.py, those that wait behind a task of their value in held_values.py,
-and those that the log has lost in missing_tasks.py. The watch only reads: a bug here cannot run or lose a task.
+and those that no node will read in missing_tasks.py. The watch only reads: a bug here cannot run or lose a task.
 """
 
 from __future__ import annotations
@@ -172,7 +172,7 @@ class StallWatch:
             firsts = await self._node.with_log(lambda log: self._first_tasks(log, views, wall_ms))
             await self._blocked.scan(self._node, [view.partition for view in views], self._coordinator.flows)
             held = await self._held.scan()
-            missing = await self._missing.scan()
+            missing = await self._missing.scan(wall_ms)
         except LogUnusable as error:  # then all else waits for the log, too
             groups.append(_Group("log", None, Stall("log", 0, detail=str(error))))
         else:
@@ -181,15 +181,15 @@ class StallWatch:
             in_lines = await self._in_lines(firsts)
             if self._coordinator.session:
                 groups += self._of_tasks(firsts, in_lines, now_ms)
-                groups += [_Group("missing", None, missing)] if missing else []
+                groups += (_Group(stall.cause, None, stall) for stall in missing)
         self._stalls = tuple(self._stuck(groups, now_ms))
 
     def stall_of(self, task_id: TaskId) -> Stall | None:
         """Returns the stall that a task belongs to, if it is in memory here, missing, or named as an example."""
         if not self._stuck_groups:
             return None
-        if task_id in self._missing.ids:
-            return self._stuck_groups.get("missing")
+        if cause := self._missing.causes.get(task_id):
+            return self._stuck_groups.get(cause)
         at_work = self._at_work()
         for handler, ids in at_work.overdue.items():
             if task_id in ids and (stall := self._stuck_groups.get(("overdue", handler))):

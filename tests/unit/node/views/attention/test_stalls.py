@@ -547,6 +547,28 @@ def test_a_lost_retry_is_found_among_many_that_wait_in_a_paused_queue(one: Watch
     assert one.after() == [("missing", 1)]
 
 
+def test_a_task_in_doubt_that_is_not_due_is_shown_and_keeps_its_time_when_it_is_resolved(
+    one: Watched,
+) -> None:
+    attempted(one, ids := keys(3), Result.DOUBT)
+    attempted(one, keys(1, b"m"), Result.DOUBT)
+    now_ms = one.world.wall_ms
+    batch = TaskBatch(
+        queue="default",
+        handler="pay",
+        ids=ids,
+        bodies=(b"{}",) * 3,
+        submitted_ms=now_ms,
+        due_ms=now_ms + 10**9,
+    )
+    one.world.log.append([batch])
+    assert one.after() == [("missing", 1), ("not_due", 3)]
+    assert [one.watch.stall_of(each).cause for each in ids] == ["not_due"] * 3
+    one.world.propose((Rule(ids.part(0, 2), Verdict.EXECUTED, "ann", "seen"),))
+    one.world.propose((Rule(ids.part(2, 1), Verdict.NOT_EXECUTED, "ann", "seen"),))
+    assert (one.after(), len(one.node.works)) == ([("missing", 1)], 0)
+
+
 def test_a_task_in_doubt_that_no_node_has_read_yet_is_not_missing(one: Watched) -> None:
     attempted(one, ids := keys(3), Result.DOUBT)
     one.node.feed(Assigned({}))
