@@ -43,7 +43,7 @@ class CodeStage(IntEnum):
     RETURNED = 1
     EXITED = 2  # it has raised SystemExit by itself
     RECORDED = 3  # Celery has recorded its end, and only what it has sent is left to store
-    RETURNED_OPEN = 4  # it has returned with an open transaction, which one of its hooks may commit
+    RETURNED_OPEN = 4  # it has returned with uncommitted writes, which one of its hooks may commit
 
 
 CODE_RETURNED = (CodeStage.RETURNED, CodeStage.RETURNED_OPEN)

@@ -348,7 +348,7 @@ class TaskRunner:
             for name in ("retry", "replace"):
                 setattr(task, name, resends.held(getattr(task, name)))
         self._prepared_in = os.getpid()
-        late_commits.watch_signals()
+        late_commits.watch_process(task)
         with (
             ExitStack() as hooks,
             replacing(task, "run", wraps(task.run)(partial(self._call, code))),
@@ -410,10 +410,9 @@ class TaskRunner:
         handler = self.declared.handler
         pid = os.getpid()
         try:
-            with self.recording(running), self._watching(attempt.request):
-                value = code()
+            with attempt.commits.around_code(self.recording(running)), self._watching(attempt.request):
+                return code()
         except Ignore:
-            attempt.commits.begin()
             raise
         except BaseException as raised:
             if os.getpid() != pid or not (isinstance(raised, Exception) or self._cuts_short(raised)):
@@ -432,8 +431,6 @@ class TaskRunner:
             if isinstance(raised, Retry) and handler.on_doubt == "hold":
                 handler.errors.advise_on_asked_retry(error)
             raise
-        attempt.commits.begin()
-        return value
 
     def _cuts_short(self, error: BaseException) -> bool:
         """Whether it is a time limit or an exit. A terminated task needs no check, because it never runs again."""

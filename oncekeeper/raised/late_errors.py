@@ -25,18 +25,11 @@ _CLEAN_UPS = frozenset({"close", "rollback", "do_rollback"})
 """An error in these functions of SQLAlchemy says nothing of a commit."""
 
 
-def doubt_after_return(
-    task: CurrentTask, error: BaseException, where: str, idle: tuple[str, ...] = ()
-) -> InDoubt | None:
-    """Returns the error that puts the task in doubt. None: it counts as executed.
-
-    ``where`` names the code that has raised ``error``. ``idle``: the prefixes of modules in which the handler has
-    left nothing to commit, so that their errors are about other writes."""
-    errors = list(chain(error))
-    if not any(is_a(each, InDoubt) for each in errors):
-        is_of_idle = any(module_of(frame).startswith(idle) for each in errors for frame in frames(each))
-        if is_of_idle or not any(map(_may_be_of_commit, errors)):
-            return None
+def doubt_after_return(task: CurrentTask, error: BaseException, where: str) -> InDoubt | None:
+    """Returns the error that puts the task in doubt. None: it counts as executed. ``where`` names the code that
+    has raised ``error``."""
+    if not any(is_a(each, InDoubt) or _may_be_of_commit(each) for each in chain(error)):
+        return None
     if (owned := attempt_of(task).owned) is not None and owned.took_effect:
         return None  # the handler has committed its effect by itself, together with its mark
     doubt = InDoubt(f"it has returned, but {where} may not have committed its writes: {one_line(error)}")
@@ -56,12 +49,26 @@ def _may_be_of_commit(error: BaseException) -> bool:
 
 
 def _commits_from(code: CodeType, line: int | None) -> bool:
-    """Whether the function names a commit in this line or a later one. A traceback alone would not show the
-    commit of a driver that is written in C, or one that the function has not reached."""
-    return not _COMMITS.isdisjoint(code.co_names) and any(
-        each.opcode in dis.hasname
-        and each.argval in _COMMITS
-        and each.positions is not None
-        and (each.positions.end_lineno or 0) >= (line or 0)
-        for each in dis.get_instructions(code)
-    )
+    """Whether the function is a commit, or calls one in this line or a later one. A traceback alone would not show
+    the commit of a driver that is written in C, or one that the function has not reached."""
+    if code.co_name in _COMMITS:
+        return True
+    if _COMMITS.isdisjoint(code.co_names):
+        return False
+    # A call begins at the same place in the source as the expression that it calls. ``f(release.commit)`` does not.
+    commits: set[object] = set()
+    before = None  # where the last instruction begins
+    for each in dis.get_instructions(code):
+        if (place := each.positions) is None:
+            continue
+        start = (place.lineno, place.col_offset)
+        if each.opcode in dis.hasname and each.argval in _COMMITS:
+            commits.add(start)
+            if (
+                each.opname == "LOAD_ATTR"
+            ):  # in an expression of several lines, the call begins with the object
+                commits.add(before)
+        elif each.opname.startswith("CALL") and start in commits and (place.end_lineno or 0) >= (line or 0):
+            return True
+        before = start
+    return False

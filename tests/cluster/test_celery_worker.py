@@ -127,6 +127,13 @@ def test_a_task_that_is_killed_before_its_late_commit_is_a_dead_letter(shop: Own
 
 
 @nightly
+def test_a_task_that_is_killed_after_its_late_commit_is_executed(shop: OwnShop):
+    arguments = {"name": "open-commits", "hangs": True, "commits": True}
+    result = shop.leave_open.apply_async(kwargs=arguments, time_limit=1)
+    eventually("it is executed", lambda: result.id in shop.in_state("executed"))
+
+
+@nightly
 def test_the_log_names_the_task_whose_check_has_found_its_effect(shop: OwnShop):
     assert end_of(result := shop.transfer.delay("logged", "raises", 0))[0] == "SUCCESS"
     assert f"Task transfer[{result.id}]: its check found its effect" in shop.workers[0].log.read_text()

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import logging
+import operator
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import flask
@@ -298,6 +300,15 @@ def fails_before_its_commit(session: Any) -> None:
     session.commit()
 
 
+def passes_its_commit_on(session: Any) -> None:
+    operator.call(Store().commit)
+
+
+def measures_with_the_commit_of_its_release(session: Any) -> None:
+    release = SimpleNamespace(commit="no number")
+    int(release.commit)
+
+
 def fails_after_its_commit(session: Any) -> None:
     session.commit()
     int("no number")
@@ -311,6 +322,8 @@ def fails_after_its_commit(session: Any) -> None:
         (wraps_the_error, True, "suspect"),
         (is_refused_by_a_listener, True, "suspect"),
         (fails_before_its_commit, True, "suspect"),
+        (passes_its_commit_on, True, "suspect"),
+        (measures_with_the_commit_of_its_release, True, "executed"),
         (fails_after_its_commit, True, "executed"),
         (commits_to_a_store, False, "executed"),
     ],

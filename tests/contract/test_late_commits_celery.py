@@ -14,16 +14,25 @@ import pytest
 import sqlalchemy as sa
 from celery import Celery, signals
 from celery.exceptions import Ignore
-from sqlalchemy.orm import Session, close_all_sessions
+from sqlalchemy.orm import Session
 
-from oncekeeper import App, InDoubt
+from oncekeeper import App, InDoubt, checks
 from oncekeeper.celery import clients, endings
 from oncekeeper.celery.application import declare_tasks
 from oncekeeper.celery.message import ReadyMessage
 from oncekeeper.celery.names import APP
 from oncekeeper.celery.worker import CeleryWorker
 from oncekeeper.chaos.testing import InMemoryCluster
-from tests.contract.test_late_commits import Base, Order
+from tests.contract.test_late_commits import (
+    Base,
+    Order,
+    changes,
+    commits_and_reads,
+    deletes,
+    flushes,
+    inserts_after_with,
+    updates,
+)
 
 HOOKS = ("task_postrun", "task_success", "on_success", "after_return")
 
@@ -33,11 +42,10 @@ class CeleryShop:
 
     def __init__(self, folder: Path, stack: ExitStack, monkeypatch: pytest.MonkeyPatch) -> None:
         self.file = folder / "shop.db"
-        engine = sa.create_engine(f"sqlite:///{self.file}")
-        stack.callback(engine.dispose)
-        Base.metadata.create_all(engine)
-        close_all_sessions()  # those of other tests would count as transactions of the task
-        self.session = stack.enter_context(Session(engine))
+        self.engine = sa.create_engine(f"sqlite:///{self.file}")
+        stack.callback(self.engine.dispose)
+        Base.metadata.create_all(self.engine)
+        self.session = stack.enter_context(Session(self.engine))
         self.session.add(Order(id=1))
         self.session.commit()
         self.session.close()
@@ -172,15 +180,115 @@ def test_a_task_that_has_raised_stays_a_failure(shop: CeleryShop) -> None:
     assert shop.outcome() == ("dead", "FAILURE", ["place"])
 
 
-def test_the_commit_of_a_driver_counts_too(shop: CeleryShop) -> None:
-    with closing(sqlite3.connect(shop.file, check_same_thread=False)) as connection:
+@pytest.mark.parametrize("writes", [flushes, changes, deletes, updates, inserts_after_with])
+def test_each_way_to_write_in_a_session_counts(shop: CeleryShop, writes: Callable[[Session], None]) -> None:
+    def fails_before_its_commit() -> None:
+        int("no number")
+        shop.session.commit()
 
-        def adds_and_disconnects() -> None:
-            connection.execute("INSERT INTO orders VALUES (2, 'new')")
-            connection.close()
+    shop.send(lambda: writes(shop.session), fails_before_its_commit)
+    assert shop.outcome() == HELD
 
-        shop.send(adds_and_disconnects, connection.commit)
-        assert shop.outcome() == HELD
+
+def test_the_commit_of_a_savepoint_or_of_a_later_transaction_does_not_count(shop: CeleryShop) -> None:
+    def commits_only_other_things() -> None:
+        shop.session.begin_nested().commit()
+        try:
+            shop.session.execute(sa.text("INSERT INTO missing VALUES (1)"))
+        finally:
+            shop.session.rollback()
+            shop.commits()
+
+    shop.send(lambda: updates(shop.session), commits_only_other_things)
+    assert shop.outcome() == HELD
+
+
+def test_a_hook_may_say_that_it_has_not_committed(shop: CeleryShop) -> None:
+    def fails() -> None:
+        raise InDoubt("the pipeline has failed")
+
+    shop.send(lambda: None, fails)
+    assert shop.outcome() == HELD
+
+
+def test_a_task_is_a_dead_letter_if_checks_sql_has_rolled_back_what_its_hook_commits(
+    shop: CeleryShop,
+) -> None:
+    shop.order_id = 2
+    shop.send(shop.adds, shop.commits, on_doubt=checks.sql(shop.engine))
+    assert shop.outcome() == ("dead", "FAILURE", ["place"])
+    assert "commit them in the task" in " ".join(shop.cluster.why(shop.handle))
+
+
+def test_checks_sql_may_roll_back_what_no_hook_commits(shop: CeleryShop) -> None:
+    shop.send(shop.adds, shop.session.close, on_doubt=checks.sql(shop.engine))
+    assert shop.outcome() == AS_ON_REDIS
+
+
+# --- hooks that fail, although the task has lost nothing ------------------------------------------------------
+
+
+def audits_in_its_own_session(shop: CeleryShop) -> None:
+    with Session(shop.engine) as session:
+        session.add(Order(id=1))
+        session.commit()
+
+
+def audits_without_the_orm(shop: CeleryShop) -> None:
+    with shop.engine.begin() as connection:
+        connection.execute(sa.insert(Order).values(id=1))
+
+
+def audits_with_the_driver(shop: CeleryShop) -> None:
+    with closing(sqlite3.connect(shop.file)) as connection:
+        connection.execute("INSERT INTO missing VALUES (1)")
+
+
+def has_a_bug_before_its_audit(shop: CeleryShop) -> None:
+    shop.session.add(Order(id=int("no number")))
+    shop.session.commit()
+
+
+AUDITS = [
+    audits_in_its_own_session,
+    audits_without_the_orm,
+    audits_with_the_driver,
+    has_a_bug_before_its_audit,
+]
+
+
+@pytest.mark.parametrize("audit", AUDITS)
+@pytest.mark.parametrize("acks_late", [False, True])
+def test_a_failed_audit_changes_nothing_for_a_task_that_has_committed(
+    shop: CeleryShop, audit: Callable[[CeleryShop], None], acks_late: bool
+) -> None:
+    shop.send(lambda: commits_and_reads(shop.session), lambda: audit(shop), acks_late=acks_late)
+    assert shop.outcome() == AS_ON_REDIS
+
+
+@pytest.mark.parametrize("audit", AUDITS)
+def test_a_failed_audit_changes_nothing_after_the_late_commit(
+    shop: CeleryShop, audit: Callable[[CeleryShop], None]
+) -> None:
+    def commits_and_audits() -> None:
+        shop.commits()
+        audit(shop)
+
+    shop.order_id = 2
+    shop.send(shop.adds, commits_and_audits)
+    assert shop.outcome() == AS_ON_REDIS
+
+
+def test_a_failed_audit_changes_nothing_if_a_later_hook_commits(shop: CeleryShop) -> None:
+    shop.order_id = 2
+    shop.send(shop.adds, shop.commits, on_success=lambda *_: audits_with_the_driver(shop))
+    assert shop.outcome() == AS_ON_REDIS
+
+
+def test_the_writes_of_another_thread_do_not_count(shop: CeleryShop) -> None:
+    shop.adds()
+    shop.send(lambda: None, lambda: audits_in_its_own_session(shop))
+    assert shop.outcome() == AS_ON_REDIS
 
 
 @pytest.mark.parametrize("hook", HOOKS)
@@ -204,22 +312,37 @@ def test_a_hook_that_cannot_commit_its_own_writes_changes_nothing(shop: CelerySh
 
 
 DJANGO = """
+from contextlib import suppress
+
 from django.conf import settings
 from django.db import connection, transaction
 
-from oncekeeper.celery.late_commits import _has_open_transaction
+from oncekeeper.celery.left_writes import LeftWrites
 
-print(_has_open_transaction())
+
+def left():
+    with LeftWrites() as writes:
+        writes.end_code()
+    return writes
+
+
+print(left().are_uncommitted)
 settings.configure(DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}})
 connection.ensure_connection()
-print(_has_open_transaction())
+print(left().are_uncommitted)
 with transaction.atomic():
-    print(_has_open_transaction())
+    writes = left()
+    print(writes.are_uncommitted)
+print(writes.are_uncommitted)
+with suppress(ValueError), transaction.atomic():
+    writes = left()
+    raise ValueError
+print(writes.are_uncommitted)
 transaction.set_autocommit(False)
-print(_has_open_transaction())
+print(left().are_uncommitted)
 """
 
 
-def test_django_leaves_nothing_to_commit_only_with_autocommit() -> None:
+def test_django_has_uncommitted_writes_until_its_atomic_block_commits_or_without_autocommit() -> None:
     told = subprocess.run([sys.executable, "-c", DJANGO], capture_output=True, text=True, check=True).stdout
-    assert told.split() == ["False", "False", "True", "True"]
+    assert told.split() == ["False", "False", "True", "False", "True", "True"]

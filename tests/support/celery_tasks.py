@@ -298,6 +298,8 @@ def celery_of(home: Path) -> Celery:
 
         def commit_late(kwargs: Any, **_: Any) -> None:
             try:
+                if kwargs.get("commits"):
+                    session.commit()
                 if kwargs.get("hangs"):
                     wait_for(kwargs["name"])
                 session.execute(text("INSERT INTO missing VALUES (1)"))
@@ -305,9 +307,10 @@ def celery_of(home: Path) -> Celery:
             finally:
                 session.close()
 
-        def leave_open(name: str, hangs: bool = False) -> None:
+        def leave_open(name: str, hangs: bool = False, commits: bool = False) -> None:
             write(home, f"{name} wrote")
             session.execute(text("CREATE TABLE IF NOT EXISTS notes (name)"))
+            session.execute(text("INSERT INTO notes VALUES (1)"))
 
         for name, acks_late in (("leave_open", False), ("leave_open_late", True)):
             leaving = task(name=name, acks_late=acks_late, lazy=False)(leave_open)

@@ -120,8 +120,11 @@ class PoolRunner(TaskRunner):
             raise
         if os.getpid() != pid:
             end_child()
-        stage = CodeStage.RETURNED_OPEN if late_commits.may_commit_later() else CodeStage.RETURNED
-        job.table.reach(job.ticket, stage)
+        if (writes := late_commits.left_writes()) is None:
+            job.table.reach(job.ticket, CodeStage.RETURNED)
+        else:
+            job.table.reach(job.ticket, CodeStage.RETURNED_OPEN)
+            writes.on_committed = lambda: job.table.reach(job.ticket, CodeStage.RETURNED)
 
 
 class _PoolSteward:
