@@ -7,7 +7,7 @@ import sqlite3
 from contextlib import closing
 from pathlib import Path
 
-from oncekeeper.log.tables.log import RUNS_BELOW
+from oncekeeper.log.tables.aside_table import RUNS_BELOW
 from oncekeeper.log.tables.retention import keys_of
 
 

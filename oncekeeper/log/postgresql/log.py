@@ -16,7 +16,6 @@
 from __future__ import annotations
 
 import logging
-import random
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -31,9 +30,10 @@ from oncekeeper.encryption.keyring import NO_KEYS, KeyRing
 from oncekeeper.errors import LogUnusable
 from oncekeeper.log.delay_table import OFFSETS, SHIFT, Database, Row
 from oncekeeper.log.other_writers import OtherWriters
-from oncekeeper.log.port import READ_ITEMS_MAX, Appended, Item, ParkedTask, TaskResult, UnknownAppend, Unsent
+from oncekeeper.log.port import READ_ITEMS_MAX, Appended, Item, TaskResult, UnknownAppend, Unsent
 from oncekeeper.log.postgresql import quick_append
 from oncekeeper.log.postgresql.address import PostgresAddress, unusable
+from oncekeeper.log.postgresql.aside_table import PostgresAsideTable
 from oncekeeper.log.postgresql.connection import NOT_PREPARED, Connection
 from oncekeeper.log.postgresql.lives import STANDS, Lives, Seen, follow_life
 from oncekeeper.log.postgresql.run_index import HAS_RUN_INDEX, add_run_index, run_index_name
@@ -41,7 +41,8 @@ from oncekeeper.log.postgresql.rush import COVERED_S, RUSH, Rush
 from oncekeeper.log.postgresql.schema import prepare
 from oncekeeper.log.postgresql.server_record import Purpose
 from oncekeeper.log.run_port import PageWrite
-from oncekeeper.log.tables.log import RUNS_BELOW, Bounds, Piece
+from oncekeeper.log.tables.aside_table import RUNS_BELOW
+from oncekeeper.log.tables.log import Bounds, Piece
 from oncekeeper.log.tables.run_log import TableRunLog
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.message.times import wall_ms
@@ -65,6 +66,7 @@ class PostgresLog(TableRunLog):
     """A TaskLog in PostgreSQL. It connects when it is first used, and again after an error."""
 
     purpose: Purpose = "log"
+    _aside_class = PostgresAsideTable
 
     def __init__(
         self,
@@ -254,11 +256,6 @@ class PostgresLog(TableRunLog):
         except (Unsent, UnknownAppend):  # the connection has ended, or another process took the same place
             super().keep_results(results)
 
-    def _below_results(self) -> int:
-        """Returns a place made of the time and random bits, because processes that store results at the same time
-        do not see each other's rows before they commit."""
-        return -(self._clock_ms() << 20 | random.getrandbits(20))
-
     def append_pages(self, writes: Sequence[PageWrite]) -> tuple[list[bool], list[Appended]]:
         try:
             is_bare = len(writes) == 1 and quick_append.is_bare_page(writes[0])
@@ -281,7 +278,7 @@ class PostgresLog(TableRunLog):
         return None if has_index else partial(add_run_index, self.address)
 
     def _below_runs(self) -> int:
-        return RUNS_BELOW + self._below_results()
+        return RUNS_BELOW + self._aside.below_results()
 
     def _put(self, database: Database, pieces: Sequence[Piece], standing: Bounds) -> list[Appended]:
         appended = super()._put(database, pieces, standing)
@@ -362,21 +359,6 @@ class PostgresLog(TableRunLog):
         if found:
             self.seen.see({partition: found[-1].end})
         return found
-
-    # --- parked tasks ---------------------------------------------------------------------------------------------
-
-    def _parked_id(self, task_id: TaskId) -> bytes:
-        return task_id.to_bytes(8, "big") if isinstance(task_id, int) else task_id
-
-    def _parked_row(self, task: ParkedTask) -> tuple[object, ...]:
-        reason = task.reason.encode("utf-8", "surrogatepass")
-        return self._parked_id(task.id), task.kind, task.message, reason, task.at_ms
-
-    def _parked_task(
-        self, task_id: bytes, kind: str, message: bytes, reason: bytes, at_ms: int
-    ) -> ParkedTask:
-        number = int.from_bytes(task_id, "big") if len(task_id) == 8 else task_id
-        return ParkedTask(kind, number, message, reason.decode("utf-8", "surrogatepass"), at_ms)
 
 
 _TELL_END = "SELECT pg_notify(?, partition || ':' || \"end\") FROM partitions WHERE partition = ?"

@@ -6,13 +6,9 @@
   the append. So offsets are never used again, even after retention has deleted tasks.
 - A task with a number as its id is found by the first id of its batch. The search is short, because no batch has
   more than BATCH_TASKS_MAX tasks. A keyed task is found in ``keys``.
-- ``aside`` has the parked tasks, ``delayed`` the delayed ones (oncekeeper/log/tables/delays.py).
+- ``aside`` has the parked tasks and the results (aside_table.py), ``delayed`` the delayed tasks (delays.py).
 - With encryption, ``message`` is *sealed*, that is encrypted (oncekeeper/encryption/keyring.py), also in
   ``aside``. The columns beside it are not.
-- ``aside`` also has the results that tasks after them need. Their places are below 0, the newest one is the lowest.
-  So a search for parked tasks need not read them, and the tables need no new format. Among them are the *lists*
-  of the tasks that each handler has submitted (oncekeeper/log/children.py). Further below are the histories of
-  workflows (run_log.py).
 
 The statements are written as SQLite takes them, with ``?`` for each value, and PostgreSQL understands the rest.
 Nothing is cached between two calls, because other processes write to the log, too.
@@ -23,16 +19,14 @@ from __future__ import annotations
 import random
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, suppress
-from functools import cache
-from itertools import chain
 from typing import Any
 
 import google_crc32c
 
-from oncekeeper.dedup.ids import Ids, TaskId, id_text, ids_of
+from oncekeeper.dedup.ids import Ids, TaskId, id_text
 from oncekeeper.encryption.keyring import KEY_NAMED_BYTES, NO_KEYS, KeyMissing, KeyRing
 from oncekeeper.errors import InvalidTask
-from oncekeeper.log.children import list_name, lists_of
+from oncekeeper.log.children import lists_of
 from oncekeeper.log.defaults import LogDefaults
 from oncekeeper.log.delay_table import OFFSETS, SHIFT, Database, Row
 from oncekeeper.log.generation import Generation, decode_generation, encode_generation
@@ -46,7 +40,6 @@ from oncekeeper.log.port import (
     Appended,
     Costs,
     Fetched,
-    FirstResult,
     Gap,
     Item,
     Located,
@@ -56,10 +49,10 @@ from oncekeeper.log.port import (
     Undecodable,
     page_length,
 )
-from oncekeeper.log.sealed_parking import lists_before, open_parked, results_of, seal_parked, show_parked
 from oncekeeper.log.sifting import has_needles
+from oncekeeper.log.tables.aside_table import AsideTable
 from oncekeeper.log.tables.delays import TableDelays
-from oncekeeper.log.tables.first_copies import KEYS, FirstCopies, has_repeats, without_copies
+from oncekeeper.log.tables.first_copies import FirstCopies, has_repeats, without_copies
 from oncekeeper.log.tables.retention import Retention
 from oncekeeper.message.envelope import BATCH_TASKS_MAX, TaskBatch
 from oncekeeper.message.rows import decode_row, decode_single, encode_parts
@@ -68,15 +61,6 @@ from oncekeeper.message.wire import encode_task
 PARTITIONS_MAX = 4096
 _HEADS = 5000  # rows that ``heads`` reads at once
 _SIFTED = 500  # rows that ``sift`` decodes at once
-_RESULT = "result"
-RUNS_BELOW = -(1 << 62)  # in ``aside``, the histories of workflows have places below this
-_OF_RESULTS = f"place < 0 AND place >= {RUNS_BELOW}"
-_RESULT_ROWS = 128  # in one statement; older versions of SQLite take 999 values
-_KEEP_FIRST = (
-    "INSERT INTO aside (place, id, kind, message, reason, at_ms) VALUES (?, ?, ?, ?, ?, ?)"
-    " ON CONFLICT (id, kind) DO NOTHING"
-)
-_KEEP_AGAIN = _KEEP_FIRST.replace("NOTHING", "UPDATE SET place = excluded.place, at_ms = excluded.at_ms")
 _SWAP_GENERATION = (
     "INSERT INTO meta VALUES ('generation', ?)"
     " ON CONFLICT (name) DO UPDATE SET value = excluded.value WHERE meta.value = ?"
@@ -89,6 +73,8 @@ class TableLog(LogDefaults):
     """A TaskLog in tables. Only one thread at a time may use it."""
 
     costs = Costs()
+    _aside_class = AsideTable
+    """A database that stores the rows of ``aside`` in another way names its subclass here."""
 
     def __init__(self, partitions: int, clock_ms: Callable[[], int], ring: KeyRing = NO_KEYS) -> None:
         self._partitions = partitions
@@ -98,6 +84,7 @@ class TableLog(LogDefaults):
         # one.
         self._turns = Turns(partitions, random.randrange(partitions), moves_keys=True)
         self._retention = Retention(self._write, self._rows)
+        self._aside = self._aside_class(self)
         self.delays = TableDelays(self, clock_ms)
 
     @property
@@ -210,20 +197,16 @@ class TableLog(LogDefaults):
     def append_once(self, batches: Sequence[TaskBatch], mark: ReturnMark) -> list[Appended] | None:
         """Stores what a handler has submitted, together with ``mark``, which says that it has returned. Stores no
         task, and returns None, if another attempt has stored its mark first."""
-        row = self._parked_row(ParkedTask(_RESULT, mark.id, mark.text, mark.handler, self._clock_ms()))
+        row = self._aside.mark_row(mark)
         pieces = self._assigned(batches)
         lists = lists_of(batches)
         with self._write(alone=False) as database:
             standing = self._standing(database, self._to_lock(pieces))
-            database.executemany(_KEEP_FIRST, [(self._below_results(), *row)])
-            ((text,),) = self._rows("SELECT message FROM aside WHERE id = ? AND kind = ?", row[:2])
+            text = self._aside.keep_first(database, row)
             if text != mark.text:
                 return None
             self._put_lists(database, lists)
-            database.executemany(
-                "DELETE FROM aside WHERE id = ? AND kind = ?",
-                [(self._parked_id(each), _RESULT) for each in mark.replaces],
-            )
+            self._aside.erase_results(database, mark.replaces)
             # The handler has returned, so it cannot get a KeyConflict. The first task with each key counts.
             known = self._first_copies().of_keys(_keyed_ids(batches))
             return self._put(database, self._new(pieces, known), standing)
@@ -464,148 +447,48 @@ class TableLog(LogDefaults):
         with self._write() as database:
             return bool(database.execute(statement, values).rowcount)
 
-    # --- parked tasks ---------------------------------------------------------------------------------------
+    # --- parked tasks and results (aside_table.py) ----------------------------------------------------------
 
     def park(self, tasks: Sequence[ParkedTask]) -> None:
-        if not tasks:
-            return
-        rows = [self._parked_row(task) for task in seal_parked(self.ring, tasks)]
-        with self._write() as database:
-            # A task that is parked again gets a new place, so that places stay in the order of the times.
-            database.executemany("DELETE FROM aside WHERE id = ? AND kind = ?", [row[:2] for row in rows])
-            database.executemany(
-                "INSERT INTO aside (id, kind, message, reason, at_ms) VALUES (?, ?, ?, ?, ?)"
-                " ON CONFLICT (id, kind) DO UPDATE"
-                " SET message = excluded.message, reason = excluded.reason, at_ms = excluded.at_ms",
-                rows,
-            )
+        self._aside.park(tasks)
 
     def parked(self, kind: str, after: int, limit: int) -> list[tuple[int, ParkedTask]]:
-        return self._parked_page("place > ? AND kind = ? ORDER BY place", kind, after, limit)
+        return self._aside.parked(kind, after, limit)
 
     def parked_before(self, kind: str, before: int, limit: int) -> list[tuple[int, ParkedTask]]:
-        return self._parked_page(
-            "place > 0 AND place < ? AND kind = ? ORDER BY place DESC", kind, before, limit
-        )
-
-    def _parked_page(self, which: str, kind: str, after: int, limit: int) -> list[tuple[int, ParkedTask]]:
-        page = f"FROM aside WHERE {which} LIMIT ?"
-        sizes = self._rows(f"SELECT length(message) {page}", (after, kind, limit))
-        if not (count := page_length(size for (size,) in sizes)):
-            return []
-        rows = self._rows(f"SELECT place, id, kind, message, reason, at_ms {page}", (after, kind, count))
-        return [(place, show_parked(self.ring, self._parked_task(*row))) for place, *row in rows]
+        return self._aside.parked_before(kind, before, limit)
 
     def find_parked(self, ids: Ids) -> list[ParkedTask]:
-        return self._find_aside(ids, "place > 0")
-
-    def _find_aside(self, ids: Ids, which: str) -> list[ParkedTask]:
-        return [open_parked(self.ring, task) for task in self._find_stored(ids, which)]
-
-    def _find_stored(self, ids: Ids, which: str) -> list[ParkedTask]:
-        columns = f"SELECT id, kind, message, reason, at_ms FROM aside WHERE {which} AND id"
-        rows: list[tuple[Any, ...]] = []
-        for start, count in ids.runs:
-            bounds = self._parked_id(start), self._parked_id(start + count - 1)
-            rows += self._rows(f"{columns} BETWEEN ? AND ? ORDER BY id, kind", bounds)
-        for at in range(0, len(ids.keys), KEYS):
-            some = ids.keys[at : at + KEYS]
-            rows += self._rows(f"{columns} IN ({','.join('?' * len(some))}) ORDER BY id, kind", some)
-        return [self._parked_task(*row) for row in rows]
+        return self._aside.find_parked(ids)
 
     def drop_parked(self, tasks: Sequence[ParkedTask]) -> None:
-        if not tasks:
-            return
-        with self._write() as database:
-            database.executemany(
-                "DELETE FROM aside WHERE id = ? AND kind = ? AND message = ? AND reason = ? AND at_ms = ?",
-                [self._parked_row(task) for task in self._as_stored(tasks)],
-            )
-
-    def _as_stored(self, tasks: Sequence[ParkedTask]) -> Iterable[ParkedTask]:
-        """Returns the tasks as the table has them. Reads them, because sealing a task again gives another text."""
-        if not self.ring.ids:
-            return tasks
-        stored = {
-            show_parked(self.ring, each): each
-            for each in self._find_stored(ids_of([task.id for task in tasks]), "place > 0")
-        }
-        return [stored.get(task, task) for task in tasks]
-
-    # --- results --------------------------------------------------------------------------------------------
+        self._aside.drop_parked(tasks)
 
     def keep_results(self, results: Sequence[TaskResult]) -> None:
-        now_ms = self._clock_ms()
-        tasks = [ParkedTask(_RESULT, each.id, each.text, each.handler, now_ms) for each in results]
-        rows = [(0, *self._parked_row(task)) for task in seal_parked(self.ring, tasks)]
-        firsts = [row for row, each in zip(rows, results, strict=True) if type(each) is FirstResult]
-        if firsts:
-            rows = [row for row, each in zip(rows, results, strict=True) if type(each) is not FirstResult]
-        values = list(chain.from_iterable(rows))
-        with self._write(alone=False) as database:
-            first = self._below_results()
-            values[::6] = range(first, first - len(rows), -1)
-            # ``executemany`` would wait for the interpreter's lock after each row, while we hold the log's.
-            # The numbers of rows are powers of two, so that there are few statements to prepare.
-            at = 0
-            while at < len(rows):
-                count = min(_RESULT_ROWS, 1 << (len(rows) - at).bit_length() - 1)
-                database.execute(_keep_results(count), values[6 * at : 6 * (at + count)])
-                at += count
-            if firsts:
-                below = first - len(rows)
-                database.executemany(_KEEP_FIRST, [(below - at, *row[1:]) for at, row in enumerate(firsts)])
-
-    def _below_results(self) -> int:
-        """Returns the place for a new result. The newest one is the lowest."""
-        ((lowest,),) = self._rows(f"SELECT coalesce(min(place), 0) FROM aside WHERE {_OF_RESULTS}")
-        return int(lowest) - 1
+        self._aside.keep_results(results)
 
     def kept_results(self, ids: Ids) -> list[TaskResult]:
-        return results_of(self._find_aside(ids, _OF_RESULTS))
+        return self._aside.kept_results(ids)
 
     def old_results(self, ids: Ids, before_ms: int) -> list[TaskResult]:
-        return results_of(each for each in self._find_aside(ids, _OF_RESULTS) if each.at_ms < before_ms)
+        return self._aside.old_results(ids, before_ms)
+
+    def drop_results(self, before_ms: int) -> None:
+        self._aside.drop_results(before_ms)
 
     def keep_lists(self, lists: Sequence[TaskResult]) -> None:
         with self._write(alone=False) as database:
             self._put_lists(database, lists)
 
     def _put_lists(self, database: Database, lists: Sequence[TaskResult]) -> None:
-        """Called inside of a transaction. The lists have only ids, so they are not sealed."""
+        """Called inside of a transaction. Most appends have no lists."""
         if lists:
-            first = self._below_results()
-            now_ms = self._clock_ms()
-            tasks = [ParkedTask(list_name(each), each.id, each.text, each.handler, now_ms) for each in lists]
-            database.executemany(
-                _KEEP_AGAIN, [(first - at, *self._parked_row(task)) for at, task in enumerate(tasks)]
-            )
+            self._aside.put_lists(database, lists)
 
     def kept_lists(self, ids: Ids, before_ms: int = 0) -> list[TaskResult]:
-        return lists_before(self._find_stored(ids, f"{_OF_RESULTS} AND kind <> '{_RESULT}'"), before_ms)
+        return self._aside.kept_lists(ids, before_ms)
 
-    def drop_results(self, before_ms: int) -> None:
-        """Deletes the results that were stored before this time."""
-        while True:
-            rows = self._rows(
-                f"SELECT place, at_ms FROM aside WHERE {_OF_RESULTS} ORDER BY place DESC LIMIT 500"
-            )
-            old = [(place,) for place, at_ms in rows if at_ms < before_ms]
-            if old:
-                with self._write() as database:
-                    database.executemany("DELETE FROM aside WHERE place = ?", old)
-            if not rows or len(old) < len(rows):
-                return
-
-    def _parked_id(self, task_id: TaskId) -> object:
-        """Returns the id as the table ``aside`` has it. Numbers must sort in numeric order."""
-        return task_id
-
-    def _parked_row(self, task: ParkedTask) -> tuple[object, ...]:
-        return task.id, task.kind, task.message, task.reason, task.at_ms
-
-    def _parked_task(self, task_id: Any, kind: str, message: bytes, reason: Any, at_ms: int) -> ParkedTask:
-        return ParkedTask(kind, task_id, message, reason, at_ms)
+    # --- rows -----------------------------------------------------------------------------------------------
 
     def heads(self) -> Iterator[bytes]:
         """Yields the first bytes of each message. They name the key that encrypts it, if any."""
@@ -618,8 +501,6 @@ class TableLog(LogDefaults):
             ):
                 yield from (head for _, head in rows)
                 after = rows[-1][0]
-
-    # --- rows -----------------------------------------------------------------------------------------------
 
     def _items(
         self, partition: int, base: int, start: int, count: int, crc: int, message: bytes, stored_ms: int
@@ -666,16 +547,6 @@ class TableLog(LogDefaults):
             return self._decoded(crc, message)[0]
         except InvalidTask:
             return None  # damaged; the node that reads the partition reports it
-
-
-@cache
-def _keep_results(count: int) -> str:
-    rows = ", ".join(["(?, ?, ?, ?, ?, ?)"] * count)
-    return (
-        f"INSERT INTO aside (place, id, kind, message, reason, at_ms) VALUES {rows}"
-        " ON CONFLICT (id, kind) DO UPDATE"
-        " SET place = excluded.place, message = excluded.message, at_ms = excluded.at_ms"
-    )
 
 
 def _keyed_ids(batches: Iterable[TaskBatch]) -> Iterator[bytes]:

@@ -21,8 +21,9 @@ from oncekeeper.log.run_port import (
     summaries_clause,
 )
 from oncekeeper.log.sealed_parking import open_parked, seal_parked
+from oncekeeper.log.tables.aside_table import RUNS_BELOW
 from oncekeeper.log.tables.first_copies import KEYS
-from oncekeeper.log.tables.log import RUNS_BELOW, TableLog
+from oncekeeper.log.tables.log import TableLog
 
 _OF_RUNS = f"kind = '{RUN_KIND}'"
 _PUT_PAGE = "INSERT INTO aside VALUES (?, ?, ?, ?, ?, ?)"
@@ -76,10 +77,10 @@ class TableRunLog(TableLog):
 
     def _record_rows(self, records: Sequence[HistoryRecord | None], place: int) -> list[tuple[object, ...]]:
         sealed = seal_parked(self.ring, [each.as_parked for each in records if each is not None])
-        return [(place - at, *self._parked_row(each)) for at, each in enumerate(sealed)]
+        return [(place - at, *self._aside.row_of(each)) for at, each in enumerate(sealed)]
 
     def run_records(self, ids: Sequence[bytes]) -> list[HistoryRecord]:
-        return records_of(self._find_aside(Ids(keys=tuple(ids)), _OF_RUNS))
+        return records_of(self._aside.find(Ids(keys=tuple(ids)), _OF_RUNS))
 
     def summaries(self, after: SummaryCursor, limit: int, newest_first: bool) -> list[HistoryRecord]:
         clause, values = summaries_clause(after, newest_first)
@@ -87,7 +88,7 @@ class TableRunLog(TableLog):
             f"SELECT id, kind, message, reason, at_ms FROM aside WHERE {_OF_RUNS} AND {clause} LIMIT ?",
             (*values, limit),
         )
-        return records_of(open_parked(self.ring, self._parked_task(*row)) for row in rows)
+        return records_of(open_parked(self.ring, self._aside.task_of(*row)) for row in rows)
 
     def drop_run_records(self, ids: Sequence[bytes]) -> None:
         with self._write(alone=False) as database:
