@@ -19,8 +19,8 @@ from msgspec.structs import replace
 
 from oncekeeper.dedup.claims import merged
 from oncekeeper.dedup.ids import run_texts
+from oncekeeper.node.pools.handed import Handed
 from oncekeeper.node.pools.kept_doubts import KeptDoubts
-from oncekeeper.node.pools.slot import Handed
 from oncekeeper.raised.reading import one_line
 from oncekeeper.worker.frames import Leftover
 from oncekeeper.worker.messages import Culprit, Ended, Part, Report

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from oncekeeper.node.pools.slot import Handed
+from oncekeeper.node.pools.handed import Handed
 from oncekeeper.worker.messages import Mode, Part
 from oncekeeper.worker.work_journal import Journal, Record, State
 

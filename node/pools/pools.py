@@ -29,13 +29,14 @@ from oncekeeper.node.pools.events import (
     WorkerStartError,
     WorkerStats,
 )
+from oncekeeper.node.pools.handed import UNTOLD
 from oncekeeper.node.pools.outbox_questions import OutboxQuestions
 from oncekeeper.node.pools.process import WorkerProcess
 from oncekeeper.node.pools.pulled import PULLED, PulledTasks
 from oncekeeper.node.pools.questions import Questions
 from oncekeeper.node.pools.report_receiver import ReportReceiver
 from oncekeeper.node.pools.run_times import RunTimes
-from oncekeeper.node.pools.slot import UNTOLD, Slot
+from oncekeeper.node.pools.slot import Slot
 from oncekeeper.node.pools.supervisor import WARM, WorkerSupervisor
 from oncekeeper.node.pools.work_dispatcher import WorkDispatcher
 from oncekeeper.worker.frames import (

@@ -28,7 +28,7 @@ from attrs import define, field
 from oncekeeper.dedup.ids import TaskId
 from oncekeeper.host.systems import BOOT_CLOCK
 from oncekeeper.node.pools.events import PoolEvent, RoomChanged
-from oncekeeper.node.pools.slot import Handed
+from oncekeeper.node.pools.handed import Handed
 from oncekeeper.worker.messages import (
     TOO_LATE,
     WITHHELD,

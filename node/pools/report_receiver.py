@@ -21,12 +21,13 @@ from oncekeeper.node.pools.events import (
     PoolEvent,
     PoolSettings,
 )
+from oncekeeper.node.pools.handed import Handed
 from oncekeeper.node.pools.joined_reports import joined
 from oncekeeper.node.pools.outbox_questions import OutboxQuestions
 from oncekeeper.node.pools.process import WorkerProcess
 from oncekeeper.node.pools.pulled import PULLED
 from oncekeeper.node.pools.run_times import RunTimes
-from oncekeeper.node.pools.slot import ISOLATED, Handed, Slot
+from oncekeeper.node.pools.slot import ISOLATED, Slot
 from oncekeeper.node.pools.supervisor import WorkerSupervisor
 from oncekeeper.node.pools.work_dispatcher import WorkDispatcher
 from oncekeeper.worker.frames import (

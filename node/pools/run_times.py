@@ -12,7 +12,8 @@ from msgspec.structs import replace
 
 from oncekeeper.dedup.ids import TaskId, id_text
 from oncekeeper.node.pools.events import Lengthy, OftenStopped
-from oncekeeper.node.pools.slot import Handed, Slot
+from oncekeeper.node.pools.handed import Handed
+from oncekeeper.node.pools.slot import Slot
 from oncekeeper.worker.messages import Culprit, Ended, Mode, Part, Work
 
 STOPS_MIN = 3

@@ -12,9 +12,10 @@ from collections.abc import Callable
 from attrs import define, field
 
 from oncekeeper.host.systems import BOOT_CLOCK, rss_bytes
+from oncekeeper.node.pools.handed import Handed
 from oncekeeper.node.pools.memory_bound import SCAN_S, Size
 from oncekeeper.node.pools.process import LAST_MESSAGES_S, WorkerProcess
-from oncekeeper.node.pools.slot import ISOLATED, Handed, Slot
+from oncekeeper.node.pools.slot import ISOLATED, Slot
 from oncekeeper.worker.frames import CancelTask
 from oncekeeper.worker.messages import Report
 

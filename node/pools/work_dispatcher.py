@@ -19,8 +19,9 @@ from oncekeeper.node.pools.events import (
     PoolSettings,
     RoomChanged,
 )
+from oncekeeper.node.pools.handed import Handed
 from oncekeeper.node.pools.pulled import PULLED
-from oncekeeper.node.pools.slot import ISOLATED, Handed, Slot
+from oncekeeper.node.pools.slot import ISOLATED, Slot
 from oncekeeper.node.pools.supervisor import WorkerSupervisor
 from oncekeeper.node.pools.thread_shares import share_of, used
 from oncekeeper.node.pools.waiting_work import WaitingWork

@@ -14,8 +14,9 @@ from oncekeeper.dedup.ids import Ids
 from oncekeeper.node.pools import report_receiver, supervisor
 from oncekeeper.node.pools import slot as slots
 from oncekeeper.node.pools.events import PoolSettings, Printed, WorkerFailed, WorkerStartError
+from oncekeeper.node.pools.handed import Handed
 from oncekeeper.node.pools.process import WorkerProcess
-from oncekeeper.node.pools.slot import Handed, Slot
+from oncekeeper.node.pools.slot import Slot
 from oncekeeper.worker.frames import ReportFrame, WorkerHello
 from oncekeeper.worker.messages import Ended, HandlerInfo, Mode, Part, Report, Work, readable
 from oncekeeper.worker.work_journal import RUN_OUT, Journal

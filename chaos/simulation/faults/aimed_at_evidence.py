@@ -11,7 +11,7 @@ from oncekeeper.chaos.simulation.faults.strikes import (
 )
 from oncekeeper.chaos.simulation.machines.machine import MachineProcess
 from oncekeeper.chaos.simulation.machines.process import Process
-from oncekeeper.node.pools.slot import Handed
+from oncekeeper.node.pools.handed import Handed
 from oncekeeper.raft.ledger.commands import Fact
 from oncekeeper.raft.ledger.events import Testified
 from oncekeeper.worker.messages import Work

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from oncekeeper.chaos.simulation.machines.database import OUTAGE
 from oncekeeper.chaos.simulation.mutants.plant import Plant, edit, misreads, returns, swap
-from oncekeeper.node.pools.slot import Handed
+from oncekeeper.node.pools.handed import Handed
 from oncekeeper.raft.ledger import standstills
 from oncekeeper.raft.stored import snapshots
 from oncekeeper.raft.stored.rows import ListState

@@ -22,8 +22,8 @@ from oncekeeper.node.pools.evidence import (
     read_testimony,
     write_manifest,
 )
+from oncekeeper.node.pools.handed import Handed
 from oncekeeper.node.pools.kept_doubts import KeptDoubts
-from oncekeeper.node.pools.slot import Handed
 from oncekeeper.raft.ledger import commands
 from oncekeeper.raft.ledger.commands import Fact
 from oncekeeper.worker import work_journal as layout

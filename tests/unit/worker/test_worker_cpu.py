@@ -14,7 +14,8 @@ from hypothesis import strategies as st
 from oncekeeper.context import CurrentTask, TaskProgress
 from oncekeeper.dedup.ids import Ids
 from oncekeeper.errors import AlreadyExecuted, CommitUnknown, SecondTransaction
-from oncekeeper.node.pools.slot import Handed, Slot
+from oncekeeper.node.pools.handed import Handed
+from oncekeeper.node.pools.slot import Slot
 from oncekeeper.raised.error_rule import ErrorOutcome
 from oncekeeper.worker import cpu
 from oncekeeper.worker.cpu import CpuRunner
