@@ -18,7 +18,8 @@ from msgspec.structs import replace
 
 from oncekeeper.host.systems import boot_ns
 from oncekeeper.node.companion.hangs import Hangs
-from oncekeeper.node.pools.slot import GRACE_OVER, part_by_state
+from oncekeeper.node.pools.slot import GRACE_OVER
+from oncekeeper.node.pools.unreported import part_by_state
 from oncekeeper.worker.companion_frames import Capacity, FromCompanion, TaskEnded, TaskHanded
 from oncekeeper.worker.failures import STATE_BYTES
 from oncekeeper.worker.held_up import BEHIND_SLOW

@@ -329,3 +329,16 @@ class WorkerProcess(asyncio.Protocol):
             self._loop.call_later(LAST_MESSAGES_S, self._output.close)
         assert self._process is not None
         self._on_end(self._process.returncode or 0)
+
+
+def describe_end(status: int, killed_why: str) -> str:
+    """Returns for people why a process has ended."""
+    if killed_why:
+        return f"the worker was killed: {killed_why}"
+    if status < 0:
+        try:
+            name = signal.Signals(-status).name
+        except ValueError:
+            name = f"signal {-status}"
+        return f"the worker died of {name}"
+    return f"the worker exited with status {status}"

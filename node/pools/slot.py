@@ -17,7 +17,6 @@ from __future__ import annotations
 
 import asyncio
 import math
-import signal
 import time
 from collections.abc import Callable, Iterator
 
@@ -28,15 +27,12 @@ from oncekeeper.node.pools.events import Frozen
 from oncekeeper.node.pools.handed import UNTOLD, Handed
 from oncekeeper.node.pools.memory_bound import MemoryBound
 from oncekeeper.node.pools.process import WorkerProcess
-from oncekeeper.worker.causes import cause_of_text
+from oncekeeper.node.pools.unreported import ProcessFacts, unreported_parts
 from oncekeeper.worker.frames import ProcessRules
 from oncekeeper.worker.messages import (
     APART,
     COMPUTING,
-    Culprit,
     Ended,
-    Mode,
-    Part,
     Report,
     ttr_text,
 )
@@ -281,8 +277,16 @@ class Slot:
 
         ``is_by_node``: it was killed because the node stops, or has lost its lease."""
         now_ms = time.time_ns() // 1_000_000
+        process = ProcessFacts(
+            why=why,
+            is_by_node=is_by_node,
+            is_single=self.is_single,
+            is_shared=self.is_shared,
+            was_held_up=self.was_held_up,
+            rules=self.rules,
+        )
         for handed in list(self.handed.values()):
-            parts = tuple(self._untold_parts(handed, why, is_by_node))
+            parts = tuple(unreported_parts(handed, process))
             # The state bytes do not tell when the tasks started, so start and run time are reported as unknown.
             yield handed, Report(handed.work.number, parts, 0, now_ms, 0, pid)
 
@@ -321,94 +325,3 @@ class Slot:
             return report
         self.recalled = 0
         return msgspec.structs.replace(report, parts=report.parts[:-1])
-
-    def _culprit(self, ended: Ended, is_by_node: bool) -> Culprit:
-        if ended is Ended.TIMED_OUT:
-            return Culprit.ANY_TASK if self.is_shared and self.was_held_up else Culprit.ITSELF
-        if is_by_node:
-            return Culprit.NODE
-        return Culprit.ANY_TASK if self.is_shared else Culprit.ITSELF
-
-    def _fails_at_limit(self, handed: Handed) -> bool:
-        return handed.work.handler in self.rules.failing_at_limit and not handed.stopped
-
-    def _untold_parts(self, handed: Handed, why: str, is_by_node: bool) -> Iterator[Part]:
-        states = bytes(handed.record.states)
-        left = handed.leftovers()  # these are reported when they are stored (node/pools/adopted_tasks.py)
-        ends = [
-            None
-            if told or position in left
-            else _ended(handed.work.mode, states[position], position in handed.timed_out)
-            for position, told in enumerate(handed.told)
-        ]
-        # Tasks before the last one that began have returned. They are in doubt if their results were not stored
-        # yet.
-        last = len(states.rstrip(bytes((State.NOT_STARTED,)))) - 1 if self.is_single else -1
-        at = 0
-        for position in range(1, len(ends) + 1):
-            is_culprit = position == last and states[last] == State.STARTED
-            if position < len(ends) and ends[position] is ends[at] and not is_culprit:
-                continue
-            ended = ends[at]
-            if ended is not None:
-                error = _error(ended, handed, why)
-                culprit = self._culprit(ended, is_by_node)
-                if at < last and states[at] == State.STARTED and culprit is Culprit.ITSELF:
-                    culprit = Culprit.LATER_TASK
-                if ended is Ended.TIMED_OUT and self._fails_at_limit(handed) and at == last:
-                    ended = Ended.INVALID
-                # Without a cause, INVALID would say that the handler was never called.
-                cause = cause_of_text(error) if ended is Ended.INVALID else None
-                ran_on = self.journal.ran_on and ended in (Ended.CRASHED, Ended.TIMED_OUT)
-                yield Part(at, position - at, ended, None, error, cause=cause, culprit=culprit, ran_on=ran_on)
-            at = position
-
-
-def part_by_state(mode: Mode, state: int, why: str) -> Part:
-    """Returns how one task has ended of which only the state byte tells."""
-    ended = _ended(mode, state, False)
-    error = _lost(ended, why)
-    return Part(0, 1, ended, None, error, cause=cause_of_text(error) if ended is Ended.INVALID else None)
-
-
-def _ended(mode: Mode, state: int, has_timed_out: bool) -> Ended:
-    if mode is Mode.CHECK:
-        return Ended.NOT_STARTED if state == State.NOT_STARTED else Ended.UNSURE
-    if state == State.NOT_STARTED:
-        return Ended.NOT_STARTED
-    if state == State.FINISHED:
-        return Ended.DONE
-    if state == State.FAILED:
-        return Ended.RAISED
-    if state == State.REFUSED:
-        return Ended.INVALID
-    return Ended.TIMED_OUT if has_timed_out else Ended.CRASHED
-
-
-def _lost(ended: Ended, why: str) -> str:
-    if ended is Ended.DONE:
-        return f"the result was lost with its worker: {why}"
-    if ended in (Ended.RAISED, Ended.INVALID):
-        return f"the error was lost with its worker: {why}"
-    return why
-
-
-def _error(ended: Ended, handed: Handed, why: str) -> str:
-    if ended is Ended.TIMED_OUT and handed.stopped:
-        return "stopped while it ran"
-    if ended is Ended.TIMED_OUT:
-        return f"killed at {ttr_text(handed.work.ttr_ms)}"
-    return _lost(ended, why)
-
-
-def describe_end(status: int, killed_why: str) -> str:
-    """Returns for people why a process has ended."""
-    if killed_why:
-        return f"the worker was killed: {killed_why}"
-    if status < 0:
-        try:
-            name = signal.Signals(-status).name
-        except ValueError:
-            name = f"signal {-status}"
-        return f"the worker died of {name}"
-    return f"the worker exited with status {status}"

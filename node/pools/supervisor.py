@@ -40,9 +40,9 @@ from oncekeeper.node.pools.evidence import forget_unused, write_manifest
 from oncekeeper.node.pools.handed import Handed
 from oncekeeper.node.pools.kept_doubts import KeptDoubts
 from oncekeeper.node.pools.memory_bound import MemoryBound
-from oncekeeper.node.pools.process import WorkerProcess
+from oncekeeper.node.pools.process import WorkerProcess, describe_end
 from oncekeeper.node.pools.pulled import PULLED
-from oncekeeper.node.pools.slot import GRACE_OVER, ISOLATED, Slot, describe_end
+from oncekeeper.node.pools.slot import GRACE_OVER, ISOLATED, Slot
 from oncekeeper.node.pools.watchdog import WorkerWatchdog
 from oncekeeper.worker.frames import Spec, Stop, Told, WorkerHello
 from oncekeeper.worker.messages import APART, COMPUTING, Ended, HandlerInfo, Report
