@@ -41,7 +41,7 @@ from oncekeeper.chaos.simulation.expected_firings import BACKLOG_MAX
 from oncekeeper.chaos.simulation.machines.loop import Killed, current
 from oncekeeper.chaos.simulation.machines.workers import (
     MachineTime,
-    SimulatedSupervisor,
+    SimulatedSlotMaker,
     SimulatedWorkerProcess,
 )
 from oncekeeper.chaos.simulation.mutants.plant import replaced
@@ -123,7 +123,7 @@ def patched(seed: int, options: RunOptions) -> Iterator[None]:
         (oncekeeper.node.pools.pools, "time", MachineTime),
         (oncekeeper.node.pools.work_dispatcher, "time", MachineTime),
         (oncekeeper.node.pools.report_receiver, "time", MachineTime),
-        (oncekeeper.node.pools.pools, "WorkerSupervisor", SimulatedSupervisor),
+        (oncekeeper.node.pools.supervisor, "SlotMaker", SimulatedSlotMaker),
         (oncekeeper.node.pools.supervisor, "time", MachineTime),
         (oncekeeper.node.pools.watchdog, "time", MachineTime),
         (oncekeeper.node.pools.supervisor, "WorkerProcess", SimulatedWorkerProcess),

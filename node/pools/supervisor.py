@@ -1,5 +1,5 @@
 """Keeps a worker process in every slot: starts, kills and replaces them. It knows nothing of queues.
-node/pools/watchdog.py finds the processes that must be replaced.
+node/pools/slot_maker.py makes the slots, and node/pools/watchdog.py finds the processes that must be replaced.
 
 A *slot* is a work journal, with or without a process. Its *kind* is "io" or "cpu"; or, for processes that are
 started on demand, ISOLATED (``isolate=True``), COMPUTING (I/O handlers that were found to compute) or APART (tasks
@@ -14,13 +14,11 @@ not keep the machine busy.
 from __future__ import annotations
 
 import asyncio
-import logging
 import math
 import os
-import shutil
 import signal
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from pathlib import Path
 
 import msgspec
@@ -36,25 +34,20 @@ from oncekeeper.node.pools.events import (
     WorkerStarted,
     WorkerStartError,
 )
-from oncekeeper.node.pools.evidence import forget_unused, write_manifest
 from oncekeeper.node.pools.handed import Handed
 from oncekeeper.node.pools.kept_doubts import KeptDoubts
 from oncekeeper.node.pools.memory_bound import MemoryBound
 from oncekeeper.node.pools.process import WorkerProcess, describe_end
 from oncekeeper.node.pools.pulled import PULLED
 from oncekeeper.node.pools.slot import GRACE_OVER, ISOLATED, Slot
+from oncekeeper.node.pools.slot_maker import SlotMaker
 from oncekeeper.node.pools.watchdog import WorkerWatchdog
 from oncekeeper.worker.frames import Spec, Stop, Told, WorkerHello
 from oncekeeper.worker.messages import APART, COMPUTING, Ended, HandlerInfo, Report
-from oncekeeper.worker.work_journal import Journal, read_boot_id
 
 EXIT_S = 10.0  # how long a process may take to end after its last task
-DOUBTS = "doubts.journal"
-SMALL_JOURNAL_BYTES = 512 * 1024
 IDLE_S = 30.0  # how often to end a worker that was started on demand and has nothing to do
 WARM = {ISOLATED: 1, COMPUTING: 1, APART: 0}  # how many of those stay
-
-_log = logging.getLogger("oncekeeper.node")
 
 
 @define(eq=False, slots=False)
@@ -110,7 +103,7 @@ class WorkerSupervisor:
         self.watchdog = WorkerWatchdog(
             lambda: self.all, self._settings.memory_bytes_max, self._retire, self._on_dead
         )
-        self._directory = self._work_dir / str(self._incarnation)
+        self._maker = SlotMaker(self.slots, self._settings, self._work_dir, self._incarnation)
         self._app_dir = self._spec.app_dir
         self._spec = self._with_code(self._spec.code_dir)
         # How many processes there should be. CPU workers are started only if the application has a CPU handler.
@@ -130,52 +123,12 @@ class WorkerSupervisor:
     async def start(self, lease_ns: int) -> None:
         self._loop = asyncio.get_running_loop()
         self._hello: asyncio.Future[None] = self._loop.create_future()
-        self._make_journals()
+        self.doubts.journal = self._maker.make_all()
         self._is_started = True
         self.set_lease(lease_ns)
         if self._spec.app_ref:
             self._fill("io")
             await self._hello
-
-    def _make_journals(self) -> None:
-        """Makes all journals, and then the manifest that names them. Only then may work be handed over."""
-        if self._directory.exists():
-            # Incarnations are unique in the ledger, so an earlier start with this number never ran a task.
-            shutil.rmtree(self._directory)
-        forget_unused(self._work_dir)
-        self._directory.mkdir(parents=True)
-        self.doubts.journal = self._journal(DOUBTS, self._settings.journal_bytes)
-        for kind, name in self._slot_names():
-            # Isolated workers get few tasks at a time, so a small journal is enough. The same holds for programs
-            # that pull tasks, and for processes for handlers that compute.
-            is_small = kind not in ("io", "cpu")
-            size = SMALL_JOURNAL_BYTES if is_small else self._settings.journal_bytes
-            self.slots[kind].append(Slot(kind, self._journal(name, size)))
-        self._name_journals()
-
-    def _name_journals(self) -> None:
-        names = (DOUBTS, *(slot.journal.path.name for slot in self.all))
-        write_manifest(self._directory, self._incarnation, read_boot_id(), names)
-
-    def _slot_names(self) -> Iterator[tuple[str, str]]:
-        """Yields the kind and the journal of each slot."""
-        # Where several tasks share a process there are twice as many slots as processes, because a retiring process
-        # finishes its tasks beside its successor.
-        settings = self._settings
-        counts = {
-            "io": 2 * settings.io_workers,
-            "cpu": settings.cpu_workers,
-            ISOLATED: settings.isolated_workers,
-            COMPUTING: 2 * settings.cpu_workers,
-            APART: settings.isolated_workers,
-            PULLED: 1,  # this one never has a process
-        }
-        for kind, count in counts.items():
-            for index in range(count):
-                yield kind, f"{kind}{index}.journal"
-
-    def _journal(self, name: str, size: int) -> Journal:
-        return Journal(self._directory / name, self._incarnation, read_boot_id(), size)
 
     async def change(self, code_dir: str) -> None:
         """Lets new processes run the code in this directory, and the others finish their tasks and end.
@@ -205,13 +158,10 @@ class WorkerSupervisor:
 
     def _free_slot(self) -> Slot:
         """Returns an I/O slot without a process. Adds a slot if processes with former code occupy all of them."""
-        slots = self.slots["io"]
-        for slot in slots:
+        for slot in self.slots["io"]:
             if slot.process is None and slot.timer is None:
                 return slot
-        slots.append(Slot("io", self._journal(f"io{len(slots)}.journal", self._settings.journal_bytes)))
-        self._name_journals()  # before it gets work
-        return slots[-1]
+        return self._maker.add_io()
 
     def _end_former(self, first: Slot) -> None:
         """Lets all processes but the first one with changed code finish their tasks and end."""
@@ -448,20 +398,8 @@ class WorkerSupervisor:
 
     def _allow_isolated(self, processes: int) -> None:
         """Follows ``App(processes=...)``, and adds slots for it."""
-        slots = self.slots[ISOLATED]
-        if (had := len(slots)) < processes:
-            try:
-                for index in range(had, processes):
-                    slots.append(
-                        Slot(ISOLATED, self._journal(f"{ISOLATED}{index}.journal", SMALL_JOURNAL_BYTES))
-                    )
-                self._name_journals()  # before they get work
-            except OSError as error:
-                del slots[had:]
-                _log.warning(
-                    "only %d of processes=%d can run: no room for work journals: %s", had, processes, error
-                )
-        self.processes = min(processes, len(slots))
+        self._maker.add_isolated(processes)
+        self.processes = min(processes, len(self.slots[ISOLATED]))
         self._on_demand[ISOLATED] = self.processes or self._settings.isolated_workers
 
     def _take_end(self, slot: Slot, process: WorkerProcess, status: int) -> None:

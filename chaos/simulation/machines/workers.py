@@ -32,7 +32,7 @@ from oncekeeper.dedup.suspects import sort_key
 from oncekeeper.node.pools.evidence import Evidence, Manifest, Unsound, weigh
 from oncekeeper.node.pools.pools import NODE_FAILED
 from oncekeeper.node.pools.slot import Slot
-from oncekeeper.node.pools.supervisor import DOUBTS, WorkerSupervisor
+from oncekeeper.node.pools.slot_maker import DOUBTS, SlotMaker
 from oncekeeper.worker.deadlines import POLL_NS, REAPED_AT
 from oncekeeper.worker.frames import (
     Down,
@@ -77,19 +77,20 @@ class MachineTime:
         return machine_here().clock.wall_ms() / 1000
 
 
-class SimulatedSupervisor(WorkerSupervisor):
-    """The real supervisor of workers, with journals in the machine's memory."""
+class SimulatedSlotMaker(SlotMaker):
+    """Makes the real slots, with journals in the machine's memory."""
 
-    def _make_journals(self) -> None:
+    def make_all(self) -> MemoryJournal:
         machine = machine_here()
         names = [DOUBTS]
         record = machine.incarnations[self._incarnation] = IncarnationRecord()
-        self.doubts.journal = self._memory(record, DOUBTS)
+        doubts = self._memory(record, DOUBTS)
         for kind, name in self._slot_names():
             names.append(name)
-            self.slots[kind].append(Slot(kind, self._memory(record, name)))
+            self._slots[kind].append(Slot(kind, self._memory(record, name)))
         births = tuple(record.journals[name].born_ns for name in names)
         record.manifest = Manifest(1, self._incarnation, machine.boot_id, tuple(names), births)
+        return doubts
 
     def _memory(self, record: IncarnationRecord, name: str) -> MemoryJournal:
         machine = machine_here()
