@@ -26,6 +26,7 @@ from typing import Any
 from oncekeeper.dedup.ids import Ids, TaskId
 from oncekeeper.encryption.keyring import NO_KEYS, KeyRing
 from oncekeeper.node.history import sums
+from oncekeeper.node.history.cause_tables import CauseTables
 from oncekeeper.node.history.file_tables import (
     ADDED,
     ATTEMPT_COLUMNS,
@@ -43,10 +44,8 @@ from oncekeeper.node.history.file_tables import (
     event_from,
     event_row,
     output_lines,
-    storable,
 )
 from oncekeeper.node.history.model import (
-    GAVE_UP,
     Attempt,
     CauseHour,
     Cursor,
@@ -59,14 +58,12 @@ from oncekeeper.node.history.model import (
     doubted_attempts,
 )
 from oncekeeper.node.history.sealed_texts import HEAD_CHARS, SealedTexts, heads
-from oncekeeper.worker.causes import Cause
 
 _log = logging.getLogger("oncekeeper.records")
 
 PRUNED_BYTES = 32 << 20  # one call of ``prune`` stops when it has deleted this many bytes of results
 RUN_MAX = 4096
 MENDED_AT_ONCE = 5000
-HOUR_MS = 3_600_000
 ROW_MAX = 2**63 - 1
 UNCOPIED_FACTOR = 8
 OUTPUTS_KEPT = 10_000  # so that what failing tasks print does not push out the rest of the history
@@ -113,6 +110,7 @@ class HistoryFile:
             self._db = sqlite3.connect(path, isolation_level=None, check_same_thread=False, timeout=10)
             self._prepare(path)
             self._sums = sums.SumTables(self._db)
+            self._causes = CauseTables(self._db, self._texts)
         except sqlite3.Error as error:
             raise HistoryUnusable(
                 f"history file {path}: {error}; free the disk or mend its permissions"
@@ -177,7 +175,7 @@ class HistoryFile:
                 f"INSERT INTO attempts ({ATTEMPT_COLUMNS}) VALUES ({_slots(16)})",
                 [attempt_row(row, attempt, self._texts) for row, attempt in attempts],
             )
-            self._count([attempt for _, attempt in attempts if attempt.cause is not None])
+            self._causes.count([attempt for _, attempt in attempts if attempt.cause is not None])
             self._index("attempts", [(row, attempt.ids) for row, attempt in attempts])
             fresh: list[tuple[int, RecordedEvent]] = []
             for row, event in events:
@@ -217,8 +215,8 @@ class HistoryFile:
                 db.executemany(
                     "UPDATE attempts SET ended_ms = claimed_ms WHERE row = ?", [row[:1] for row in rows]
                 )
-                db.execute("DELETE FROM cause_hours WHERE hour_ms = 0")
-                self._count([attempt for attempt in found if attempt.cause is not None])
+                self._causes.forget_timeless()
+                self._causes.count([attempt for attempt in found if attempt.cause is not None])
 
     def _begin_life(self, after: int) -> None:
         db = self._db
@@ -231,34 +229,6 @@ class HistoryFile:
 
     def _knows_lives(self) -> bool:
         return self._db.execute("SELECT 1 FROM sqlite_master WHERE name = 'lives'").fetchone() is not None
-
-    def _count(self, failures: Sequence[Attempt]) -> None:
-        causes: dict[str, Cause] = {}
-        hours: dict[tuple[int, str, str], tuple[int, int, int, int]] = {}
-        for one in failures:
-            assert one.cause is not None
-            causes[one.cause.id] = one.cause
-            place = one.ended_ms // HOUR_MS * HOUR_MS, one.cause.id, one.handler
-            failed, gave_up, first_ms, last_ms = hours.get(place, (0, 0, one.ended_ms, one.ended_ms))
-            hours[place] = (
-                failed + len(one.ids),
-                gave_up + len(one.ids) * (one.ending in GAVE_UP),
-                min(first_ms, one.ended_ms),
-                max(last_ms, one.ended_ms),
-            )
-        self._db.executemany(
-            "INSERT OR IGNORE INTO causes (id, title, place) VALUES (?, ?, ?)",
-            [
-                (cause.id, self._texts.seal(storable(cause.title)), storable(cause.place))
-                for cause in causes.values()
-            ],
-        )
-        self._db.executemany(
-            f"INSERT INTO cause_hours VALUES ({_slots(7)}) ON CONFLICT (hour_ms, cause, handler) DO UPDATE SET"
-            " failed = failed + excluded.failed, gave_up = gave_up + excluded.gave_up,"
-            " first_ms = min(first_ms, excluded.first_ms), last_ms = max(last_ms, excluded.last_ms)",
-            [(*place, *counts) for place, counts in hours.items()],
-        )
 
     def _index(self, table: str, rows: list[tuple[int, Ids]]) -> None:
         db = self._db
@@ -302,7 +272,7 @@ class HistoryFile:
                 forgotten += [row for row, _ in gone]
             oldest = db.execute("SELECT ended_ms FROM attempts ORDER BY row LIMIT 1").fetchone()
             oldest_ms = oldest[0] if oldest else before_ms
-            self._forget_causes(oldest_ms)
+            self._causes.forget(oldest_ms)
             self._forget_outputs(oldest_ms, rows)
         return len(forgotten), sum(row > row_max for row in forgotten)
 
@@ -317,11 +287,6 @@ class HistoryFile:
             f"DELETE FROM {table}_keys WHERE key = ? AND row = ?",
             [(key, row) for row, ids in rows for key in ids.keys],
         )
-
-    def _forget_causes(self, before_ms: int) -> None:
-        """Deletes the counts of hours from which no attempts are left."""
-        if self._db.execute("DELETE FROM cause_hours WHERE hour_ms <= ?", (before_ms - HOUR_MS,)).rowcount:
-            self._db.execute("DELETE FROM causes WHERE id NOT IN (SELECT cause FROM cause_hours)")
 
     def _forget_outputs(self, before_ms: int, rows: int) -> None:
         """Deletes all but the newest OUTPUTS_KEPT, and some of those whose attempts are gone."""
@@ -437,15 +402,7 @@ class HistoryFile:
 
     def cause_hours(self, since_ms: int) -> list[CauseHour]:
         """Returns the failures by cause since the beginning of that hour."""
-        rows = self._db.execute(
-            "SELECT cause, title, place, handler, hour_ms, failed, gave_up, first_ms, last_ms"
-            " FROM cause_hours JOIN causes ON causes.id = cause WHERE hour_ms > ?",
-            (since_ms - HOUR_MS,),
-        )
-        return [
-            CauseHour(Cause(cause, self._texts.show(title), place), *rest)
-            for cause, title, place, *rest in rows
-        ]
+        return self._causes.hours(since_ms)
 
     def doubts(self, fences: Collection[int]) -> list[DoubtedAttempts]:
         rows = self._db.execute(

@@ -37,8 +37,9 @@ from oncekeeper.log.postgresql.urls import (
     missing_right,
     split_schema,
 )
+from oncekeeper.node.history.cause_tables import HOUR_MS
 from oncekeeper.node.history.file_tables import SEALED_COLUMNS
-from oncekeeper.node.history.history_file import HOUR_MS, RUN_MAX
+from oncekeeper.node.history.history_file import RUN_MAX
 from oncekeeper.node.history.model import (
     GAVE_UP,
     Attempt,
