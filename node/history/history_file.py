@@ -1,8 +1,6 @@
 """The history file: an SQLite database (WAL) with a row for each group of tasks that ended in the same way.
 
-To find the rows of an id, there are two small tables for attempts and two for events: ``*_runs`` (first, count)
-for range ids, and ``*_keys`` for keyed ids. No stored run is longer than RUN_MAX, so all runs that contain an id
-begin at most RUN_MAX below it. One short range scan finds them, also if runs overlap.
+Other tables find the rows of a task (id_lookup.py), count failures (cause_tables.py), and have sums (sums.py).
 
 Rows are committed in the order of their numbers, so "all rows up to number N" says what was copied to PostgreSQL
 (node/history/shipper.py). But if an old copy of the file is put back, it gives out the same numbers again. So the
@@ -25,7 +23,7 @@ from typing import Any
 
 from oncekeeper.dedup.ids import Ids, TaskId
 from oncekeeper.encryption.keyring import NO_KEYS, KeyRing
-from oncekeeper.node.history import sums
+from oncekeeper.node.history import id_lookup, sums
 from oncekeeper.node.history.cause_tables import CauseTables
 from oncekeeper.node.history.file_tables import (
     ADDED,
@@ -62,7 +60,6 @@ from oncekeeper.node.history.sealed_texts import HEAD_CHARS, SealedTexts, heads
 _log = logging.getLogger("oncekeeper.records")
 
 PRUNED_BYTES = 32 << 20  # one call of ``prune`` stops when it has deleted this many bytes of results
-RUN_MAX = 4096
 MENDED_AT_ONCE = 5000
 ROW_MAX = 2**63 - 1
 UNCOPIED_FACTOR = 8
@@ -176,7 +173,7 @@ class HistoryFile:
                 [attempt_row(row, attempt, self._texts) for row, attempt in attempts],
             )
             self._causes.count([attempt for _, attempt in attempts if attempt.cause is not None])
-            self._index("attempts", [(row, attempt.ids) for row, attempt in attempts])
+            id_lookup.add(db, "attempts", [(row, attempt.ids) for row, attempt in attempts])
             fresh: list[tuple[int, RecordedEvent]] = []
             for row, event in events:
                 done = db.execute(
@@ -185,7 +182,7 @@ class HistoryFile:
                 )
                 if done.rowcount == 1:
                     fresh.append((row, event))
-            self._index("events", [(row, event.ids) for row, event in fresh])
+            id_lookup.add(db, "events", [(row, event.ids) for row, event in fresh])
             self._sums.count([attempt for _, attempt in attempts], [event for _, event in fresh])
         self._has_life |= bool(attempts or events)
 
@@ -230,15 +227,6 @@ class HistoryFile:
     def _knows_lives(self) -> bool:
         return self._db.execute("SELECT 1 FROM sqlite_master WHERE name = 'lives'").fetchone() is not None
 
-    def _index(self, table: str, rows: list[tuple[int, Ids]]) -> None:
-        db = self._db
-        db.executemany(
-            f"INSERT OR IGNORE INTO {table}_runs (first, count, row) VALUES (?, ?, ?)",
-            [(first, count, row) for row, ids in rows for first, count in short_runs(ids)],
-        )
-        keys = [(key, row) for row, ids in rows for key in ids.keys]
-        db.executemany(f"INSERT OR IGNORE INTO {table}_keys (key, row) VALUES (?, ?)", keys)
-
     def prune(
         self, before_ms: int, bytes_max: int, rows: int = 500, row_max: int = ROW_MAX
     ) -> tuple[int, int]:
@@ -279,14 +267,7 @@ class HistoryFile:
     def _forget(self, table: str, rows: list[tuple[int, Ids]]) -> None:
         db = self._db
         db.executemany(f"DELETE FROM {table} WHERE row = ?", [(row,) for row, _ in rows])
-        db.executemany(
-            f"DELETE FROM {table}_runs WHERE first = ? AND row = ?",
-            [(first, row) for row, ids in rows for first, _ in short_runs(ids)],
-        )
-        db.executemany(
-            f"DELETE FROM {table}_keys WHERE key = ? AND row = ?",
-            [(key, row) for row, ids in rows for key in ids.keys],
-        )
+        id_lookup.remove(db, table, rows)
 
     def _forget_outputs(self, before_ms: int, rows: int) -> None:
         """Deletes all but the newest OUTPUTS_KEPT, and some of those whose attempts are gone."""
@@ -326,12 +307,7 @@ class HistoryFile:
         ]
 
     def _of(self, table: str, columns: str, task_id: TaskId) -> list[tuple[Any, ...]]:
-        if isinstance(task_id, int):
-            which = f"SELECT row FROM {table}_runs WHERE first BETWEEN ? AND ? AND first + count > ?"
-            values: tuple[int | bytes, ...] = (task_id - RUN_MAX + 1, task_id, task_id)
-        else:
-            which = f"SELECT row FROM {table}_keys WHERE key = ?"
-            values = (task_id,)
+        which, values = id_lookup.query_for(table, task_id)
         return self._db.execute(f"SELECT {columns} FROM {table} WHERE row IN ({which})", values).fetchall()
 
     def lives(self) -> list[tuple[int, int, int]]:
@@ -458,10 +434,3 @@ def _where(wanted: TaskFilter) -> tuple[list[str], list[object]]:
 
 def _slots(count: int) -> str:
     return ", ".join("?" * count)
-
-
-def short_runs(ids: Ids) -> Iterator[tuple[int, int]]:
-    """Yields the runs in pieces of at most RUN_MAX."""
-    for start, count in ids.runs:
-        for at in range(0, count, RUN_MAX):
-            yield start + at, min(RUN_MAX, count - at)

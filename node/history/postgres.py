@@ -39,7 +39,7 @@ from oncekeeper.log.postgresql.urls import (
 )
 from oncekeeper.node.history.cause_tables import HOUR_MS
 from oncekeeper.node.history.file_tables import SEALED_COLUMNS
-from oncekeeper.node.history.history_file import RUN_MAX
+from oncekeeper.node.history.id_lookup import RUN_MAX
 from oncekeeper.node.history.model import (
     GAVE_UP,
     Attempt,

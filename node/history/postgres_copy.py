@@ -13,7 +13,7 @@ from psycopg import errors
 from oncekeeper.dedup.ids import Ids
 from oncekeeper.encryption.keyring import NO_KEYS, KeyRing
 from oncekeeper.message.times import wall_ms
-from oncekeeper.node.history.history_file import short_runs
+from oncekeeper.node.history.id_lookup import short_runs
 from oncekeeper.node.history.model import Attempt, Ending, RecordedEvent
 from oncekeeper.node.history.postgres import ATTEMPT, EVENT, TIME, HistoryConnection, lock, storable
 from oncekeeper.node.history.sealed_texts import SealedTexts

@@ -18,7 +18,7 @@ import msgspec
 from oncekeeper.dedup.ids import TaskId
 from oncekeeper.encryption.keyring import KeyRing
 from oncekeeper.node.history.file_tables import output_lines
-from oncekeeper.node.history.history_file import RUN_MAX
+from oncekeeper.node.history.id_lookup import RUN_MAX
 from oncekeeper.node.history.model import Attempt, EventKind, RecordedEvent, TaskOutput
 from oncekeeper.node.history.postgres import (
     EVENT,

@@ -17,7 +17,7 @@ from oncekeeper.dedup.ids import Ids, TaskId, ids_of, keyed_id
 from oncekeeper.encryption.aes_gcm import AesGcmRing
 from oncekeeper.encryption.key_source import Source, id_of_key
 from oncekeeper.encryption.keyring import NO_KEYS, KeyMissing
-from oncekeeper.node.history.history_file import RUN_MAX
+from oncekeeper.node.history.id_lookup import RUN_MAX
 from oncekeeper.node.history.model import (
     Attempt,
     Ending,
