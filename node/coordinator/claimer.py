@@ -1,5 +1,5 @@
-"""Decides what to propose to the *ledger* (the cluster's replicated record of tasks), and passes each answer on to
-the tasks that it concerns (pure).
+"""Decides what to propose to the *ledger*, the cluster's replicated record of tasks (pure).
+answer_router.py passes each answer on to the tasks that it concerns.
 
 One proposal carries the settlements, rulings and claims that have gathered, and at most ``proposals_max``
 proposals are unanswered. So batches are small when the node is idle, and grow under load.
@@ -18,7 +18,7 @@ rate or concurrency.
 A node holds its claims under its *session*, and a *remote worker* (one that connects over the network) under its
 *lease*. Both are registrations in the ledger, which end unless they are renewed. A *slot* is a worker's room for
 one running task. The *fleet* knows the slots of the remote workers, and a piece's *seat* names the one that gets
-it. A *span* is the ledger's answer for several ids in a row. A node is *draining* when it is about to stop.
+it. A node is *draining* when it is about to stop.
 """
 
 from __future__ import annotations
@@ -28,11 +28,10 @@ from collections.abc import Iterator
 from msgspec.structs import replace
 
 from oncekeeper.dedup.claims import merged
+from oncekeeper.node.coordinator.answer_router import AnswerRouter
 from oncekeeper.node.coordinator.base import messages as m
-from oncekeeper.node.coordinator.base.pasts import by_past
-from oncekeeper.node.coordinator.base.settlements import Closing
-from oncekeeper.node.coordinator.base.slices import SliceState, TaskSlice, gather_ids, is_keyed, share_out
-from oncekeeper.node.coordinator.dead_letters import NEVER_GIVEN_OUT, tells_of_recent_death
+from oncekeeper.node.coordinator.base.slices import SliceState, TaskSlice, gather_ids, is_keyed
+from oncekeeper.node.coordinator.dead_letters import tells_of_recent_death
 from oncekeeper.node.coordinator.dispatcher import Dispatcher
 from oncekeeper.node.coordinator.graces import grace_ms_of
 from oncekeeper.node.coordinator.in_flight import Claiming, Ticket
@@ -41,7 +40,7 @@ from oncekeeper.node.coordinator.state import CoordinatorState
 from oncekeeper.node.coordinator.waiting.admissions import Admitting
 from oncekeeper.node.coordinator.waiting.delay_rules import expires_from_ms
 from oncekeeper.node.coordinator.working import STUCK_MS
-from oncekeeper.raft.ledger.answers import Answered, Outcome, Span
+from oncekeeper.raft.ledger.answers import Outcome
 from oncekeeper.raft.ledger.claims import AFTER_SINCE
 from oncekeeper.raft.ledger.commands import Admit, Cancel, Claim, Command, Expire, PutClass, Result, Settle
 from oncekeeper.raft.ledger.limits import Scopes
@@ -80,11 +79,10 @@ class Claimer:
         """Says how much the limits let this node claim, and which limits the application declares."""
         self._borrower = state.borrower
         """Hears which tasks other nodes offer, asks for some, and keeps the guests until they are claimed."""
-        self._intake = intake  # gets the tasks that were not granted, and decides where they wait next
+        self._intake = intake  # gets the tasks that cannot be claimed now, and decides where they wait next
         self._line_up = intake.line_up
         """Queues tasks for a later claim, and says which tasks may be claimed without waiting in a lane."""
-        self._dispatcher = dispatcher
-        """Gets the granted tasks for the workers, and the answers to settlements."""
+        self._router = AnswerRouter(state, intake, dispatcher)  # gets each proposal's ticket with its answers
         self.tickets: dict[int, Ticket] = {}
         """What each proposal without an answer has asked for, by its number. Numbers grow from one proposal to the
         next."""
@@ -410,104 +408,6 @@ class Claimer:
         rule = self._lanes.rule_of(piece)
         return rule is not None and rule.merges
 
-    # --- answers ------------------------------------------------------------------------------------------------
-
     def answered(self, number: int, answers: tuple[object, ...]) -> None:
-        """Passes on the answers to a proposal: one for each command, in the order that ``_propose`` gave them."""
-        ticket = self.tickets.pop(number)
-        if ticket.claims:
-            self._lanes.round_trip.answered(self._state.now_ms - ticket.claims[0].asked_ms)
-        rest = iter(answers)
-        for closings in ticket.settles:
-            self._dispatcher.settle_answered(closings, _spans(next(rest), closings))
-        for pieces in ticket.rulings:
-            next(rest)
-            for piece in pieces:  # the answer does not matter: the ledger's state is read again
-                self._intake.back(piece)
-        early = [(admitting, next(rest)) for admitting in ticket.admits if admitting.goes_first]
-        for admitting, answer in early:
-            if admitting.is_claimed:  # the answer to the claim says what happens with the tasks
-                self._state.admissions.answered(admitting, answer, self._state.now_ms)
-        for claiming in ticket.claims:
-            self._claim_answered(ticket.session, claiming, next(rest))
-        late = [(admitting, next(rest)) for admitting in ticket.admits if not admitting.goes_first]
-        for admitting, answer in (*early, *late):
-            if not admitting.is_claimed:
-                self._admit_answered(admitting, answer)
-        if ticket.declares:
-            self._gate.declared()
-
-    def _admit_answered(self, admitting: Admitting, answer: object) -> None:
-        admitted = []
-        spans = self._state.admissions.answered(admitting, answer, self._state.now_ms)
-        for piece, span in share_out(admitting.pieces, spans) if spans else ():
-            piece.enter(SliceState.SORTING)
-            # For an admit, SETTLED means that the task has its permit. LIMITED: none is free, or the whole command
-            # was refused. UNALLOCATED: the task's id is a number that the cluster has never given out.
-            if span.outcome is Outcome.SETTLED:
-                admitted.append(piece)
-            elif span.outcome is Outcome.LIMITED:
-                self._line_up.add(piece)
-            elif span.outcome is Outcome.UNALLOCATED:
-                self._intake.refuse(piece, NEVER_GIVEN_OUT)
-            else:
-                self._intake.route(piece, span)
-        self._intake.admitted(admitted, admitting.rule)
-
-    def _refused(self, claiming: Claiming, piece: TaskSlice, answer: object) -> None:
-        """The claim was refused for a reason that is not about the tasks, such as the end of this node's
-        session."""
-        if claiming.is_at_once:
-            # The admit in the same proposal may have failed, too. Then the task has no permit, and its line cannot
-            # go on without it. So it must not wait elsewhere.
-            self._line_up.add(piece)
-        elif answer is m.LOG_UNCONFIRMED and self._state.partitions.is_ours(piece):
-            # This node has waited in vain for proof that the task log belongs to this ledger. So it has not sent
-            # the claim, or has given it back. The next claim waits for that proof, too, so add no pause, in which
-            # less urgent tasks would pass.
-            self._intake.back(piece)
-        else:
-            self._intake.wait(piece, self._settings.held_look_ms, Outcome.HELD)
-
-    def _closed(self, piece: TaskSlice) -> None:
-        """This node has no claim on the piece any more."""
-        self._claimed_ids.leave(piece)
-        self._lanes.left(piece)
-
-    def _claim_answered(self, session: int, claiming: Claiming, answer: object) -> None:
-        count = sum(piece.count for piece in claiming.pieces)
-        self._gate.answered(claiming.lane, claiming.scopes, count, self._state.now_ms - claiming.asked_ms)
-        if not isinstance(answer, Answered):
-            for piece in claiming.pieces:
-                self._closed(piece)
-                self._refused(claiming, piece, answer)
-            return
-        asked_ms = self._state.wall_ms - (self._state.now_ms - claiming.asked_ms)  # by the wall clock
-        for piece, span in share_out(claiming.pieces, answer.spans):
-            if span.outcome is Outcome.GRANTED:
-                # ``past``: what the ledger remembers of the earlier attempts of the tasks in ``part``.
-                for part, past in by_past(self._ledger, piece):
-                    self._dispatcher.granted(part, span, past, session, claiming, asked_ms)
-                continue
-            self._closed(piece)
-            # LIMITED: a limit allows no more now or has just changed, or the task lacks its permit. UNALLOCATED:
-            # the id is a number that the cluster has never given out. LAPSED: the session or the remote worker's
-            # lease has ended.
-            if span.outcome is Outcome.LIMITED:
-                self._line_up.add(piece)
-                continue
-            if span.outcome is Outcome.UNALLOCATED:
-                self._intake.refuse(piece, NEVER_GIVEN_OUT)
-            elif span.outcome is Outcome.LAPSED:
-                self._refused(claiming, piece, answer)
-            else:
-                piece.enter(SliceState.SORTING)
-                self._intake.route(piece, span)
-
-
-def _spans(answer: object, closings: list[Closing]) -> list[Span]:
-    if isinstance(answer, Answered):
-        return list(answer.spans)
-    # The whole command was refused, so nothing was settled. Answer as if the claims were no longer ours (FENCED).
-    # The tasks are then looked up in the ledger again.
-    return [Span(sum(closing.piece.count for closing in closings), Outcome.FENCED)]
+        """Takes the answers to a proposal: one for each command, in the order that ``_propose`` gave them."""
+        self._router.route(self.tickets.pop(number), answers)

@@ -24,7 +24,7 @@ possible. They share a ``CoordinatorState``:
 
 - ``Reading`` reads the log and the store;
 - ``Intake`` decides where each task waits, and its ``LineUp`` queues those that are due;
-- ``Claimer`` proposes claims, settlements and rulings to the ledger;
+- ``Claimer`` proposes claims, settlements and rulings to the ledger, and its ``AnswerRouter`` takes the answers;
 - ``Dispatcher`` hands granted tasks to the workers, and turns their reports into settlements;
 - ``Lender`` lends ready tasks to nodes with free slots. Those that this node borrows go to the ``Claimer``.
 

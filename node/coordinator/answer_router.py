@@ -1,0 +1,137 @@
+"""Passes each answer of the *ledger*, the cluster's replicated record of tasks, on to the tasks that it concerns
+(pure). claimer.py has made the proposal, and its *ticket* lists what was asked, in the order of the commands.
+
+A *claim* asks for the right to run tasks, a *settlement* tells how their attempt has ended, and a *ruling* decides
+a doubt or cancels tasks. With ``per``, an *admit* first asks for a task's *permit*, for which the task waits in the
+*line* of its value, such as one customer.
+
+A *piece* is some neighbouring tasks of one batch, and a *span* is the ledger's answer for several ids in a row. A
+node holds its claims under its *session*, and a remote worker under its *lease*. Both end unless they are renewed.
+"""
+
+from __future__ import annotations
+
+from oncekeeper.node.coordinator.base import messages as m
+from oncekeeper.node.coordinator.base.pasts import by_past
+from oncekeeper.node.coordinator.base.settlements import Closing
+from oncekeeper.node.coordinator.base.slices import SliceState, TaskSlice, share_out
+from oncekeeper.node.coordinator.dead_letters import NEVER_GIVEN_OUT
+from oncekeeper.node.coordinator.dispatcher import Dispatcher
+from oncekeeper.node.coordinator.in_flight import Claiming, Ticket
+from oncekeeper.node.coordinator.intake import Intake
+from oncekeeper.node.coordinator.state import CoordinatorState
+from oncekeeper.node.coordinator.waiting.admissions import Admitting
+from oncekeeper.raft.ledger.answers import Answered, Outcome, Span
+
+
+class AnswerRouter:
+    def __init__(self, state: CoordinatorState, intake: Intake, dispatcher: Dispatcher) -> None:
+        self._state = state
+        self._lanes = state.lanes  # counts the claimed tasks of each pool of workers
+        self._ledger = state.ledger  # this node's replica
+        self._settings = state.settings
+        self._claimed_ids = state.claimed_ids  # the ids that this node has claimed or is claiming
+        self._gate = state.gate  # says how much the limits of queues and handlers let this node claim
+        self._intake = intake  # gets the tasks that were not granted, and decides where they wait next
+        self._line_up = intake.line_up  # queues tasks for a later claim
+        self._dispatcher = dispatcher
+        """Gets the granted tasks for the workers, and the answers to settlements."""
+
+    def route(self, ticket: Ticket, answers: tuple[object, ...]) -> None:
+        """``answers``: one for each command of the proposal, in the order that ``Ticket`` describes."""
+        if ticket.claims:
+            self._lanes.round_trip.answered(self._state.now_ms - ticket.claims[0].asked_ms)
+        rest = iter(answers)
+        for closings in ticket.settles:
+            self._dispatcher.settle_answered(closings, _spans(next(rest), closings))
+        for pieces in ticket.rulings:
+            next(rest)
+            for piece in pieces:  # the answer does not matter: the ledger's state is read again
+                self._intake.back(piece)
+        early = [(admitting, next(rest)) for admitting in ticket.admits if admitting.goes_first]
+        for admitting, answer in early:
+            if admitting.is_claimed:  # the answer to the claim says what happens with the tasks
+                self._state.admissions.answered(admitting, answer, self._state.now_ms)
+        for claiming in ticket.claims:
+            self._claim_answered(ticket.session, claiming, next(rest))
+        late = [(admitting, next(rest)) for admitting in ticket.admits if not admitting.goes_first]
+        for admitting, answer in (*early, *late):
+            if not admitting.is_claimed:
+                self._admit_answered(admitting, answer)
+        if ticket.declares:
+            self._gate.declared()
+
+    def _admit_answered(self, admitting: Admitting, answer: object) -> None:
+        admitted = []
+        spans = self._state.admissions.answered(admitting, answer, self._state.now_ms)
+        for piece, span in share_out(admitting.pieces, spans) if spans else ():
+            piece.enter(SliceState.SORTING)
+            # For an admit, SETTLED means that the task has its permit. LIMITED: none is free, or the whole command
+            # was refused. UNALLOCATED: the task's id is a number that the cluster has never given out.
+            if span.outcome is Outcome.SETTLED:
+                admitted.append(piece)
+            elif span.outcome is Outcome.LIMITED:
+                self._line_up.add(piece)
+            elif span.outcome is Outcome.UNALLOCATED:
+                self._intake.refuse(piece, NEVER_GIVEN_OUT)
+            else:
+                self._intake.route(piece, span)
+        self._intake.admitted(admitted, admitting.rule)
+
+    def _refused(self, claiming: Claiming, piece: TaskSlice, answer: object) -> None:
+        """The claim was refused for a reason that is not about the tasks, such as the end of this node's
+        session."""
+        if claiming.is_at_once:
+            # The admit in the same proposal may have failed, too. Then the task has no permit, and its line cannot
+            # go on without it. So it must not wait elsewhere.
+            self._line_up.add(piece)
+        elif answer is m.LOG_UNCONFIRMED and self._state.partitions.is_ours(piece):
+            # This node has waited in vain for proof that the task log belongs to this ledger. So it has not sent
+            # the claim, or has given it back. The next claim waits for that proof, too, so add no pause, in which
+            # less urgent tasks would pass.
+            self._intake.back(piece)
+        else:
+            self._intake.wait(piece, self._settings.held_look_ms, Outcome.HELD)
+
+    def _closed(self, piece: TaskSlice) -> None:
+        """This node has no claim on the piece any more."""
+        self._claimed_ids.leave(piece)
+        self._lanes.left(piece)
+
+    def _claim_answered(self, session: int, claiming: Claiming, answer: object) -> None:
+        count = sum(piece.count for piece in claiming.pieces)
+        self._gate.answered(claiming.lane, claiming.scopes, count, self._state.now_ms - claiming.asked_ms)
+        if not isinstance(answer, Answered):
+            for piece in claiming.pieces:
+                self._closed(piece)
+                self._refused(claiming, piece, answer)
+            return
+        asked_ms = self._state.wall_ms - (self._state.now_ms - claiming.asked_ms)  # by the wall clock
+        for piece, span in share_out(claiming.pieces, answer.spans):
+            if span.outcome is Outcome.GRANTED:
+                # ``past``: what the ledger remembers of the earlier attempts of the tasks in ``part``.
+                for part, past in by_past(self._ledger, piece):
+                    self._dispatcher.granted(part, span, past, session, claiming, asked_ms)
+                continue
+            self._closed(piece)
+            # LIMITED: a limit allows no more now or has just changed, or the task lacks its permit. UNALLOCATED:
+            # the id is a number that the cluster has never given out. LAPSED: the session or the remote worker's
+            # lease has ended.
+            if span.outcome is Outcome.LIMITED:
+                self._line_up.add(piece)
+                continue
+            if span.outcome is Outcome.UNALLOCATED:
+                self._intake.refuse(piece, NEVER_GIVEN_OUT)
+            elif span.outcome is Outcome.LAPSED:
+                self._refused(claiming, piece, answer)
+            else:
+                piece.enter(SliceState.SORTING)
+                self._intake.route(piece, span)
+
+
+def _spans(answer: object, closings: list[Closing]) -> list[Span]:
+    if isinstance(answer, Answered):
+        return list(answer.spans)
+    # The whole command was refused, so nothing was settled. Answer as if the claims were no longer ours (FENCED).
+    # The tasks are then looked up in the ledger again.
+    return [Span(sum(closing.piece.count for closing in closings), Outcome.FENCED)]
