@@ -31,20 +31,18 @@ from oncekeeper.dedup.claims import merged
 from oncekeeper.node.coordinator.answer_router import AnswerRouter
 from oncekeeper.node.coordinator.base import messages as m
 from oncekeeper.node.coordinator.base.slices import SliceState, TaskSlice, gather_ids, is_keyed
-from oncekeeper.node.coordinator.dead_letters import tells_of_recent_death
 from oncekeeper.node.coordinator.dispatcher import Dispatcher
+from oncekeeper.node.coordinator.expiry import expires_ms_of, expiry_command, has_expired
 from oncekeeper.node.coordinator.graces import grace_ms_of
 from oncekeeper.node.coordinator.in_flight import Claiming, Ticket
 from oncekeeper.node.coordinator.intake import Intake
 from oncekeeper.node.coordinator.state import CoordinatorState
 from oncekeeper.node.coordinator.waiting.admissions import Admitting
-from oncekeeper.node.coordinator.waiting.delay_rules import expires_from_ms
 from oncekeeper.node.coordinator.working import STUCK_MS
 from oncekeeper.raft.ledger.answers import Outcome
 from oncekeeper.raft.ledger.claims import AFTER_SINCE
-from oncekeeper.raft.ledger.commands import Admit, Cancel, Claim, Command, Expire, PutClass, Result, Settle
+from oncekeeper.raft.ledger.commands import Admit, Cancel, Claim, Command, PutClass, Result, Settle
 from oncekeeper.raft.ledger.limits import Scopes
-from oncekeeper.raft.ledger.value_table import EXPIRED, SUBMITS_SINCE
 
 CLAIMS_MAX = 1_000
 """At this many Claim commands, a proposal takes no more tasks from the lanes. There can be many, because each
@@ -191,7 +189,7 @@ class Claimer:
             self._state.fleet.end()
             # Expiries and cancels count as rulings in the ticket, because their answers are handled alike.
             for pieces in expired:
-                commands.append(self._expiry(pieces))
+                commands.append(expiry_command(self._state, pieces))
                 ticket.rulings.append(pieces)
             for by, pieces in self._dependents.take_cancels():
                 commands.append(Cancel(gather_ids(pieces), by))
@@ -266,7 +264,7 @@ class Claimer:
         return True
 
     def _admit(self, admitting: Admitting) -> Admit:
-        admit = admitting.command(self._state.wall_ms, self._expires_ms(admitting.pieces[0]))
+        admit = admitting.command(self._state.wall_ms, expires_ms_of(self._state, admitting.pieces[0]))
         return replace(admit, fingerprints=self._state.later_submits.fingerprints(admitting.pieces))
 
     def _gather_claims(self) -> tuple[list[Claiming], list[list[TaskSlice]]]:
@@ -284,8 +282,8 @@ class Claimer:
         room = EXPIRED_MAX
         enough: set[str] = set()
         for piece in self._in_turn(enough):
-            if self._has_expired(piece):
-                expired.setdefault((is_keyed(piece), self._expires_ms(piece)), []).append(piece)
+            if has_expired(self._state, piece):
+                expired.setdefault((is_keyed(piece), expires_ms_of(self._state, piece)), []).append(piece)
                 if (room := room - piece.count) <= 0:
                     enough.add(piece.batch.handler)
                 continue
@@ -376,37 +374,6 @@ class Claimer:
                     scopes, self._state.now_ms, within_ms, lane, sort_key, lease, rule is not None, grace_ms
                 )
             claiming.pieces.append(part)
-
-    def _expires_ms(self, piece: TaskSlice) -> int:
-        """Returns how long the tasks may wait before they are cancelled; 0: for ever."""
-        info = self._lanes.info(piece)
-        return 0 if info is None else info.expires_ms
-
-    def _has_expired(self, piece: TaskSlice) -> bool:
-        if not (expires_ms := self._expires_ms(piece)):
-            return False
-        before_ms = self._state.wall_ms - expires_ms
-        # The wait counts from the submit, or from the due time if that is later. 0: the message has no time.
-        if not 0 < expires_from_ms(piece) < before_ms:
-            return False
-        # A task that tells the application of a dead letter counts from that failure, which may be later still.
-        if tells_of_recent_death(piece.batch, self._ledger, expires_ms):
-            return False
-        # If a newer task was merged into this one, this one must still run, unless the newer one has expired, too.
-        # A task into which others were merged is alone in its piece, so the first id is enough.
-        return not self._ledger.values.stands_for_newer(next(iter(piece.ids)), before_ms)
-
-    def _expiry(self, pieces: list[TaskSlice]) -> Expire | Cancel:
-        """Returns the command that cancels expired tasks. If a newer task was just merged into one of them, our
-        replica may not show it yet. So ``Expire`` lets the ledger check that."""
-        ids = gather_ids(pieces)
-        if self._ledger.version < SUBMITS_SINCE or not any(map(self._merges, pieces)):
-            return Cancel(ids, EXPIRED)
-        return Expire(ids, self._state.wall_ms - self._expires_ms(pieces[0]))
-
-    def _merges(self, piece: TaskSlice) -> bool:
-        rule = self._lanes.rule_of(piece)
-        return rule is not None and rule.merges
 
     def answered(self, number: int, answers: tuple[object, ...]) -> None:
         """Takes the answers to a proposal: one for each command, in the order that ``_propose`` gave them."""
