@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import warnings
 
-from oncekeeper.conversion.signature import users_level
+from oncekeeper.conversion.warning_level import users_level
 
 
 def as_flag(field: str, given: object, *, strict: bool = False) -> bool:

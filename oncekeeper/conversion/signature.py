@@ -10,8 +10,6 @@ then compares what has arrived with what was given (oncekeeper/conversion/values
 from __future__ import annotations
 
 import functools
-import os
-import sys
 import warnings
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
@@ -41,6 +39,7 @@ from oncekeeper.conversion.values import (
     safe_types,
     worst_change,
 )
+from oncekeeper.conversion.warning_level import users_level
 from oncekeeper.conversion.zones import lost_zone, may_have_times, zones_in
 from oncekeeper.errors import InvalidHandler, InvalidTask
 from oncekeeper.message.decoding_errors import UNDECODABLE, explain
@@ -512,14 +511,3 @@ class Signature:
     def decode_result(self, result: Any) -> Any:
         """Converts a plain JSON value to the handler's return type. Returns it unchanged if it does not fit."""
         return self.returns.decode(result)
-
-
-def users_level() -> int:
-    """Returns the ``stacklevel`` at which the caller's warning names the line that submits."""
-    frame = sys._getframe(1)
-    level = 1
-    ours = os.path.dirname(os.path.dirname(__file__)) + os.sep
-    while frame.f_back is not None and frame.f_code.co_filename.startswith(ours):
-        frame = frame.f_back
-        level += 1
-    return level

@@ -10,7 +10,7 @@ from typing import Any, Literal, TypedDict
 import msgspec
 
 from oncekeeper.conversion.flags import as_flag
-from oncekeeper.conversion.signature import users_level
+from oncekeeper.conversion.warning_level import users_level
 from oncekeeper.dedup.ids import NO_IDS, Ids
 from oncekeeper.dedup.value_rules import ValueRule
 from oncekeeper.errors import InvalidTask, NoCluster
