@@ -136,3 +136,16 @@ class Rejected(msgspec.Struct, frozen=True, array_like=True, tag="r"):
 
 
 Answer = Joined | Renewed | Gone | Advanced | Allocated | Answered | Done | Stale | Rejected
+
+
+def put(spans: list[Span], count: int, outcome: Outcome, fence: int = 0, detail: int = 0) -> None:
+    """Appends an answer for ``count`` ids to a command's answer, which has one *span* for each stretch of ids with
+    the same outcome. The last span is extended if it has the same answer. ``fence`` is that of a granted or lost
+    claim, or the number under which a reschedule may work on the task (``Turn`` in steering.py). ``detail`` depends
+    on the outcome: an attempt, a holder, or the ms to wait."""
+    if spans:
+        last = spans[-1]
+        if last.outcome is outcome and last.fence == fence and last.detail == detail:
+            spans[-1] = Span(last.count + count, outcome, fence, detail)
+            return
+    spans.append(Span(count, outcome, fence, detail))

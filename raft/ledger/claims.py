@@ -48,7 +48,7 @@ from oncekeeper.dedup.ids import Ids
 from oncekeeper.dedup.pasts import PASTS_SINCE, Past
 from oncekeeper.dedup.suspects import Suspect
 from oncekeeper.raft.ledger.absences import GRACES_SINCE
-from oncekeeper.raft.ledger.answers import Answered, Outcome, Span
+from oncekeeper.raft.ledger.answers import Answered, Outcome, Span, put
 from oncekeeper.raft.ledger.commands import Claim, Extend, Fact, Lost, Result, Settle, Settlement
 from oncekeeper.raft.ledger.events import Freed, Suspected, Testified
 from oncekeeper.raft.ledger.fingerprints import bind, bind_all_new, check_fingerprints
@@ -57,7 +57,7 @@ from oncekeeper.raft.ledger.late_reports import hear_late
 from oncekeeper.raft.ledger.leases import LEASES_SINCE
 from oncekeeper.raft.ledger.limit_queue import TICKET_MS, LimitTicket, Waiter
 from oncekeeper.raft.ledger.limits import ANY_REVISION, NO_LIMIT, START_WITHIN_MS_MAX
-from oncekeeper.raft.ledger.state import LedgerCorrupt, LedgerState, TaskValue, put
+from oncekeeper.raft.ledger.state import LedgerCorrupt, LedgerState, TaskValue
 from oncekeeper.raft.ledger.suspects import HolderReport, standing, take_report
 from oncekeeper.raft.ledger.value_table import VALUES_SINCE
 

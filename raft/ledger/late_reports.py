@@ -29,11 +29,11 @@ from oncekeeper.dedup.claims import Waiting, cut, merged
 from oncekeeper.dedup.ids import Ids
 from oncekeeper.dedup.overruled import OVERRULED_SINCE, LateEffect, Overruled
 from oncekeeper.dedup.suspects import Suspect
-from oncekeeper.raft.ledger.answers import Answered, Outcome, Span
+from oncekeeper.raft.ledger.answers import Answered, Outcome, Span, put
 from oncekeeper.raft.ledger.commands import Dismiss, Fact, Verdict
 from oncekeeper.raft.ledger.events import TESTIMONY, Resolved, Testified
 from oncekeeper.raft.ledger.input_checks import check_name, check_text
-from oncekeeper.raft.ledger.state import LedgerState, put
+from oncekeeper.raft.ledger.state import LedgerState
 
 ENTRIES_MAX: Final = 65_536
 """Once a minute, the overruled claims are cut down to this many; consecutive ids count as one. The holders of most

@@ -22,7 +22,7 @@ from oncekeeper.dedup.claims import Cancelled, Closed, Dead, MergedTask, OpenCla
 from oncekeeper.dedup.ids import RANGE_ID_MAX, Ids
 from oncekeeper.dedup.pasts import Past
 from oncekeeper.dedup.suspects import Suspect
-from oncekeeper.raft.ledger.answers import Allocated, Answered, Done, Outcome, Span
+from oncekeeper.raft.ledger.answers import Allocated, Answered, Done, Outcome, Span, put
 from oncekeeper.raft.ledger.commands import (
     AllocateIds,
     Cancel,
@@ -48,7 +48,7 @@ from oncekeeper.raft.ledger.leaps import TIME_MS_MAX
 from oncekeeper.raft.ledger.limits import Limit
 from oncekeeper.raft.ledger.records import HandlerClass, QueueSetting
 from oncekeeper.raft.ledger.standstills import time_at
-from oncekeeper.raft.ledger.state import SEEN_ENDS_SINCE, STOPPED_SINCE, LedgerState, put
+from oncekeeper.raft.ledger.state import SEEN_ENDS_SINCE, STOPPED_SINCE, LedgerState
 from oncekeeper.raft.ledger.steering import STEERING_SINCE, Turn
 from oncekeeper.raft.ledger.value_table import IN_TURNS_SINCE
 

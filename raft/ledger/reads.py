@@ -30,7 +30,7 @@ from oncekeeper.dedup.overruled import LateEffect
 from oncekeeper.dedup.pasts import NO_PAST, Past
 from oncekeeper.dedup.runmap import RunMap
 from oncekeeper.dedup.suspects import Suspect, SuspectRun, ordered, page
-from oncekeeper.raft.ledger.answers import Outcome, Span
+from oncekeeper.raft.ledger.answers import Outcome, Span, put
 from oncekeeper.raft.ledger.commands import Heartbeat
 from oncekeeper.raft.ledger.limits import LimitTable
 from oncekeeper.raft.ledger.overlaps import holds_back, overlap_of
@@ -50,7 +50,7 @@ from oncekeeper.raft.ledger.records import (
 from oncekeeper.raft.ledger.renewal import is_fading
 from oncekeeper.raft.ledger.settings import LedgerSettings
 from oncekeeper.raft.ledger.standstills import time_at
-from oncekeeper.raft.ledger.state import Counts, LedgerState, put
+from oncekeeper.raft.ledger.state import Counts, LedgerState
 from oncekeeper.raft.ledger.suspects import open_claims, standing
 from oncekeeper.raft.ledger.value_table import ValueTable
 

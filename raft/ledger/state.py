@@ -48,7 +48,7 @@ from oncekeeper.dedup.pasts import NO_PAST, PASTS_SINCE, Past
 from oncekeeper.dedup.runmap import RunMap
 from oncekeeper.dedup.suspects import Suspect
 from oncekeeper.dedup.task_states import TaskStates
-from oncekeeper.raft.ledger.answers import Outcome, Span
+from oncekeeper.raft.ledger.answers import Outcome
 from oncekeeper.raft.ledger.claim_times import ClaimTimes
 from oncekeeper.raft.ledger.commands import Heartbeat
 from oncekeeper.raft.ledger.events import Deleted, Event, LimitChanged, MergeEnded
@@ -601,16 +601,3 @@ class LedgerState:
         if entries > self.settings.entries_max:
             reject(f"{field}: the ledger would hold {entries} entries, more than entries_max="
                    f"{self.settings.entries_max}: settle, rule or wait first")  # fmt: skip
-
-
-def put(spans: list[Span], count: int, outcome: Outcome, fence: int = 0, detail: int = 0) -> None:
-    """Appends an answer for ``count`` ids to a command's answer, which has one *span* for each stretch of ids with
-    the same outcome. The last span is extended if it has the same answer. ``fence`` is that of a granted or lost
-    claim, or the number under which a reschedule may work on the task (``Turn`` in steering.py). ``detail`` depends
-    on the outcome: an attempt, a holder, or the ms to wait."""
-    if spans:
-        last = spans[-1]
-        if last.outcome is outcome and last.fence == fence and last.detail == detail:
-            spans[-1] = Span(last.count + count, outcome, fence, detail)
-            return
-    spans.append(Span(count, outcome, fence, detail))

@@ -53,13 +53,13 @@ from oncekeeper.dedup.claims import Cancelled, Dead, MergedTask, OpenClaim, Wait
 from oncekeeper.dedup.ids import Ids
 from oncekeeper.dedup.pasts import PASTS_SINCE
 from oncekeeper.dedup.suspects import Suspect
-from oncekeeper.raft.ledger.answers import Answered, Outcome, Span
+from oncekeeper.raft.ledger.answers import Answered, Outcome, Span, put
 from oncekeeper.raft.ledger.commands import Fact, Rule, Testify, Testimony, Verdict
 from oncekeeper.raft.ledger.events import TESTIMONY, Freed, Resolved, Suspected, Testified
 from oncekeeper.raft.ledger.input_checks import check_name, check_number, check_text, reject
 from oncekeeper.raft.ledger.late_reports import hear_late, overrule
 from oncekeeper.raft.ledger.records import Session, WorkerLease
-from oncekeeper.raft.ledger.state import LedgerState, TaskValue, put
+from oncekeeper.raft.ledger.state import LedgerState, TaskValue
 
 _OPEN = (Fact.STARTED, Fact.UNKNOWN, Fact.RAN_ON)
 """The facts that leave a task in doubt. RAN_ON: it started, and still ran after the end of its grace, when its

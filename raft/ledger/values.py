@@ -64,7 +64,7 @@ from oncekeeper.dedup.runmap import in_spans
 from oncekeeper.dedup.submits import SubmitOrder, SubmitTimes
 from oncekeeper.dedup.suspects import Suspect
 from oncekeeper.dedup.value_rules import ValueRule
-from oncekeeper.raft.ledger.answers import Answered, Done, Outcome, Span
+from oncekeeper.raft.ledger.answers import Answered, Done, Outcome, Span, put
 from oncekeeper.raft.ledger.commands import (
     Admit,
     Cancel,
@@ -78,7 +78,7 @@ from oncekeeper.raft.ledger.events import Deleted, TasksMerged
 from oncekeeper.raft.ledger.fingerprints import bind, check_fingerprints
 from oncekeeper.raft.ledger.input_checks import check_name, check_number, check_text, reject
 from oncekeeper.raft.ledger.queues import cancel
-from oncekeeper.raft.ledger.state import LedgerState, put
+from oncekeeper.raft.ledger.state import LedgerState
 from oncekeeper.raft.ledger.suspects import standing
 from oncekeeper.raft.ledger.value_table import (
     CLOCKS_APART_MS,
