@@ -7,13 +7,13 @@ The time is always after the last run, and not after the present, which becomes 
 beat never finds a time twice, and loses no run, however wrong the estimates are.
 
 Only ``remaining_estimate`` is called. A further call of ``is_due`` could use up what makes the next run due.
+An estimate may be slow, so a run that is on time needs only three or four.
 """
 
 from __future__ import annotations
 
 import logging
-from bisect import bisect_left
-from copy import copy
+from copy import deepcopy
 from datetime import UTC, date, datetime, time, timedelta
 from typing import Any, Final
 
@@ -48,6 +48,8 @@ class _Estimates:
     def time_of_run(self, now_us: int) -> int:
         """Raises ValueError if the estimates are random, or do not depend on the last run."""
         first_us = self._next(self._last_us)
+        # Asked in the order of time, because a schedule may delete the times that have passed, as from a table.
+        has_fixed_times = self._next(first_us - 1) == first_us  # a run just before a time does not move it
         second_us = self._next(first_us)
         if second_us <= first_us:
             raise ValueError("a run does not move the next time")
@@ -56,17 +58,27 @@ class _Estimates:
         due_us = now_us if self._is_due_follows_estimates() else first_us
         if getattr(self._when, "relative", False) and (days := self._when.run_every.days):
             return self._start_of_days(due_us, days)
-        if (
-            self._next(first_us - 1) == first_us
-        ):  # the times are fixed: a run just before one does not move it
-            if second_us > due_us:
-                return first_us
-            possible = range(second_us, due_us + 1)
-            return second_us + bisect_left(possible, True, key=lambda last_us: self._next(last_us) > due_us)
+        if has_fixed_times:
+            return self._latest(first_us, second_us, due_us)
         period_us = second_us - first_us
         if self._next(second_us) - second_us == period_us:
             return due_us - due_us % period_us
+        if self._next(self._last_us) != first_us:
+            raise ValueError("two estimates for the same last run differ")
         return first_us
+
+    def _latest(self, latest_us: int, following_us: int, until_us: int) -> int:
+        """Returns the latest fixed time up to ``until_us``, given one of them and the one that follows it. Each
+        round halves the span that is left to search, whatever the estimates say."""
+        while latest_us < following_us <= until_us:
+            latest_us = following_us
+            middle_us = (latest_us + until_us) // 2
+            if middle_us < (found_us := self._next(middle_us)) <= until_us:
+                latest_us = found_us
+            else:
+                until_us = middle_us
+            following_us = self._next(latest_us)
+        return latest_us
 
     def _is_due_follows_estimates(self) -> bool:
         """Returns False if a subclass has replaced ``is_due``, and only inherits the estimates."""
@@ -81,19 +93,14 @@ class _Estimates:
         return _us(datetime.combine(date.fromordinal(day - day % days), time(), self._zone))
 
     def _next(self, last_us: int) -> int:
-        """Returns when the schedule would be due if it had last run then."""
-        next_us = self._estimate(last_us)
-        if self._estimate(last_us) != next_us:
-            raise ValueError("two estimates for the same last run differ")
-        return next_us
+        """Returns when the schedule would be due if it had last run then.
 
-    def _estimate(self, last_us: int) -> int:
-        """Asks a copy, because a schedule may remember what it was asked. The copy's clock stands still."""
-        twin = object.__new__(
-            type(self._when)
-        )  # copy() would call __reduce__, which drops a subclass's fields
-        for name, value in vars(self._when).items():
-            vars(twin)[name] = copy(value) if isinstance(value, list | dict | set) else value
+        Asks a copy whose clock stands still. It is a deep one, because an estimate may use up the schedule's coming
+        times. Raises an error if a field cannot be copied, such as a generator."""
+        # Field by field, because Celery's __reduce__ drops the fields of a subclass.
+        twin = object.__new__(type(self._when))
+        in_the_copy = {id(self._when): twin, id(self._when.app): self._when.app}  # by the id of the original
+        vars(twin).update(deepcopy(vars(self._when), in_the_copy))
         last = self._datetime(last_us)
         now = self._when.now()
         has_read_now = False

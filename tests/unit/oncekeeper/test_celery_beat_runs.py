@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import random
+from collections import deque
 from collections.abc import Callable, Iterator
 from datetime import UTC, datetime, timedelta, timezone
+from itertools import count
 from types import SimpleNamespace
 from typing import Any
 from zoneinfo import ZoneInfo
@@ -14,7 +16,7 @@ from celery import Celery
 from celery.beat import Scheduler
 from celery.schedules import BaseSchedule, crontab, schedstate, schedule
 
-from oncekeeper.celery import beat_runs, beat_times
+from oncekeeper.celery import beat_runs, beat_times, own_beat
 
 HOUR = timedelta(hours=1)
 DAY = timedelta(days=1)
@@ -53,16 +55,15 @@ class Beat(Scheduler):
 
     def __init__(self, app: Celery, when: Any, keyed: bool = True) -> None:
         super().__init__(app, lazy=True)
-        self.keyed = keyed
         self.keys: list[str] = []
         self.add(name="a", task="report", schedule=when)
+        if keyed:
+            ours = own_beat._KeyedScheduler(self, "oncekeeper://")
+            vars(self).update(reserve=ours.reserve, apply_async=ours.apply_async)
 
-    def reserve(self, entry: Any) -> Any:
-        self.keys.append(beat_runs.key_of_due(entry) if self.keyed else "")
-        return super().reserve(entry)
-
-    def apply_entry(self, entry: Any, producer: Any = None) -> None:
-        pass
+    def apply_async(self, entry: Any, **_: Any) -> None:
+        run = beat_runs.current.get()
+        self.keys.append(run.key if run else "")
 
 
 def play(clock: Clock, beats: list[Beat], until: datetime, step: timedelta) -> None:
@@ -113,6 +114,15 @@ class OnTheHour(Estimated):
         return last_run_at.astimezone(UTC).replace(minute=0, second=0, microsecond=0) + HOUR - self.app.now()
 
 
+class AnyOf(Estimated):
+    def __init__(self, *parts: BaseSchedule) -> None:
+        super().__init__()
+        self.parts = parts
+
+    def remaining_estimate(self, last_run_at: datetime) -> Any:
+        return min(part.remaining_estimate(last_run_at) for part in self.parts)
+
+
 def shifted(clock: Clock, by: timedelta) -> Callable[[], datetime]:
     return lambda: clock.now() + by
 
@@ -137,6 +147,10 @@ UNUSUAL: dict[str, tuple[Callable[[Clock], Any], timedelta]] = {
     ),
     "a zone without a name": (lambda _: without_a_name(crontab("0", "*/3")), 3 * HOUR),
     "a rounded interval": (lambda _: schedule(1.5 * HOUR, relative=True), HOUR),
+    "several crontabs": (
+        lambda clock: AnyOf(crontab("0", "*/6", nowfun=clock.now), crontab("30", "2-23/6", nowfun=clock.now)),
+        3 * HOUR,
+    ),
     "three calendar days": (lambda _: schedule(3 * DAY, relative=True), 3 * DAY),
     "a calendar day and a half": (lambda _: schedule(1.5 * DAY, relative=True), DAY),
 }
@@ -198,12 +212,67 @@ class Overdue(Estimated):
         return -HOUR
 
 
-@pytest.mark.parametrize("make", [lambda: Oftener("0"), OnlyDue, Slowing, Overdue, Listed, Rested])
+class Queued(Estimated):
+    """It forgets the times that have passed."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.times = deque(START + hours * HOUR for hours in range(1, 100))
+
+    def remaining_estimate(self, last_run_at: datetime) -> timedelta:
+        while self.times[0] <= last_run_at:
+            self.times.popleft()
+        return self.times[0] - self.now()
+
+
+def queued_outside() -> Queued:
+    """Its times are not in the object, so a copy shares them, as it would share a table."""
+    made = Queued()
+    made.__class__ = type("QueuedOutside", (Queued,), {"times": vars(made).pop("times")})
+    return made
+
+
+class Generated(Estimated):
+    """Its times cannot be copied."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.times = (START + hours * HOUR for hours in count(1))
+        self.coming = next(self.times)
+
+    def remaining_estimate(self, last_run_at: datetime) -> timedelta:
+        while self.coming <= last_run_at:
+            self.coming = next(self.times)
+        return self.coming - self.now()
+
+
+@pytest.mark.parametrize(
+    "make",
+    [lambda: Oftener("0"), OnlyDue, Slowing, Overdue, Listed, Rested, Queued, queued_outside, Generated],
+)
 def test_a_single_beat_sends_every_run_that_it_sends_on_redis(app: Celery, clock: Clock, make: Any):
     ours = Beat(app, make())
     on_redis = Beat(app, make(), keyed=False)
     play(clock, [ours, on_redis], START + 1.5 * DAY, timedelta(minutes=7))
     assert len(set(ours.keys)) == len(on_redis.keys) > 0
+
+
+@pytest.mark.parametrize(("missed", "most"), [(0, 3), (1, 5), (10, 11), (10_000, 31)])
+def test_a_key_costs_few_estimates(app: Celery, clock: Clock, missed: int, most: int):
+    """An estimate may take seconds, as that of an old rrule does. If a late run needed many, the next would be
+    late, too."""
+    asked = []
+
+    class Counted(OnTheHour):
+        def remaining_estimate(self, last_run_at: datetime) -> timedelta:
+            asked.append(last_run_at)
+            return super().remaining_estimate(last_run_at)
+
+    entry = Beat(app, Counted()).schedule["a"]
+    clock.at += (1 + missed) * HOUR
+    latest = clock.at.replace(minute=0, second=0, microsecond=0)
+    assert beat_runs.key_of_due(entry) == beat_runs.key_at(entry, int(latest.timestamp() * 1000))
+    assert len(asked) <= most
 
 
 class Daily(crontab):
