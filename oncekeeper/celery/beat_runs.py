@@ -58,10 +58,11 @@ class BeatRun:
         self._persistently(partial(task.to, client, now=True, key=f"{self.key}/{next(self._numbers)}"))
 
 
-def key_of_due(entry: Any) -> str:
-    """Call it after the entry was found due, and before its last run is set to the present."""
+def key_of_due(entry: Any, until: datetime | None = None) -> str:
+    """Call it after the entry was found due, and before its last run is set to the present. The run stands for all
+    times up to the present, or up to ``until``."""
     last = maybe_make_aware(entry.last_run_at or datetime.now(UTC))
-    now_ms = time.time_ns() // 1_000_000
+    now_ms = time.time_ns() // 1_000_000 if until is None else int(until.timestamp() * 1000)
     with suppress(ValueError, InvalidSchedule):
         times = parse(*timing(entry.schedule))
         first_ms = times.after(int(last.timestamp() * 1000))
@@ -73,7 +74,7 @@ def key_of_due(entry: Any) -> str:
     own_now = entry.default_now()  # by the schedule's clock
     # A shifted clock gets its own keys. Otherwise runs would find their keys taken after the shift changes.
     shift_minutes = round((maybe_make_aware(own_now).timestamp() - time.time_ns() / 1e9) / 60)
-    if (at_ms := time_of_run(entry.schedule, entry.last_run_at or own_now, own_now)) is not None:
+    if (at_ms := time_of_run(entry.schedule, entry.last_run_at or own_now, until or own_now)) is not None:
         is_shifted = abs(shift_minutes) > 1  # timing() accepts up to a minute, and its keys have no shift
         return key_at(entry, f"{at_ms}{shift_minutes:+}" if is_shifted else at_ms)
     return key_at(entry, f"after-{last.timestamp()}")

@@ -7,6 +7,8 @@ import time
 from collections.abc import Callable
 from typing import Any, Final, TypeVar
 
+from celery.utils.time import maybe_make_aware
+
 from oncekeeper import NoCluster
 from oncekeeper.celery.beat import is_scheduled_in
 from oncekeeper.celery.beat_runs import BeatRun, key_of_due
@@ -50,8 +52,16 @@ class _KeyedScheduler:
         self._runs: dict[str, tuple[object, BeatRun]] = {}
 
     def reserve(self, entry: Any) -> Any:
+        now = entry.default_now()
         self._reserved = entry, key_of_due(entry)
-        return type(self._scheduler).reserve(self._scheduler, entry)
+        advanced = type(self._scheduler).reserve(self._scheduler, entry)
+        # A scheduler that catches up moves the last run by one time, and not to the present. Each of the runs that
+        # it has missed needs its own key.
+        if entry.last_run_at and (until := getattr(advanced, "last_run_at", None)):
+            until = maybe_make_aware(until)
+            if maybe_make_aware(entry.last_run_at) < until < maybe_make_aware(now):
+                self._reserved = entry, key_of_due(entry, until)
+        return advanced
 
     def apply_async(self, entry: Any, *args: Any, **kwargs: Any) -> Any:
         if entry.options.get("overlap", "allow") != "allow":

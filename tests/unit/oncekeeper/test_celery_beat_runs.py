@@ -13,7 +13,7 @@ from zoneinfo import ZoneInfo
 
 import pytest
 from celery import Celery
-from celery.beat import Scheduler
+from celery.beat import ScheduleEntry, Scheduler
 from celery.schedules import BaseSchedule, crontab, schedstate, schedule
 
 from oncekeeper.celery import beat_runs, beat_times, own_beat
@@ -255,6 +255,29 @@ def test_a_single_beat_sends_every_run_that_it_sends_on_redis(app: Celery, clock
     on_redis = Beat(app, make(), keyed=False)
     play(clock, [ours, on_redis], START + 1.5 * DAY, timedelta(minutes=7))
     assert len(set(ours.keys)) == len(on_redis.keys) > 0
+
+
+class CatchingUp(ScheduleEntry):
+    """Its last run moves by an hour, and not to the present. So beat sends each run that it has missed."""
+
+    def __next__(self) -> Any:
+        return self._next_instance(self.last_run_at + HOUR)
+
+    def is_due(self) -> Any:
+        return schedstate(super().is_due().is_due, 1)
+
+
+@pytest.mark.parametrize("make", [OnTheHour, lambda: crontab("0"), lambda: schedule(HOUR)])
+def test_beats_that_catch_up_send_each_missed_run_once(
+    app: Celery, clock: Clock, monkeypatch: pytest.MonkeyPatch, make: Any
+):
+    monkeypatch.setattr(Beat, "Entry", CatchingUp)
+    awake = Beat(app, make())
+    asleep = Beat(app, make())
+    play(clock, [awake], START + 5.5 * HOUR, HOUR / 6)
+    play(clock, [asleep], START + 5.7 * HOUR, HOUR / 60)
+    assert len(set(asleep.keys)) == 5
+    assert asleep.keys == awake.keys
 
 
 @pytest.mark.parametrize(("missed", "most"), [(0, 3), (1, 5), (10, 11), (10_000, 31)])
