@@ -25,8 +25,10 @@ def timing(when: Any) -> tuple[str, str]:
         )
         return f"clock {' '.join(fields)}", _zone_name(when.tz)
     if _behaves_as(when, schedule):
-        if not when.relative or when.run_every < timedelta(days=1):
+        if not when.relative:
             return str(every(when.run_every)), ""
+        if when.run_every < timedelta(days=1):
+            return str(every(_rounded(when.run_every))), ""
         if when.run_every == timedelta(days=1):
             return "clock 0 0 * * *", _zone_name(when.tz)
         raise ValueError("relative=True is not supported for more than a day: use a crontab")
@@ -35,6 +37,15 @@ def timing(when: Any) -> tuple[str, str]:
         f"a schedule of the class {type(when).__name__} is not supported here: use {remedy}, or an interval "
         "whose task decides whether there is work"
     )
+
+
+def _rounded(interval: timedelta) -> timedelta:
+    """Returns the time between runs with ``relative=True``. Celery rounds each next time down to a whole hour,
+    or for a shorter interval to a whole minute. So 150 minutes mean every two hours."""
+    for unit in (timedelta(hours=1), timedelta(minutes=1)):
+        if interval >= unit:
+            return interval // unit * unit
+    return interval
 
 
 def _behaves_as(when: Any, known: type[Any]) -> bool:

@@ -42,12 +42,14 @@ def test_entries_become_schedules_in_celerys_time_zone() -> None:
         a=30, b=timedelta(hours=2), c=crontab("*/15", "8-17", "mon-fri"), d=crontab(0, 9, 1, "1-7")
     )
     written["e"] = {"task": "shop.report", "schedule": timedelta(days=1), "relative": True}
+    written["f"] = {"task": "shop.report", "schedule": timedelta(minutes=150), "relative": True}
     assert schedules(celery_with(beat_schedule=written, timezone="Europe/Berlin")) == {
         "celery.beat:a": ("every 30s", ""),
         "celery.beat:b": ("every 2h", ""),
         "celery.beat:c": ("clock */15 8-17 * * 1-5", "Europe/Berlin"),
         "celery.beat:d": ("clock 0 9 1-7 * 1", "Europe/Berlin"),
         "celery.beat:e": ("clock 0 0 * * *", "Europe/Berlin"),
+        "celery.beat:f": ("every 2h", ""),  # Celery rounds each next time down to the hour
     }
 
 

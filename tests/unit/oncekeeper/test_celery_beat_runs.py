@@ -147,6 +147,8 @@ UNUSUAL: dict[str, tuple[Callable[[Clock], Any], timedelta]] = {
     ),
     "a zone without a name": (lambda _: without_a_name(crontab("0", "*/3")), 3 * HOUR),
     "a rounded interval": (lambda _: schedule(1.5 * HOUR, relative=True), HOUR),
+    "an interval that is rounded to two hours": (lambda _: schedule(2.5 * HOUR, relative=True), 2 * HOUR),
+    "an interval that is rounded to two minutes": (lambda _: schedule(150, relative=True), HOUR / 30),
     "several crontabs": (
         lambda clock: AnyOf(crontab("0", "*/6", nowfun=clock.now), crontab("30", "2-23/6", nowfun=clock.now)),
         3 * HOUR,
