@@ -211,6 +211,21 @@ def test_no_task_gets_the_connection_of_a_thread_that_was_interrupted(
     assert (it.threads._threads, it.threads._awake) == (1, 0)
 
 
+def test_the_only_thread_is_replaced_although_its_thread_stop_hook_hangs(tmp_path: Path) -> None:
+    """The hook may wait for an answer on the connection that TimeIsUp has damaged."""
+    it = Threads(tmp_path)
+    it.threads._room.allowed = 1
+    is_in_hook = Event()
+    it.threads._on_stop = lambda: (is_in_hook.set(), it.opened.wait(DEADLINE_S))
+    it.submit(b"spin", b"", b"")
+    eventually("it spins", lambda: it.is_spinning)
+    thread = it.running(it.entry)
+    it.threads.interrupt(thread, it.worker.cells[2 * thread])
+    eventually("all have ended", lambda: len(it.ended) == 3 and is_in_hook.is_set(), DEADLINE_S / 2)
+    it.opened.set()
+    assert [(end.position, end.ended) for end in it.ended] == [(at, Ended.DONE) for at in range(3)]
+
+
 def test_the_first_task_of_a_process_may_import_modules_and_does_not_say_how_much_others_compute(
     tmp_path: Path,
 ) -> None:
