@@ -1,4 +1,4 @@
-"""The threads of an I/O worker, which run its synchronous handlers and checks.
+"""The threads of an I/O worker, which run its synchronous handlers and checks (worker/batch_runner.py).
 
 A thread does not get single tasks. It takes position after position of the first batch in the queue, and all other
 threads that are awake do the same. So neighbours end in their order and are reported together. And nothing waits
@@ -15,8 +15,6 @@ result must be stored before its task counts as finished, and waits a moment to 
 
 from __future__ import annotations
 
-import ctypes
-import sys
 import threading
 import time
 from collections import Counter, deque
@@ -26,28 +24,21 @@ from queue import Empty, SimpleQueue
 from typing import Any
 
 from oncekeeper.context import CurrentTask
-from oncekeeper.errors import TimeIsUp
 from oncekeeper.host.systems import BOOT_CLOCK
-from oncekeeper.raised.reading import one_line
-from oncekeeper.worker.attempts import hosts
+from oncekeeper.worker.batch_runner import SLOW_NS, BatchRunner
 from oncekeeper.worker.ends import Batch, End
-from oncekeeper.worker.failures import STATE_BYTES, failure_of, is_by_interruption, leave
-from oncekeeper.worker.forks import end_child, forked
-from oncekeeper.worker.handlers import check_of, encode_result, task_fields
+from oncekeeper.worker.failures import leave
 from oncekeeper.worker.held_results import HeldResult, HeldResults
 from oncekeeper.worker.held_up import BEHIND_SLOW, BEHIND_SLOW_MS, GROWING_MS
-from oncekeeper.worker.messages import NO_LEASE, TOO_LATE, WITHHELD, Ended, Mode
+from oncekeeper.worker.messages import Ended, Mode
 from oncekeeper.worker.pace import MEASURE_NS_MIN, Pace, thread_times
 from oncekeeper.worker.room import Room
-from oncekeeper.worker.work_journal import THREAD_CELLS, State, WorkerJournal, extend_cell
+from oncekeeper.worker.work_journal import THREAD_CELLS, WorkerJournal, extend_cell
 
-SLOW_NS = 1_000_000  # a thread whose task takes longer does not count as awake
-TELL_NS = 2_000_000  # how long the ends of quick tasks may wait for the report
 STORING_NS = 20_000_000  # after so long, other threads go on in place of one that stores results
 IDLE_S = 10.0  # a thread that was not needed for so long ends
 MEASURE_NS = 5_000_000  # how often to measure how much of its time a handler waits
 MEASURE_LONE_NS = 100_000_000  # the same for quick, single tasks: measuring costs more than they do
-_CHECKED = {True: Ended.TRUE, False: Ended.FALSE, None: Ended.UNSURE}
 
 
 class HandlerThreads:
@@ -68,13 +59,11 @@ class HandlerThreads:
         on_waiting: Callable[[], None],
         on_stop: Callable[[], None] = lambda: None,
     ) -> None:
-        self._context = context
+        self._runner = BatchRunner(context, journal, wait, ended, on_doubt)
         self._journal = journal
         self._room = room
-        self._wait = wait
         self._ended = ended
         self._tell = tell
-        self._on_doubt = on_doubt
         self._on_waiting = on_waiting
         self._on_stop = on_stop
         self._paces: dict[tuple[str, Mode], Pace] = {}
@@ -96,16 +85,8 @@ class HandlerThreads:
         self._peak = 0  # the most threads that ran tasks at once since ``load`` was called
         self._long = Counter[str]()  # threads in long tasks, by handler
         self._coming = 0  # threads that were woken or started, and have not looked at the queue yet
-        self._thread_ids: dict[int, int] = {}
-        """Python's id of each thread, by our number for it. That number is also its cell in the work journal."""
         self._batches: dict[int, Batch] = {}  # what each thread works on
         self._began: dict[int, int] = {}  # since when; its present task began at most TELL_NS later
-        # Has a thread's number while TimeIsUp may be raised in its task. Only one of two can take the number out:
-        # the thread itself, when its task has ended, or the event loop, to interrupt the task.
-        self._interruptible: dict[int, int] = {}
-        self._interrupted: set[int] = set()
-        """The threads that the event loop has finished interrupting. Each ends after its present task, because
-        TimeIsUp may have damaged what it keeps in thread-locals, such as a connection with an unread answer."""
         self._slow = bytearray(THREAD_CELLS)  # 1: this thread's task is slow, so it does not count as awake
         # Threads that store results, and since when. They are slow, but count as awake for tasks that keep results:
         # more threads would only wait for the same write, and slow it down by using the interpreter.
@@ -128,30 +109,7 @@ class HandlerThreads:
 
     def interrupt(self, thread: int, started_ns: int) -> None:
         """Raises TimeIsUp in the task that this thread began at that time, if it still runs."""
-        cells = self._journal.cells
-        if cells[2 * thread] != started_ns or not self._interruptible.pop(thread, 0):
-            return
-        # The thread cannot end its task any more before it is in ``_interrupted``. So the error cannot hit the next
-        # task. But the thread may have begun the next task between the two lines above.
-        if cells[2 * thread] == started_ns:
-            thread_id = self._thread_ids[thread]
-            if hosts and (stop := hosts[-1].stoppers.get(thread_id)):
-                stop()
-            else:
-                if hosts:
-                    hosts[-1].has_interrupted = True
-                ctypes.pythonapi.PyThreadState_SetAsyncExc(
-                    ctypes.c_ulong(thread_id), ctypes.py_object(TimeIsUp)
-                )
-        self._interrupted.add(thread)
-
-    def _was_interrupted(self, thread: int) -> bool:
-        """Waits until TimeIsUp cannot be raised in this thread any more, and returns True. If a TimeIsUp is still
-        pending, Python raises it here; the caller must then call this again."""
-        while thread not in self._interrupted:
-            time.sleep(0)
-        time.sleep(0)  # Python raises the error after a call, at the latest
-        return True
+        self._runner.interrupt(thread, started_ns)
 
     def extend(self, task: CurrentTask, until_ns: int) -> bool:
         """Lets a task run until ``until_ns``. Returns False if no thread runs it."""
@@ -285,7 +243,7 @@ class HandlerThreads:
 
     def _run_thread(self, thread: int) -> None:
         try:
-            self._thread_ids[thread] = threading.get_ident()
+            self._runner.thread_ids[thread] = threading.get_ident()
             with self._lock:
                 self._coming -= 1
             wakes: SimpleQueue[bool] = SimpleQueue()
@@ -310,11 +268,11 @@ class HandlerThreads:
                 self._run(batch, thread, held)
             else:
                 self._run_measured(batch, pace, thread, held, now)
-            goes_on = held is not None and held.may_go_on and thread not in self._interrupted
+            goes_on = held is not None and held.may_go_on and thread not in self._runner.interrupted
             found = self._more_of(pace, thread) if goes_on else None
         if held is not None and held.last is not None:
             self._store_held(held, held.last, thread)
-        if thread in self._interrupted:
+        if thread in self._runner.interrupted:
             self._hand_over(thread)
             return False
         return True
@@ -325,7 +283,7 @@ class HandlerThreads:
             self._forget_slow(thread)
             self._awake -= 1
             self._threads -= 1
-            self._interrupted.discard(thread)
+            self._runner.interrupted.discard(thread)
             self._free.append(thread)
             self._wake()
         self._on_waiting()
@@ -426,146 +384,18 @@ class HandlerThreads:
             self._awake += 1
 
     def _run(self, batch: Batch, thread: int, held: HeldResults | None) -> int:
-        """Runs tasks of a batch, until none is left, one was interrupted, or it is time to report. Returns how
-        many."""
-        # The loop below uses only local names, because it runs a hundred thousand times a second.
-        clock = time.clock_gettime_ns
-        boot = BOOT_CLOCK
+        """Runs some tasks of a batch, and has their ends reported. Returns how many."""
         work = batch.work
-        calls = batch.calls
-        entry = batch.entry << 32
-        states = batch.states
-        ids = batch.ids
-        is_check = work.mode is Mode.CHECK
-        bodies = work.bodies
-        spans = work.traceparents
-        handler, fence, attempt, queue, due_ms, ttr_ms, span, before, tracestate, claimed_ms, scheduled_ms = (
-            task_fields(work)[:-2]
-        )
-        run_keys = work.run_keys
-        lease = self._journal.lease
-        cells = self._journal.cells
-        withheld = self._journal.withheld(batch.entry)
-        latest = work.start_by_ms * 1_000_000 or sys.maxsize
-        decode = calls.decode
-        new_context = self._context.copy
-        child = forked
-        run = check_of(calls, work, wait=self._wait) if is_check else calls.run
-        started = int(State.STARTED)
-        finished = int(State.FINISHED)
-        failed = int(State.FAILED)
-        done = Ended.UNSURE if is_check else Ended.DONE  # the outcome if the call returns None
-        start_cell = 2 * thread
-        task_cell = 2 * thread + 1
-        take = batch.positions.popleft
-        end = self._ended.append
-        ran = 0
-        interruptible = self._interruptible
-        is_closed = self._interruptible.pop
         self._batches[thread] = batch
-        now = clock(boot)
-        self._began[thread] = now
-        tell_at = now + TELL_NS
+        self._began[thread] = time.clock_gettime_ns(BOOT_CLOCK)
         if work.is_long:
             with self._lock:
-                self._long[handler] += 1
-        while True:
-            try:
-                position = take()
-            except IndexError:
-                break
-            if now >= lease[0] or now > latest or withheld[0]:
-                why = WITHHELD if withheld[0] else TOO_LATE if now < lease[0] else NO_LEASE
-                end(End(batch, position, now, now, Ended.NOT_STARTED, None, why))
-                continue
-            # First the start and then the position: the node may read between the two, and must not take this task
-            # for the former one, which began earlier.
-            cells[start_cell] = now
-            cells[task_cell] = entry | position
-            states[position] = started  # before decoding, which may crash the process, too
-            try:
-                arguments = decode(bodies[position])
-            except BaseException as error:  # noqa: BLE001 - decoding runs the user's code; the task is invalid
-                states[position] = failed
-                end(
-                    End(batch, position, now, now, done if is_check else Ended.INVALID, None, one_line(error))
-                )
-                continue
-            if spans:
-                span = spans[position]
-            task = CurrentTask(
-                ids[position],
-                handler,
-                fence,
-                attempt,
-                queue,
-                due_ms,
-                ttr_ms,
-                span,
-                before,
-                tracestate,
-                claimed_ms,
-                scheduled_ms,
-                run_keys[position] if run_keys else "",
-            )
-            ran += 1
-            text = None
-            note = ""
-            trace = ""
-            cause = None
-            again_ms = 0
-            how = done
-            interruptible[thread] = 1
-            try:
-                value = new_context().run(run, task, arguments)
-                if child:
-                    end_child()
-                if not is_closed(thread, 0):
-                    self._was_interrupted(thread)
-                    tell_at = 0  # ends the loop after this task
-            except BaseException as error:  # noqa: BLE001 - SystemExit too: a handler must not end its worker
-                if child:
-                    end_child(error)
-                try:
-                    was_interrupted = not is_closed(thread, 0) and self._was_interrupted(thread)
-                except TimeIsUp:
-                    # It was raised only now, because the handler ended in a call that is not written in Python.
-                    was_interrupted = self._was_interrupted(thread)
-                if was_interrupted:
-                    tell_at = 0  # ends the loop after this task
-                if was_interrupted and not is_check and is_by_interruption(error):
-                    # The handler was interrupted somewhere, so nobody knows whether it took effect. Its state byte
-                    # stays "started", as for coroutines.
-                    self._on_doubt(task, End(batch, position, now, clock(boot), Ended.TIMED_OUT))
-                    break
-                how, note, trace, cause, again_ms = failure_of(error, calls.outcome_of, bodies[position])
-                if is_check:
-                    how = done
-                    note = note or one_line(error)
-                states[position] = STATE_BYTES.get(how, failed)
-                until = clock(boot)
-            else:
-                if held is not None and type(value) is HeldResult:
-                    until = clock(boot)
-                    if not held.hold(value, batch, position, now, until) or until > tell_at:
-                        break
-                    now = until
-                    continue
-                states[position] = finished
-                until = clock(boot)
-                if is_check:
-                    how = _CHECKED[value]
-                elif value is not None:
-                    text, note = encode_result(calls, value)
-            end(End(batch, position, now, until, how, text, note, trace, cause, again_ms))
-            if until - now > SLOW_NS or until > tell_at:
-                break
-            now = until
-        cells[start_cell] = 0
+                self._long[work.handler] += 1
+        ran = self._runner.run(batch, thread, held)
         del self._batches[thread], self._began[thread]
         if work.is_long:
             with self._lock:
-                self._long -= Counter((handler,))
+                self._long -= Counter((work.handler,))
         if self._ended:
             self._tell()
         return ran
