@@ -21,6 +21,7 @@ from oncekeeper.chaos.simulation.generations import (
 )
 from oncekeeper.chaos.simulation.lost_reschedules import run_reschedules
 from oncekeeper.chaos.simulation.mutants.plant import PutIn, edit, returns, several
+from oncekeeper.log.reach import Reach
 from oncekeeper.node.operations import reschedule
 from oncekeeper.node.recovery import reschedules
 from oncekeeper.node.recovery.recovery import Recovery
@@ -115,7 +116,7 @@ PLANTS: dict[str, tuple[PutIn, Callable[[int, PutIn], GenerationOutcome], str]] 
         "during the outage",
     ),
     "the recovery does not ask the reach": (
-        edit(Recovery, "_begin_generation", "has_horizon and is_whole", "False"),
+        returns(Reach, "is_whole_for", False),
         run_survivor,
         "only waited",
     ),

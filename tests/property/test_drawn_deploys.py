@@ -9,7 +9,7 @@ from dataclasses import dataclass
 import pytest
 
 from oncekeeper import App, workflows
-from oncekeeper.chaos.simulation.mutants.plant import edit, returns
+from oncekeeper.chaos.simulation.mutants.plant import edit, misreads, returns
 from oncekeeper.chaos.testing import InMemoryCluster
 from oncekeeper.runs import recorded_values
 from oncekeeper.runs.history import RunHistory
@@ -110,7 +110,7 @@ def test_each_lot_is_charged_by_its_timely_bids_and_the_newest_code(seed):
 
 PLANTS = {
     "old code passes a branch": returns(RunReplay, "_check_marks", None),
-    "a late message wins": edit(RunHistory, "message_for", "0 < wait.until_ms < message.at_ms", "False"),
+    "a late message wins": misreads(RunHistory, "message_for", "wait", until_ms=0),
     "any alarm ends a receive": edit(RunHistory, "_arrive", " and alarm.in_order", ""),
     "the loop's clock stands still": edit(WorkflowLoop, "time", "if self._is_time_noted:", "if False:"),
     "a value is not compared": returns(recorded_values, "difference", ""),

@@ -4,16 +4,18 @@ import random
 from itertools import count
 
 import pytest
+from msgspec.structs import replace
 
-from oncekeeper.chaos.simulation.mutants.plant import edit
+from oncekeeper.chaos.simulation.mutants.plant import edit, misreads, returns, swap, wrap
 from oncekeeper.chaos.testing import InMemoryCluster
 from oncekeeper.chaos.testing.crashes import WorkerDied
 from oncekeeper.chaos.testing.steps import START
+from oncekeeper.node.operations import steer_runs
 from oncekeeper.node.operations.steer_runs import RunSteering
 from oncekeeper.runs.cancels import RunCancels
 from oncekeeper.runs.debts import RunDebts
 from oncekeeper.runs.draft import Draft
-from oncekeeper.runs.function_call import FunctionCall
+from oncekeeper.runs.function_call import FunctionCall, ShieldBlock
 from oncekeeper.runs.function_end import FunctionEnd
 from oncekeeper.runs.history import RunHistory
 from oncekeeper.runs.overtaking import StepOvertaking
@@ -119,11 +121,11 @@ def test_a_cancel_or_a_retry_at_any_point_does_no_harm(seed):
 
 
 PLANTS = {
-    "the oldest step is undone first": edit(
-        RunDebts, "newest_first", "reversed(self.owed)", "iter(self.owed)"
+    "the oldest step is undone first": wrap(
+        RunDebts, "newest_first", lambda real, debts: reversed([*real(debts)])
     ),
     "a child keeps its undos": edit(RunDebts, "ended", "step.finished.outcome.undos", "()"),
-    "a restart drops the undos": edit(RunHistory, "_restart", "self.steps, entry.undos", "self.steps"),
+    "a restart drops the undos": misreads(RunHistory, "_restart", "entry", undos=()),
     "a retry takes a new id": edit(Draft, "resume", "is_retry and bool(halt.redo)", "False"),
     "a cancelled step is tried again": edit(
         RunSteering, "_stop", "after_attempt=True", "after_attempt=False"
@@ -137,15 +139,15 @@ PLANTS = {
     "a retry overlooks a timeout": edit(
         StepOvertaking, "_overtakers", "step.position <= self._news_at", "False"
     ),
-    "a child's retry overlooks its parent": edit(
-        RunSteering, "retry", "obstacle and history.must_heed_parents", "False"
+    "a child's retry overlooks its parent": returns(steer_runs, "obstacle_in_parents", ""),
+    "a commit takes the blocks of others": wrap(
+        FunctionCall, "_made_final", lambda real, call: replace(real(call), left_out=())
     ),
-    "a commit takes the blocks of others": edit(
-        FunctionCall, "_made_final", "tuple(sorted(of_others))", "()"
+    "a late shield is no declaration": swap(
+        FunctionCall, "shield", lambda call: ShieldBlock(call.replay.cancels.strand)
     ),
-    "a late shield is no declaration": edit(FunctionCall, "shield", "self.replay.declare()", "pass"),
-    "a clean-up repeats the undo of a cancelled child": edit(
-        RunSteps, "_wait_for_cancelled_children", "history.clock_ms >= until_ms", "True"
+    "a clean-up repeats the undo of a cancelled child": returns(
+        RunSteps, "_wait_for_cancelled_children", None
     ),
 }
 FIRST = {

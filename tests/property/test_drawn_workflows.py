@@ -3,10 +3,11 @@
 import random
 from contextlib import closing
 
+import msgspec
 import pytest
 from msgspec.structs import replace
 
-from oncekeeper.chaos.simulation.mutants.plant import edit, returns
+from oncekeeper.chaos.simulation.mutants.plant import edit, misreads, returns, swap, wrap
 from oncekeeper.chaos.testing import InMemoryCluster
 from oncekeeper.chaos.testing.crashes import NodeDied, WorkerDied
 from oncekeeper.chaos.testing.world import WorldAsNode, at_once
@@ -15,7 +16,7 @@ from oncekeeper.log.port import Costs, UnknownAppend, Unsent
 from oncekeeper.log.tables.log import TableLog
 from oncekeeper.node.operations.store_items import _ChunkWriter
 from oncekeeper.node.views.runs.loading import find_history
-from oncekeeper.runs import events, run_job
+from oncekeeper.runs import entries, events, run_job
 from oncekeeper.runs.draft import Draft
 from oncekeeper.runs.function_call import FunctionCall
 from oncekeeper.runs.history import RunHistory
@@ -204,7 +205,17 @@ def test_results_and_effects_are_those_of_plain_python(seed, tmp_path, monkeypat
     assert faults_of(seed, DAY_S if seed % 4 == 1 else 600, tmp_path, monkeypatch) == []
 
 
-NEW_TRY = "history = self.history\nfor step in history.pending.values(): step.key_number += 1"
+def draw_again(recorded, call, name, make):
+    recorded(call, name, make)
+    return msgspec.json.decode(entries.encode(make()))
+
+
+def repair_with_new_keys(repair, draft, with_steps):
+    for step in draft.history.pending.values():
+        step.key_number += 1
+    repair(draft, with_steps)
+
+
 PLANTS = {
     "a message that comes again counts again": edit(
         RunJob, "_tell", "if message.task not in history.messages", "if True"
@@ -214,19 +225,19 @@ PLANTS = {
     "the first of several steps is not recorded": edit(
         RunReplay, "_next_over", "if len(waits) > 1:", "if False:"
     ),
-    "other code is taken for the old": edit(RunReplay, "decide", " or not fits(recorded)", ""),
-    "a restart drops waiting messages": edit(RunHistory, "_restart", "in entry.inbox", "in ()"),
-    "chance is drawn again": edit(
-        FunctionCall, "recorded", "decode(decision.value)", "decode(e.encode(make()))"
+    "other code is taken for the old": wrap(
+        RunReplay, "decide", lambda real, replay, kind, fits, make: real(replay, kind, lambda _: True, make)
     ),
+    "a restart drops waiting messages": misreads(RunHistory, "_restart", "entry", inbox=()),
+    "chance is drawn again": wrap(FunctionCall, "recorded", draw_again),
     "an alarm rings too early": edit(
         RunHistory, "_arrive", "clock_ms, entry.at_ms)", "clock_ms, 2 * entry.at_ms)"
     ),
     "items that come again are stored again": edit(
         _ChunkWriter, "read", "part.first + len(part.values)", "0"
     ),
-    "a guard looks at nothing": edit(Draft, "watch", "self._of_step(step, with_task=False)", "()"),
-    "a step that is submitted again is new": edit(Draft, "repair", "history = self.history", NEW_TRY),
+    "a guard looks at nothing": swap(Draft, "watch", lambda draft: draft.add(entries.GuardEnded())),
+    "a step that is submitted again is new": wrap(Draft, "repair", repair_with_new_keys),
 }
 
 PROGRAMS = {

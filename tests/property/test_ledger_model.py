@@ -3,15 +3,20 @@
 from __future__ import annotations
 
 import inspect
+from collections.abc import Iterator
+from contextlib import contextmanager
 from functools import partial
 from types import FunctionType, ModuleType
 
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from msgspec.structs import replace
 
 from oncekeeper.chaos.simulation.mutants.bare_code import with_bug
-from oncekeeper.dedup import suspects as suspect_values
+from oncekeeper.chaos.simulation.mutants.plant import returns, wrap
+from oncekeeper.chaos.simulation.mutants.planted import BY_NAME
+from oncekeeper.dedup.suspects import Suspect
 from oncekeeper.raft.ledger import absences as ledger_absences
 from oncekeeper.raft.ledger import claims as ledger_claims
 from oncekeeper.raft.ledger import leases as ledger_leases
@@ -62,6 +67,19 @@ def run_with_values(seed: int, twin: bool) -> None:
 def test_places_merges_and_rates_of_values_agree_also_after_snapshots(seeds: range) -> None:
     for seed in seeds:
         run_with_values(seed, twin=True)
+
+
+@contextmanager
+def edited(module: ModuleType, right: str, wrong: str) -> Iterator[None]:
+    """Give the functions of a module the code that its changed source compiles to."""
+    source = with_bug(inspect.getsource(module), right, wrong, module.__name__)
+    namespace = dict(vars(module))
+    exec(compile(source, f"planted {module.__name__}", "exec"), namespace)
+    with pytest.MonkeyPatch.context() as monkeypatch:
+        for name, original in functions(vars(module), module.__name__):
+            changed = dict(functions(namespace, module.__name__))[name]
+            monkeypatch.setattr(original, "__code__", changed.__code__)
+        yield
 
 
 FIRST = {
@@ -118,11 +136,9 @@ PLANTED = [
     # (what is wrong, module, correct text, planted text)
     ("a settle with an old fence is taken", ledger_claims, "elif value.fence != settlement.fence:", "elif False:"),
     ("any session may settle", ledger_claims, "if value.session != session:", "if False:"),
-    ("a live holder is robbed", ledger_claims, "if not value.session == command.session == _holder(state, command):", "if False:"),
     ("a retry runs early", ledger_claims, "if value.due_ms > state.now_ms:", "if False:"),
     ("a lapsed session claims", ledger_claims, "if command.session not in state.sessions or", "if"),
     ("a lapsed lease gets claims", ledger_claims, "holder not in state.leases", "False"),
-    ("a claim for a lease is granted twice", ledger_claims, "value.session == command.session ==", "value.session =="),
     ("a worker continues another's lease", ledger_leases, "known.node != command.name", "False"),
     ("an older incarnation of a worker enlists", ledger_leases, "live.incarnation >= command", "live.incarnation == command"),
     ("leases never lapse", ledger_absences, ", *state.leases.values()]", "]"),
@@ -131,7 +147,6 @@ PLANTED = [
     ("a task that may still come is closed", ledger_registry, " and command.forgotten", ""),
     ("a retry does not count", ledger_claims, "claim.attempt + 1, now + settlement", "claim.attempt, now + settlement"),
     ("a stale attempt is granted", ledger_claims, "elif command.attempt > 1:", "elif False:"),
-    ("a repeated id is counted twice", ledger_state, "if not repeats(ids):", "if True:"),
     ("doubt leaves no testimony", ledger_claims, "testified=(session.incarnation,)", "testified=()"),
     ("a lost session settles another's suspect", ledger_claims, "if suspect.session != session:", "if False:"),
     ("any node testifies", ledger_suspects, "value.node != command.node", "False"),
@@ -157,7 +172,6 @@ PLANTED = [
     ("an earlier revision fires", ledger_schedules, "known.revision != command.revision", "False"),
     ("what passes is laid down", ledger_schedules, "if runs:", "if True:"),
     ("a launched firing is kept", ledger_schedules, "state.firings.pop((command.name, command.at_ms), None)", "pass"),
-    ("anybody changes a schedule", ledger_schedules, "if known.owner != owner:", "if False:"),
     ("a new time fires for the past", ledger_schedules, "since_ms = max(since_ms, now_ms)", "pass"),
     ("a snapshot forgets firings", ledger_snapshot, "for firing in body.firings}", "for firing in ()}"),
     ("executed ids are forgotten", ledger_state, "added = self.executed.add(ids, self.now_ms)", "added = count"),
@@ -168,34 +182,39 @@ PLANTED = [
     ("a snapshot forgets who keeps the time", ledger_snapshot, "state.timekeeper = body.timekeeper", "pass"),
     ("a snapshot forgets incarnations", ledger_snapshot, "state.nodes = dict(body.nodes)", "pass"),
     ("a snapshot forgets the last session", ledger_snapshot, "state.last_session = body.last_session", "pass"),
-    ("a snapshot forgets tokens", ledger_snapshot, "state.tokens.load(body.proposers)", "pass"),
     ("a snapshot forgets the executed set", ledger_snapshot, "state.executed = executed", "pass"),
     ("a snapshot forgets keyed states", ledger_snapshot, "keys[number] += some", "pass"),
     ("a snapshot's indexes are not rebuilt", ledger_snapshot, "state.enter(ids, len(ids), value)", "pass"),
-    ("a testimony is not written down", suspect_values, "testified=(*self.testified, incarnation)", "testified=self.testified"),
 ]  # fmt: skip
+PLANTS = {
+    "a live holder is robbed": BY_NAME["held-is-granted"].put_in,
+    "a claim for a lease is granted twice": BY_NAME["lease-claim-twice"].put_in,
+    "a repeated id is counted twice": returns(ledger_state, "repeats", False),
+    "anybody changes a schedule": returns(ledger_schedules, "_check_owner", None),
+    "a snapshot forgets tokens": returns(ledger_tokens.Tokens, "load", None),
+    "a testimony is not written down": wrap(
+        Suspect,
+        "started_by",
+        lambda real, suspect, by: replace(real(suspect, by), testified=suspect.testified),
+    ),
+} | {bug: partial(edited, *change) for bug, *change in PLANTED}
 
 
 @pytest.mark.nightly
-@pytest.mark.parametrize(("bug", "module", "right", "wrong"), PLANTED, ids=[row[0] for row in PLANTED])
-def test_a_planted_bug_is_seen(
-    bug: str, module: ModuleType, right: str, wrong: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    plant(module, right, wrong, monkeypatch)
+@pytest.mark.parametrize("bug", PLANTS)
+def test_a_planted_bug_is_seen(bug: str) -> None:
     errors = AssertionError, LedgerCorrupt, KeyError, ValueError
-    finds = raising(lambda seed: run(random_steps(seed), twin=module is ledger_snapshot), *errors)
-    seed_that_finds(finds, range(400), FIRST.get(bug))
+    finds = raising(lambda seed: run(random_steps(seed), twin="snapshot" in bug), *errors)
+    with PLANTS[bug]():
+        seed_that_finds(finds, range(400), FIRST.get(bug))
 
 
 PLANTED_IN_VALUES = [
     ("a claim needs no place", ledger_claims, "if may_start:", "if True:"),
     ("a start that never was counts", ledger_claims, "if state.values.permits:", "if False:"),
-    ("a retried task is merged", ledger_values, " and _is_untouched(state, task_id)", ""),
     ("debounce keeps the first task", ledger_values, "new.offset > old.offset", "False"),
     ("a burst has no longest wait", ledger_values, "min(old.first_ms, new.first_ms)", "new.first_ms"),
     ("a running task is open", value_table, 'permit.rule.unique != "unfinished"', "False"),
-    ("a dead letter holds back nothing", value_table, 'rule.if_dead == "wait"', "False"),
-    ("a retry gives up its turn", value_table, "if rule.ordered or rule.merges:", "if rule.merges:"),
     ("one claim passes the limit", value_table, "granted[permit.key] = before + 1", "pass"),
     ("nobody hears that a rate has room", value_table, "self.freed += self.starts", "self.starts"),
     ("nobody hears that a claim has made room", value_table, ">= UNCLAIMED_MAX", "> UNCLAIMED_MAX"),
@@ -205,29 +224,20 @@ PLANTED_IN_VALUES = [
     ("a snapshot forgets the starts", value_table, "RecentStarts(row.starts)", "RecentStarts(())"),
     ("a snapshot forgets how many merges there were", value_table, "= row.merges_given", "= 0"),
 ]  # fmt: skip
+PLANTS_IN_VALUES = {
+    "a retried task is merged": returns(ledger_values, "_is_untouched", True),
+    "a dead letter holds back nothing": BY_NAME["dead-holds-nothing-back"].put_in,
+    "a retry gives up its turn": BY_NAME["retry-loses-its-turn"].put_in,
+} | {bug: partial(edited, *change) for bug, *change in PLANTED_IN_VALUES}
 
 
 @pytest.mark.nightly
 @pytest.mark.usefixtures("few_places")
-@pytest.mark.parametrize(
-    ("bug", "module", "right", "wrong"), PLANTED_IN_VALUES, ids=[row[0] for row in PLANTED_IN_VALUES]
-)
-def test_a_planted_bug_in_the_rules_for_values_is_seen(
-    bug: str, module: ModuleType, right: str, wrong: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    plant(module, right, wrong, monkeypatch)
+@pytest.mark.parametrize("bug", PLANTS_IN_VALUES)
+def test_a_planted_bug_in_the_rules_for_values_is_seen(bug: str) -> None:
     finds = raising(partial(run_with_values, twin="snapshot" in bug), AssertionError, LedgerCorrupt, KeyError)
-    seed_that_finds(finds, range(200), FIRST.get(bug))
-
-
-def plant(module: ModuleType, right: str, wrong: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Give the functions of a module the code that its changed source compiles to."""
-    source = with_bug(inspect.getsource(module), right, wrong, module.__name__)
-    namespace = dict(vars(module))
-    exec(compile(source, f"planted {module.__name__}", "exec"), namespace)
-    for name, original in functions(vars(module), module.__name__):
-        changed = dict(functions(namespace, module.__name__))[name]
-        monkeypatch.setattr(original, "__code__", changed.__code__)
+    with PLANTS_IN_VALUES[bug]():
+        seed_that_finds(finds, range(200), FIRST.get(bug))
 
 
 def functions(namespace: dict[str, object], module: str) -> list[tuple[str, FunctionType]]:

@@ -19,7 +19,7 @@ from typing import Any
 import pytest
 
 from oncekeeper import App, Handle, InDoubt
-from oncekeeper.chaos.simulation.mutants.plant import edit
+from oncekeeper.chaos.simulation.mutants.plant import edit, wrap
 from oncekeeper.chaos.testing.memory_cluster import InMemoryCluster
 from oncekeeper.dedup.ids import TaskId, id_text, parse_id
 from oncekeeper.errors import Refused
@@ -224,8 +224,14 @@ def test_all_views_agree_whatever_has_happened(scene: Scene, seed: int) -> None:
 
 
 PLANTED = {
-    "status": edit(census, "_count", "some, known, now_ms", "some, known, now_ms + 60_000"),
-    "list of": edit(search_waiting._Lister, "_matching", "Circumstances(batch.queue,", 'Circumstances("",'),
+    "status": wrap(
+        census, "statuses", lambda real, ledger, ids, known, now_ms: real(ledger, ids, known, now_ms + 60_000)
+    ),
+    "list of": wrap(
+        search_waiting,
+        "statuses",
+        lambda real, ledger, ids, known, now_ms: real(ledger, ids, known._replace(queue=""), now_ms),
+    ),
     "text search": edit(current_states, "_circumstances", "dependencies.reason(message)", "own.dependency"),
 }
 

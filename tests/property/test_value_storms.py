@@ -7,13 +7,13 @@ from unittest.mock import patch
 
 import pytest
 
-from oncekeeper.chaos.simulation.mutants.plant import edit, returns
+from oncekeeper.chaos.simulation.mutants.plant import returns, swap
 from oncekeeper.chaos.simulation.mutants.planted import BY_NAME
 from oncekeeper.dedup.ids import ids_of
 from oncekeeper.log import delay_port, reservations
 from oncekeeper.message.value_keys import value_keys
 from oncekeeper.node.coordinator.base import messages as m
-from oncekeeper.node.coordinator.scheduling.lanes import Lanes
+from oncekeeper.node.coordinator.scheduling import lanes
 from oncekeeper.node.coordinator.waiting import value_lines
 from oncekeeper.node.coordinator.waiting.value_holders import ValueHolders
 from oncekeeper.node.coordinator.waiting.value_loads import ValueLoads
@@ -35,7 +35,7 @@ PLANTS = {
         "strays-not-awaited",
     )
 } | {
-    "carried-rule-ignored": edit(Lanes, "rule_of", "if carried:", "if False:"),
+    "carried-rule-ignored": swap(lanes, "rule_in_force", lambda declared, carried: declared),
     "old-rule-kept": returns(ValueHolders, "_new_rule", None),
     "holder-not-sought": returns(ValueHolders, "_seek", None),
 }

@@ -1,6 +1,5 @@
 """Every planted bug still fits the code, also those that only `make nightly` looks for."""
 
-import inspect
 from importlib import import_module
 
 import msgspec
@@ -45,8 +44,7 @@ def test_the_bugs_of_other_tests_fit(module):
 
 
 def test_the_bugs_in_the_ledger_fit():
-    for _, module, right, wrong in (*test_ledger_model.PLANTED, *test_ledger_model.PLANTED_IN_VALUES):
-        with_bug(inspect.getsource(module), right, wrong, module.__name__)
+    put_in_each([*test_ledger_model.PLANTS.values(), *test_ledger_model.PLANTS_IN_VALUES.values()])
 
 
 def test_a_bug_does_not_fit_other_parameters_or_fields():

@@ -7,7 +7,9 @@ in the product. If no seed finds a bug, the simulator is not good enough.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Sequence
+
+from msgspec.structs import replace
 
 from oncekeeper.chaos.simulation.faults.aimed_at_letters import LAGGING_RETRY, POWER_AFTER_LETTERS
 from oncekeeper.chaos.simulation.faults.aimed_at_workers import (
@@ -35,7 +37,9 @@ from oncekeeper.chaos.simulation.mutants.planted_in_sharing import PLANTS_IN_SHA
 from oncekeeper.chaos.simulation.mutants.planted_in_values import PLANTS_IN_VALUES
 from oncekeeper.chaos.simulation.mutants.planted_without_disks import PLANTS_WITHOUT_DISKS
 from oncekeeper.chaos.simulation.world import LATE_SNAPSHOT, LONG_PAUSE
-from oncekeeper.dedup.ids import NO_IDS
+from oncekeeper.dedup.claims import OpenClaim
+from oncekeeper.dedup.firing_ids import firing_id
+from oncekeeper.dedup.ids import NO_IDS, Ids
 from oncekeeper.dedup.key_generation import KeyGeneration
 from oncekeeper.dedup.pasts import Past
 from oncekeeper.dedup.suspects import SuspectRun
@@ -103,6 +107,18 @@ def _newest_before(suspects: Iterable[SuspectRun], known: Iterable[int]) -> dict
     }
 
 
+def _answer_and_then_commit(requests: Sequence[rounds.Request], commit: rounds.Commit) -> set[int]:
+    for request in requests:
+        request.answer([None] * len(request.submits))
+    return commit([submit for request in requests for submit in request.submits])[1]
+
+
+def _sync_and_then_tick(tick: Callable[[LibraryCore, bool], None], core: LibraryCore, stands: bool) -> None:
+    began = core.clock()
+    core.log.persist_sync_point()
+    tick(core, stands or (not core.is_leader and began <= core.election_deadline < core.clock()))
+
+
 OLD_LEADER = {"fault": "old leader is back"}
 CUT_FIRING = {"fault": "firing is cut short"}
 CUT_RESCHEDULE = {"fault": "reschedule is cut short"}
@@ -123,7 +139,7 @@ PLANTS = (
     Plant(
         "poison-stays-shared",
         "a task that has killed a shared process runs in such a process again",
-        edit(WorkDispatcher, "_lane", "if work.runs_apart and", "if False and"),
+        misreads(WorkDispatcher, "_lane", "work", runs_apart=False),
         {"poison": True},
     ),
     Plant(
@@ -163,13 +179,21 @@ PLANTS = (
     Plant(
         "two-of-five-commit",
         "a follower commits what it and the leader have stored, also if there are five voters",
-        edit(Replication, "_on_append", "commits = m.stored and", "commits = m.saves and"),
+        wrap(
+            Replication,
+            "_on_append",
+            lambda real, engine, node, m: real(engine, node, replace(m, stored=m.saves)),
+        ),
         {"economy": True, "nodes": 5},
     ),
     Plant(
         "storing-is-stored",
         "a follower commits an entry that the leader is still syncing",
-        edit(Replication, "_on_append", "commits = m.stored and", "commits = (m.stored or m.storing) and"),
+        wrap(
+            Replication,
+            "_on_append",
+            lambda real, engine, node, m: real(engine, node, replace(m, stored=m.stored or m.storing)),
+        ),
         {"economy": True, "nodes": 3, "fault": "disk stalls"},
     ),
     Plant(
@@ -186,11 +210,14 @@ PLANTS = (
     Plant(
         "held-is-granted",
         "a claim of what another session holds is granted",
-        edit(
+        wrap(
             claims,
             "_claimable",
-            "if not value.session == command.session == _holder(state, command):",
-            "if False:",
+            lambda real, state, command, value: real(
+                state,
+                replace(command, session=value.session, lease=0) if isinstance(value, OpenClaim) else command,
+                value,
+            ),
         ),
     ),
     Plant(
@@ -368,11 +395,12 @@ PLANTS = (
     Plant(
         "lease-from-the-answer",
         "a lease is counted from the answer to a heartbeat, not from its sending, and without a margin",
-        edit(
+        wrap(
             SessionKeeper,
             "_confirmed",
-            "self.lease.confirmed(sent_ms)",
-            "self.lease.confirmed(self._clock.lease_ms() + self._config.fence_margin_ms)",
+            lambda real, keeper, sent_ms: real(
+                keeper, keeper._clock.lease_ms() + keeper._config.fence_margin_ms
+            ),
         ),
         {"fault": "late answer"},
     ),
@@ -391,7 +419,7 @@ PLANTS = (
     Plant(
         "copied-journals-believed",
         "a copy of work journals is taken for complete, although its node went on working",
-        edit(workers, "weigh", "births.get(name) and birth(name) not in (0, births[name])", "False"),
+        misreads(workers, "weigh", "manifest", births=()),
         {"fault": "older copy"},
     ),
     Plant(
@@ -409,18 +437,25 @@ PLANTS = (
     Plant(
         "id-of-the-moment",
         "the id of a schedule's task depends on when it was appended, and not on when it was due",
-        edit(
+        wrap(
             schedule_firer,
             "firing_task",
-            "firing_id(firing.name, firing.at_ms, era)",
-            "firing_id(firing.name, now_ms, era)",
+            lambda real, firing, era, now_ms: replace(
+                real(firing, era, now_ms), ids=Ids((), (firing_id(firing.name, now_ms, era),))
+            ),
         ),
         CUT_FIRING,
     ),
     Plant(
         "catch-up-always",
         "all times that a schedule has missed fire later, although catch_up forbids it",
-        edit(schedule_firer, "due", "catch_up = schedule.timetable.catch_up", "catch_up = 'all'"),
+        wrap(
+            schedule_firer,
+            "due",
+            lambda real, schedule, *rest: real(
+                replace(schedule, timetable=replace(schedule.timetable, catch_up="all")), *rest
+            ),
+        ),
         {"fault": "all are down"},
     ),
     Plant(
@@ -477,15 +512,7 @@ PLANTS = (
     Plant(
         "stands-after-a-slow-sync",
         "the library's tick syncs, and then begins an election if the deadline has passed meanwhile",
-        edit(
-            LibraryCore,
-            "tick",
-            "if not stands and",
-            "began = self.clock()\n"
-            "self.log.persist_sync_point()\n"
-            "stands = stands or (not self.is_leader and began <= self.election_deadline < self.clock())\n"
-            "if not stands and",
-        ),
+        wrap(LibraryCore, "tick", _sync_and_then_tick),
         {"fault": DISK_STALLS},
     ),
     Plant(
@@ -617,15 +644,7 @@ PLANTS = (
     Plant(
         "answered-before-the-commit",
         "the shared writer answers, and then commits",
-        edit(
-            rounds,
-            "serve_round",
-            "outcomes, grown = commit(",
-            "for request in requests:\n"
-            "    request.answer([None] * len(request.submits))\n"
-            "return commit([submit for request in requests for submit in request.submits])[1]\n"
-            "outcomes, grown = commit(",
-        ),
+        swap(rounds, "serve_round", _answer_and_then_commit),
         WRITER,
     ),
     Plant(
@@ -698,7 +717,13 @@ PLANTS = (
     Plant(
         "lease-claim-twice",
         "a claim that a remote worker holds is granted for that worker again",
-        edit(claims, "_claimable", "value.session == command.session ==", "value.session =="),
+        wrap(
+            claims,
+            "_claimable",
+            lambda real, state, command, value: real(
+                state, replace(command, session=claims._holder(state, command)), value
+            ),
+        ),
         {"fault": LATE_CLAIM, "workers": 1},
     ),
     Plant(

@@ -18,8 +18,8 @@ from oncekeeper.chaos.simulation.mutants.plant import (
 )
 from oncekeeper.chaos.simulation.world import LINE_IS_CUT
 from oncekeeper.dedup.claims import Dead
-from oncekeeper.node.coordinator.base.flow_walk import FlowWalk
-from oncekeeper.node.coordinator.claimer import Claimer
+from oncekeeper.dedup.value_rules import parse_rule
+from oncekeeper.node.coordinator.in_flight import Claiming
 from oncekeeper.node.coordinator.intake import Intake
 from oncekeeper.node.coordinator.line_up import LineUp
 from oncekeeper.node.coordinator.scheduling.lanes import Lanes
@@ -31,6 +31,7 @@ from oncekeeper.node.coordinator.waiting.value_loads import ValueLoads
 from oncekeeper.node.leader import merge_lister
 from oncekeeper.node.operations import cancel_and_retry
 from oncekeeper.raft.ledger import queues, value_table, values
+from oncekeeper.raft.ledger.reads import LedgerReads
 from oncekeeper.raft.ledger.recent_starts import RecentStarts
 from oncekeeper.raft.ledger.value_table import ValueTable
 
@@ -130,7 +131,7 @@ _IN_COORDINATOR = (
     _plant(
         "holder-waits-again",
         "a task that has its turn waits again for a retried task, which waits for the turn",
-        edit(LineUp, "add", "if has_permit or not", "if not"),
+        wrap(ValueTable, "have_lined_up", lambda real, *given: [(count, False) for count, _ in real(*given)]),
         ORDERED,
     ),
     _plant(
@@ -192,12 +193,12 @@ _IN_COORDINATOR = (
     _plant(
         "rule-only-from-the-mark",
         "a node ignores its handler's rule if the message has no mark",
-        edit(Lanes, "rule_of", '"" if info is None else info.per', '""'),
+        swap(Lanes, "rule_of", lambda _, piece: parse_rule(piece.batch.per)),
     ),
     _plant(
         "claim-without-its-place",
         "a claim does not say that its tasks have a rule, so the ledger does not count their starts",
-        edit(Claimer, "_propose", "claiming.needs_permit", "False"),
+        swap(Claiming, "needs_permit", False),
     ),
     _plant(
         "one-value-for-a-submit",
@@ -207,7 +208,13 @@ _IN_COORDINATOR = (
     _plant(
         "offsets-left-out",
         "a node does not tell the ledger which of two debounced tasks is newer",
-        edit(Admitting, "command", "[offset for offset", "[0 for offset"),
+        wrap(
+            Admitting,
+            "command",
+            lambda real, admitting, *given: replace(
+                real(admitting, *given), offsets=(0,) * len(admitting.tasks)
+            ),
+        ),
         DEBOUNCED,
     ),
     _plant(
@@ -226,7 +233,7 @@ _IN_FLOWS = (
     Plant(
         "leads-not-asked",
         "the walk of a flow does not ask the ledger into which task another was merged",
-        edit(FlowWalk, "round", "ledger.leads_of(wanted)", "[]"),
+        returns(LedgerReads, "leads_of", []),
         {"values": True, "dependents": True, "only_rule_of": UNIQUE},
     ),
     Plant(

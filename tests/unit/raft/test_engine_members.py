@@ -6,7 +6,7 @@ from contextlib import AbstractContextManager, nullcontext
 
 import pytest
 
-from oncekeeper.chaos.simulation.mutants.plant import edit
+from oncekeeper.chaos.simulation.mutants.plant import edit, returns, swap, wrap
 from oncekeeper.raft.consensus.base import EngineCorrupt, Limits
 from oncekeeper.raft.consensus.election import Elections
 from oncekeeper.raft.consensus.membership import Memberships
@@ -382,9 +382,7 @@ def a_removed_voter_and_one_that_is_behind(net: Net) -> None:
 def test_a_leader_changes_members_only_after_it_has_committed_in_its_term(bug: bool):
     planted: AbstractContextManager[None] = nullcontext()
     if bug:
-        planted = edit(
-            Memberships, "_is_settled", " and self.entry_term(self.commit_index) == self.term", ""
-        )()
+        planted = swap(Memberships, "_is_settled", lambda engine, index: index <= engine.commit_index)()
     with planted, pytest.raises(TwoTruths) if bug else nullcontext():
         two_leaders_that_change_one_voter_each(Net(voters=4))
 
@@ -410,13 +408,13 @@ def test_members_change_while_journals_are_lost_and_nothing_that_was_committed_i
 
 
 def test_the_storm_sees_a_voter_that_lost_its_journal_and_votes_nevertheless():
-    planted = edit(Elections, "gives_vote", "(pair and term > FIRST_TERM)", "True")()
+    planted = returns(Elections, "gives_vote", True)()
     with planted, pytest.raises((TwoTruths, EngineCorrupt)):
         storm_with_lost_journals(5)
 
 
 PLANTS = {
-    "a second change at once": edit(Memberships, "_is_settled", "index <= self.commit_index and ", ""),
+    "a second change at once": wrap(Memberships, "_is_settled", lambda real, engine, index: real(engine, 0)),
     "a removed node still counts": edit(
         Memberships, "_count_voters", "voters: set[Node] = set()", "voters: set[Node] = set(before)"
     ),
