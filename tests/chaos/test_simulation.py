@@ -42,7 +42,7 @@ FIRST = {
     "a-line-for-each-limit": 1,
     "a-loan-is-an-end": 4,
     "a-snapshot-of-a-later-row": 9,
-    "absence-is-proof": 3,
+    "absence-is-proof": 10,
     "absent-task-overtaken": 44,
     "acknowledged-during-the-sync": 3,
     "barrier-lies": 5,

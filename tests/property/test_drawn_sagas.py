@@ -11,7 +11,6 @@ from oncekeeper.chaos.testing import InMemoryCluster
 from oncekeeper.chaos.testing.crashes import WorkerDied
 from oncekeeper.chaos.testing.steps import START
 from oncekeeper.node.operations import steer_runs
-from oncekeeper.node.operations.steer_runs import RunSteering
 from oncekeeper.runs.cancels import RunCancels
 from oncekeeper.runs.debts import RunDebts
 from oncekeeper.runs.draft import Draft
@@ -127,8 +126,8 @@ PLANTS = {
     "a child keeps its undos": edit(RunDebts, "ended", "step.finished.outcome.undos", "()"),
     "a restart drops the undos": misreads(RunHistory, "_restart", "entry", undos=()),
     "a retry takes a new id": edit(Draft, "resume", "is_retry and bool(halt.redo)", "False"),
-    "a cancelled step is tried again": edit(
-        RunSteering, "_stop", "after_attempt=True", "after_attempt=False"
+    "a cancelled step is tried again": wrap(
+        steer_runs, "cancel_all", lambda real, *given, after_attempt=False, **named: real(*given, **named)
     ),
     "a cancel enters a shield": edit(
         RunCancels, "check", "not self.spares(self.known, doing)", "doing != 'result'"

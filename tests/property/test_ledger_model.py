@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from oncekeeper.chaos.simulation.mutants.bare_code import with_bug
-from oncekeeper.chaos.simulation.mutants.plant import returns, wrap
+from oncekeeper.chaos.simulation.mutants.plant import PutIn, returns, wrap
 from oncekeeper.chaos.simulation.mutants.planted import BY_NAME
 from oncekeeper.dedup.suspects import Suspect
 from oncekeeper.raft.ledger import absences as ledger_absences
@@ -30,6 +30,7 @@ from oncekeeper.raft.ledger import suspects as ledger_suspects
 from oncekeeper.raft.ledger import tokens as ledger_tokens
 from oncekeeper.raft.ledger import values as ledger_values
 from oncekeeper.raft.ledger.ledger import LedgerCorrupt
+from oncekeeper.raft.ledger.value_table import ValuesRow, ValueTable
 from oncekeeper.raft.ledger.versions import NEWEST
 from tests.support.ledger_model import KINDS, RULES, random_steps, run
 from tests.support.searches import tries
@@ -80,6 +81,17 @@ def edited(module: ModuleType, right: str, wrong: str) -> Iterator[None]:
             changed = dict(functions(namespace, module.__name__))[name]
             monkeypatch.setattr(original, "__code__", changed.__code__)
         yield
+
+
+def snapshot_forgets(field: str) -> PutIn:
+    """Plants a restore that leaves this field of the state as it is in a new ledger."""
+
+    def load_states(real, state, body):
+        new = ledger_state.LedgerState(body.bloom_seed, body.settings, state.speaks)
+        setattr(state, field, getattr(new, field))
+        real(state, body)
+
+    return wrap(ledger_snapshot, "_load_states", load_states)
 
 
 FIRST = {
@@ -173,16 +185,11 @@ PLANTED = [
     ("what passes is laid down", ledger_schedules, "if runs:", "if True:"),
     ("a launched firing is kept", ledger_schedules, "state.firings.pop((command.name, command.at_ms), None)", "pass"),
     ("a new time fires for the past", ledger_schedules, "since_ms = max(since_ms, now_ms)", "pass"),
-    ("a snapshot forgets firings", ledger_snapshot, "for firing in body.firings}", "for firing in ()}"),
     ("executed ids are forgotten", ledger_state, "added = self.executed.add(ids, self.now_ms)", "added = count"),
     ("unallocated ids are granted", ledger_state, "start + length <= self.next_id", "True"),
     ("held suspects are miscounted", ledger_state, "if new.held_by:", "if True:"),
     ("a repeated token is applied again", ledger_tokens, "answers = known.window.get(sequence)", "answers = None"),
     ("a repeated token drops the first answers", ledger_tokens, "return answers", "return None"),
-    ("a snapshot forgets who keeps the time", ledger_snapshot, "state.timekeeper = body.timekeeper", "pass"),
-    ("a snapshot forgets incarnations", ledger_snapshot, "state.nodes = dict(body.nodes)", "pass"),
-    ("a snapshot forgets the last session", ledger_snapshot, "state.last_session = body.last_session", "pass"),
-    ("a snapshot forgets the executed set", ledger_snapshot, "state.executed = executed", "pass"),
     ("a snapshot forgets keyed states", ledger_snapshot, "keys[number] += some", "pass"),
     ("a snapshot's indexes are not rebuilt", ledger_snapshot, "state.enter(ids, len(ids), value)", "pass"),
 ]  # fmt: skip
@@ -197,6 +204,11 @@ PLANTS = {
         "started_by",
         lambda real, suspect, by: replace(real(suspect, by), testified=suspect.testified),
     ),
+    "a snapshot forgets firings": snapshot_forgets("firings"),
+    "a snapshot forgets who keeps the time": snapshot_forgets("timekeeper"),
+    "a snapshot forgets incarnations": snapshot_forgets("nodes"),
+    "a snapshot forgets the last session": snapshot_forgets("last_session"),
+    "a snapshot forgets the executed set": snapshot_forgets("executed"),
 } | {bug: partial(edited, *change) for bug, *change in PLANTED}
 
 
@@ -210,8 +222,6 @@ def test_a_planted_bug_is_seen(bug: str) -> None:
 
 
 PLANTED_IN_VALUES = [
-    ("a claim needs no place", ledger_claims, "if may_start:", "if True:"),
-    ("a start that never was counts", ledger_claims, "if state.values.permits:", "if False:"),
     ("debounce keeps the first task", ledger_values, "new.offset > old.offset", "False"),
     ("a burst has no longest wait", ledger_values, "min(old.first_ms, new.first_ms)", "new.first_ms"),
     ("a running task is open", value_table, 'permit.rule.unique != "unfinished"', "False"),
@@ -220,14 +230,20 @@ PLANTED_IN_VALUES = [
     ("nobody hears that a claim has made room", value_table, ">= UNCLAIMED_MAX", "> UNCLAIMED_MAX"),
     ("the first step of time counts", recent_starts, "group.steps += 1", "group.steps = 2"),
     ("merged tasks count as executed after a failure", ledger_state, "if is_executed:", "if True:"),
-    ("a snapshot forgets the places", ledger_snapshot, "(body.value_permits, ", "(ValuesRow(), "),
-    ("a snapshot forgets the starts", value_table, "RecentStarts(row.starts)", "RecentStarts(())"),
     ("a snapshot forgets how many merges there were", value_table, "= row.merges_given", "= 0"),
 ]  # fmt: skip
 PLANTS_IN_VALUES = {
+    "a start that never was counts": returns(ValueTable, "never_started", None),
     "a retried task is merged": returns(ledger_values, "_is_untouched", True),
     "a dead letter holds back nothing": BY_NAME["dead-holds-nothing-back"].put_in,
     "a retry gives up its turn": BY_NAME["retry-loses-its-turn"].put_in,
+    "a claim needs no place": wrap(
+        ValueTable, "may_claim", lambda real, *given: [(count, True) for count, _ in real(*given)]
+    ),
+    "a snapshot forgets the places": wrap(
+        ledger_snapshot, "ValueTable", lambda real, row, added: real(ValuesRow(), added)
+    ),
+    "a snapshot forgets the starts": wrap(value_table, "RecentStarts", lambda real, groups: real(())),
 } | {bug: partial(edited, *change) for bug, *change in PLANTED_IN_VALUES}
 
 

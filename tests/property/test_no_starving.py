@@ -13,8 +13,9 @@ from dataclasses import dataclass
 import msgspec
 import pytest
 
-from oncekeeper.chaos.simulation.mutants.plant import edit, returns
+from oncekeeper.chaos.simulation.mutants.plant import edit, returns, swap
 from oncekeeper.log.memory import MemoryLog
+from oncekeeper.node.coordinator import backlog
 from oncekeeper.node.coordinator.backlog import Backlog
 from oncekeeper.node.coordinator.base import messages as m
 from oncekeeper.node.coordinator.base.left_tasks import LeftRows
@@ -156,7 +157,7 @@ def test_under_a_limit_urgent_tasks_of_one_node_do_not_starve_those_of_another()
 
 PLANTS = {
     "no task is lifted": returns(Overtaking, "passed", False),
-    "a retry keeps its turn": edit(Backlog, "divide", "here.sort_key = AS_NEW", "pass"),
+    "a retry keeps its turn": swap(backlog, "AS_NEW", None),
     "retries keep their room": returns(Backlog, "_would_pass_left", False),
     "the first rows stay first": edit(LeftRows, "take", "self._round += 1", "pass"),
 }

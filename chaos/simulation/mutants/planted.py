@@ -7,7 +7,8 @@ in the product. If no seed finds a bug, the simulator is not good enough.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import cast
 
 from msgspec.structs import replace
 
@@ -67,6 +68,7 @@ from oncekeeper.node.effects.proposer import Proposer, Window
 from oncekeeper.node.leader import schedule_firer, task_requeuer
 from oncekeeper.node.leader.silent_nodes import SilentNodes
 from oncekeeper.node.operations import reschedule
+from oncekeeper.node.pools.evidence import Evidence
 from oncekeeper.node.pools.work_dispatcher import WorkDispatcher
 from oncekeeper.node.recovery.recovery import Recovery
 from oncekeeper.node.recovery.task_recovery import UnrecordedTime
@@ -115,8 +117,14 @@ def _answer_and_then_commit(requests: Sequence[rounds.Request], commit: rounds.C
 
 def _sync_and_then_tick(tick: Callable[[LibraryCore, bool], None], core: LibraryCore, stands: bool) -> None:
     began = core.clock()
-    core.log.persist_sync_point()
+    cast(RaftJournal, core.log).persist_sync_point()
     tick(core, stands or (not core.is_leader and began <= core.election_deadline < core.clock()))
+
+
+def _complete(suspects: Iterable[SuspectRun], found: Mapping[int, Evidence]) -> dict[int, Evidence]:
+    """Calls the evidence about each suspect complete, also if there is none."""
+    empty = {run.suspect.incarnation: Evidence(True, ()) for run in suspects}
+    return empty | {incarnation: Evidence(True, each.facts) for incarnation, each in found.items()}
 
 
 OLD_LEADER = {"fault": "old leader is back"}
@@ -264,7 +272,11 @@ PLANTS = (
     Plant(
         "absence-is-proof",
         'an incomplete work journal proves "never started"',
-        edit(testimony, "testimonies", "found is not None and found.complete", "True"),
+        wrap(
+            testimony,
+            "testimonies",
+            lambda real, runs, found, version: real(runs, _complete(runs, found), version),
+        ),
     ),
     Plant(
         "snapshot-without-retries",

@@ -26,7 +26,7 @@ from oncekeeper.node.coordinator.scheduling.lanes import Lanes
 from oncekeeper.node.coordinator.waiting import strays
 from oncekeeper.node.coordinator.waiting.admissions import Admitting
 from oncekeeper.node.coordinator.waiting.value_line import ValueLine
-from oncekeeper.node.coordinator.waiting.value_lines import ValueLines
+from oncekeeper.node.coordinator.waiting.value_lines import OwnedLines, ValueLines
 from oncekeeper.node.coordinator.waiting.value_loads import ValueLoads
 from oncekeeper.node.leader import merge_lister
 from oncekeeper.node.operations import cancel_and_retry
@@ -148,7 +148,7 @@ _IN_COORDINATOR = (
     _plant(
         "stored-line-overtaken",
         "a node that opens a line does not look for its earlier tasks in the store",
-        edit(ValueLines, "open", "ALL if owned.is_bare", "ALL if True"),
+        swap(OwnedLines, "is_bare", property(lambda _: True, lambda *_: None)),
     ),
     _plant(
         "stored-tail-forgotten",
