@@ -86,9 +86,10 @@ class AnswerRouter:
             # go on without it. So it must not wait elsewhere.
             self._line_up.add(piece)
         elif answer is m.LOG_UNCONFIRMED and self._state.partitions.is_ours(piece):
-            # This node has waited in vain for proof that the task log belongs to this ledger. So it has not sent
-            # the claim, or has given it back. The next claim waits for that proof, too, so add no pause, in which
-            # less urgent tasks would pass.
+            # This node has waited in vain for the task log: to confirm that no recovery has replaced this ledger,
+            # or to note for a later recovery that these tasks may start. So it has not sent the claim, or has given
+            # it back. The next claim waits for the log, too, so add no pause, in which less urgent tasks would
+            # pass.
             self._intake.back(piece)
         else:
             self._intake.wait(piece, self._settings.held_look_ms, Outcome.HELD)
@@ -116,7 +117,7 @@ class AnswerRouter:
             self._closed(piece)
             # LIMITED: a limit allows no more now or has just changed, or the task lacks its permit. UNALLOCATED:
             # the id is a number that the cluster has never given out. LAPSED: the session or the remote worker's
-            # lease has ended.
+            # lease has ended, or was not renewed in time and gets no claims until it is.
             if span.outcome is Outcome.LIMITED:
                 self._line_up.add(piece)
                 continue

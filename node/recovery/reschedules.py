@@ -4,8 +4,10 @@ A *reschedule* gives a waiting task another due time. It writes that time twice:
 store of waiting tasks, and into the ledger. The task starts at the later of the two. A restored ledger and its log
 may be from different moments, and then one of them has an outdated time. So the newer one corrects the other.
 
-To tell which one is newer, a reschedule notes the ledger's time in the log before it changes a row
-(``Generation.rescheduled_ms``). A ledger whose clock has passed that time knows of all reschedules in the log.
+To tell which one is newer, the log keeps a time of the ledger's clock (``Generation.rescheduled_ms``). Before a
+reschedule changes a row, it makes sure that this time is the present or a little ahead. So a ledger whose clock has
+passed it knows of all reschedules in the log, and counts as the newer one. But the log counts as newer all the same
+if it has seen a later time of the ledger's clock, or the recovery can prove that the log is no restored copy.
 """
 
 from __future__ import annotations

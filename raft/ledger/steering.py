@@ -79,8 +79,11 @@ class Steering:
         self.due_times = _map_of(row.due_times)
         """For waiting tasks that were rescheduled: the time before which no copy of them may start (wall clock). If
         the log stores every submit, as Kafka does, a person's retry also notes the parked message's due time, if
-        that lies ahead. Otherwise another submit of the id, with an earlier time, could start the task. A
-        recovery may put a task in doubt before this time, and then the time stays."""
+        that lies ahead. Otherwise another submit of the id, with an earlier time, could start the task.
+
+        A recovery from a backup may put a task in doubt before this time, as when a reschedule that the backup
+        lacks may have let it run earlier. The time then stays, so that the task does not start early if it waits
+        again."""
         self.last_attempts = _map_of(row.last_attempts)
         """For tasks that run or are in doubt, and whose further attempts were cancelled: who has done that. If such
         a task would wait for another attempt, it is cancelled in that name instead."""

@@ -55,8 +55,11 @@ class SlotFinder:
         self.ready: dict[str, int] = {}
         """For each lane: how many of its slots are in processes that have started. The coordinator fills it only on
         a node without a disk, which claims for no other slots, except for handlers with ``on_doubt="rerun"``
-        (``_own_room``). All are 0 while that node's database refuses its login. A lane without an entry claims for
-        all its slots."""
+        (``_own_room``). A lane without an entry claims for all its slots.
+
+        Such a node keeps the ledger in PostgreSQL. All counts are 0 while that refuses new logins: the node could
+        not replace a lost connection, so it might fail to record how tasks end, and leave them in doubt. Handlers
+        with ``on_doubt="rerun"`` go on, because their tasks would simply run again."""
         self.lack_workers: dict[str, None] = {}
         """An ordered set of the lanes that would claim more if they had more ``ready`` slots. The coordinator takes
         each out, and has a process started for it."""
@@ -232,8 +235,13 @@ class SlotFinder:
         return Seat(worker.lease, worker.name, lane.name, self._parts(lane, piece.batch.handler))
 
     def is_own(self, piece: TaskSlice) -> bool:
-        """Whether this node's own workers may get the tasks. For a queue that they do not serve, they may only if
-        no remote worker serves it either: the caller has then decided that the tasks cannot go to another node."""
+        """Whether this node's own workers may get the tasks. Not if only remote workers have the handler, or only
+        they serve the queue.
+
+        If neither own nor remote workers serve the queue, the answer is True. line_up.py keeps such tasks out of
+        the lanes, except those that this node must claim itself. One kind is so old that the ledger may have
+        forgotten its run. It would look new to another node, so it is claimed here, only to be put in doubt. The
+        other is in a Kafka partition of a queue that is served here, although its message names another queue."""
         if piece.batch.handler in self._lanes.remote:
             return False
         served = self._settings.served
