@@ -238,10 +238,11 @@ class SlotFinder:
         """Whether this node's own workers may get the tasks. Not if only remote workers have the handler, or only
         they serve the queue.
 
-        If neither own nor remote workers serve the queue, the answer is True. line_up.py keeps such tasks out of
-        the lanes, except those that this node must claim itself. One kind is so old that the ledger may have
-        forgotten its run. It would look new to another node, so it is claimed here, only to be put in doubt. The
-        other is in a Kafka partition of a queue that is served here, although its message names another queue."""
+        If neither own nor remote workers serve the queue, the answer is True. node/coordinator/line_up.py keeps
+        such tasks out of the lanes, except those that this node must claim itself. One kind is so old that the
+        ledger may have forgotten its run. It would look new to another node, so it is claimed here, only to be put
+        in doubt. The other is in a Kafka partition of a queue that is served here, although its message names
+        another queue."""
         if piece.batch.handler in self._lanes.remote:
             return False
         served = self._settings.served
