@@ -12,7 +12,7 @@ itself, through others. To find that takes long, so each scan follows only a few
 from __future__ import annotations
 
 from collections.abc import Sequence
-from itertools import groupby
+from itertools import groupby, islice
 from typing import NamedTuple
 
 from oncekeeper.dedup.ids import TaskId, id_text
@@ -39,6 +39,9 @@ ROWS = 4_096
 AWAITED = 500
 """One scan reads at most ROWS rows, and checks at most AWAITED awaited tasks."""
 KNOWN_MAX = 100_000
+TRUSTED_SCANS = 12
+CHECKED_AGAIN = 100
+"""After every TRUSTED_SCANS scans, the CHECKED_AGAIN tasks that were found longest ago are looked up again."""
 SCANNED = 50_000
 """To find a task, Kafka reads all waiting tasks. On average, one scan may read this many."""
 FOLLOWED = 8
@@ -59,9 +62,14 @@ class BlockedTasks:
         """By the due time of the rows."""
         self._from_ms = WHEN_EXECUTED_MS
         self._partitions: Sequence[int] = ()
-        self._known: set[TaskId] = set()
-        """Awaited tasks that were found in the log. The ledger will tell how they end."""
+        self._known: dict[TaskId, None] = {}
+        """Awaited tasks that were found in the log, in that order. Usually the ledger will tell how they end. But
+        the log may lose one, or it had ended already, and the ledger had forgotten that. So no entry is trusted for
+        ever."""
+        self._trusted_scans = 0
+        """The scans since the oldest entries of ``_known`` were last removed."""
         self._credit = 0
+        """How many waiting tasks the searches may still read (SCANNED). Below 0, the next scans pay the debt."""
         self._followed: set[TaskId] = set()
         """Awaited tasks of flows that have had their turn."""
         self._to_follow = 0
@@ -90,6 +98,12 @@ class BlockedTasks:
         self._from_ms = next_ms if next_ms < _END_MS else WHEN_EXECUTED_MS
         if (self._to_follow and next_ms >= _END_MS) or len(self._followed) >= KNOWN_MAX:
             self._followed.clear()
+        self._trusted_scans += 1
+        # Without credit, tasks that were never looked up come first.
+        if self._trusted_scans >= TRUSTED_SCANS and self._credit > 0:
+            self._trusted_scans = 0
+            for task_id in list(islice(self._known, CHECKED_AGAIN)):
+                del self._known[task_id]
 
     async def _stall(self, node: LedgerAndLog, waiting: _Waiting, flows: Flows) -> Stall | None:
         first, batch, tasks = waiting
@@ -107,7 +121,7 @@ class BlockedTasks:
             return None
         state = node.ledger.describe(awaited).state
         if state not in ("new", "unallocated"):
-            self._known.discard(awaited)
+            self._known.pop(awaited, None)
         elif awaited not in self._known:
             if self._credit <= 0:
                 return self.stalls.get(first.due_ms)
@@ -118,7 +132,7 @@ class BlockedTasks:
             if state == "waiting":
                 if len(self._known) >= KNOWN_MAX:
                     self._known.clear()
-                self._known.add(awaited)
+                self._known[awaited] = None
         if walked is not None and awaited == walked.unlisted:
             state = "unlisted"
         elif (

@@ -15,6 +15,7 @@ from oncekeeper.context import TaskProgress
 from oncekeeper.dedup.ids import Ids, id_text, ids_of
 from oncekeeper.errors import LogUnusable
 from oncekeeper.log.children import child_of, lists_of
+from oncekeeper.log.delay_port import LogPosition
 from oncekeeper.log.port import TaskResult
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.message.flows import with_flows
@@ -369,6 +370,19 @@ def test_a_dependent_of_an_unknown_task_is_stuck_until_it_is_cancelled(one: Watc
     assert one.after() == [("unknown", 1)]
     one.world.propose((Cancel(sent, "eve"),))
     assert one.after(1_000) == []
+
+
+def test_dependents_are_stuck_when_a_task_that_was_found_in_the_log_is_gone(
+    one: Watched, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(blocked, "CHECKED_AGAIN", 2)
+    parents = [one.world.submit("pay", 1, due_ms=86_400_000) for _ in range(5)]
+    for parent in parents:
+        one.world.submit("send", 1, after=parent)
+    assert one.after() == []
+    rows = [row for (parent,) in parents[1:] for row in one.world.log.delays.find(parent)]
+    assert one.world.log.delays.drop(LogPosition(row.partition, row.offset) for row in rows) == 4
+    assert one.after(3 * blocked.TRUSTED_SCANS * 500 + 2 * STALL_MS) == [("unknown", 4)]
 
 
 @pytest.mark.parametrize("is_last_known", [True, False])
