@@ -35,7 +35,8 @@ async def correct_ledger(ledger: Ledger, log: RetryingLog, proposer: Proposer) -
     includes a later time: the next recovery may take the ledger for the newer copy."""
     unstored = await _without_rows(ledger, log)
     for task, due_ms in ledger.rescheduled():
-        log_ms = await log.run(partial(_due_by_log, task, unstored.get(task, [])))
+        is_in_doubt = ledger.describe(task).state == "suspect"
+        log_ms = await log.run(partial(_due_by_log, task, unstored.get(task, []), is_in_doubt))
         if log_ms is not None and log_ms != due_ms:
             await proposer.propose((Hold(ids_of([task]), 0, log_ms),))
 
@@ -66,7 +67,7 @@ async def _without_rows(ledger: Ledger, log: RetryingLog) -> dict[TaskId, list[L
     return found
 
 
-def _due_by_log(task: TaskId, unstored: list[Located], log: TaskLog) -> int | None:
+def _due_by_log(task: TaskId, unstored: list[Located], is_in_doubt: bool, log: TaskLog) -> int | None:
     """Returns the earliest time that the log has for the task; None if the log does not tell. ``unstored``: its
     copies that have no row."""
     if rows := log.delays.find(task):
@@ -74,8 +75,11 @@ def _due_by_log(task: TaskId, unstored: list[Located], log: TaskLog) -> int | No
         return min(
             max(LONG_AGO_MS, row.due_ms) if row.reason is WaitsFor.TIME else LONG_AGO_MS for row in rows
         )
-    # Its time has come if it was appended to its queue as due, or has failed and was parked for a person.
-    was_due = any(each.batch.then == ENQUEUED for each in unstored) or log.find_parked(ids_of([task]))
+    # Its time has come if it was appended to its queue as due, or has failed and was parked for a person. But a
+    # task that the ledger has in doubt may have been parked before its time.
+    was_due = any(each.batch.then == ENQUEUED for each in unstored) or (
+        not is_in_doubt and log.find_parked(ids_of([task]))
+    )
     return LONG_AGO_MS if was_due else None
 
 

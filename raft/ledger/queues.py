@@ -243,7 +243,8 @@ def hold(state: LedgerState, command: Hold) -> Answered:
     Reschedules of one task take turns. ``turn`` 0 asks for one: the answer has its number in place of a fence, or
     is HELD while another reschedule works. Later commands name that number. A waiting task answers STALE if
     another reschedule has taken the turn, or if the task was claimed or cancelled in between and waits again. A
-    recovery from a backup sends None, which needs no turn."""
+    recovery from a backup sends None, which needs no turn. Its ``due_ms`` also counts for a task in doubt, in case
+    that waits again, although the answer is BUSY."""
     state.check_ids("ids", command.ids)
     check_number("hold_ms", command.hold_ms, 0, HOLD_MS_MAX)
     new_ms = command.due_ms if state.version >= STEERING_SINCE else 0
@@ -273,6 +274,8 @@ def hold(state: LedgerState, command: Hold) -> Answered:
                     note_turn(fresh)
                 put(spans, number, Outcome.SETTLED, fence)
         elif isinstance(value, OpenClaim | Suspect):
+            if turn is None and new_ms:
+                state.steering.reschedule(part, new_ms, is_stored=not command.hold_ms)
             put(spans, count, Outcome.BUSY)
         elif isinstance(value, MergedTask):
             put(spans, count, Outcome.MERGED)

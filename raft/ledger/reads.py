@@ -385,8 +385,8 @@ class LedgerReads:
         return bool(turns) and any(turn for _, turn in turns.spans(ids))
 
     def was_moved(self, task_id: TaskId) -> bool:
-        """Whether the last reschedule of the waiting task has succeeded. Only then is ``rescheduled_to_ms`` surely
-        the time that the task log was given."""
+        """Whether the last reschedule of the task has succeeded. Only then is ``rescheduled_to_ms`` surely the
+        time that the task log was given."""
         turn = self._state.steering.turns.get(task_id)
         return turn is not None and turn.is_stored
 

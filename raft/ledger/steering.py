@@ -55,6 +55,11 @@ class Turn(msgspec.Struct, frozen=True, array_like=True):
     only says that it must not start earlier: the reschedule may have failed, or may still be at work."""
 
 
+_ONLY_STORED: Final = Turn(0, 0, is_stored=True)
+"""What remains of a successful reschedule when its task is put in doubt before the new time. No reschedule has this
+turn. It tells the next recovery that the time may be written into an older task log."""
+
+
 class SteeringRow(msgspec.Struct, frozen=True, array_like=True):
     """``Steering`` as it stands in a snapshot, with the same fields."""
 
@@ -88,7 +93,8 @@ class Steering:
         """For tasks that run or are in doubt, and whose further attempts were cancelled: who has done that. If such
         a task would wait for another attempt, it is cancelled in that name instead."""
         self.turns = _map_of(row.turns)
-        """For waiting tasks: the turn of their last reschedule, even if that has ended."""
+        """For waiting tasks: the turn of their last reschedule, even if that has ended. For tasks in doubt:
+        ``_ONLY_STORED``."""
 
     def row(self) -> SteeringRow:
         return SteeringRow(
@@ -110,9 +116,17 @@ class Steering:
         if not (stays_waiting or stays_at_work):
             goes_on = isinstance(new, Waiting | OpenClaim | Suspect)
             ahead = self._ahead(ids, wall_ms) if goes_on else []
+            moved = [
+                part
+                for some, _ in ahead
+                for part, _, turn in cut(some, self.turns.spans(some))
+                if turn is not None and turn.is_stored
+            ]
             self.forget(ids)
             for part, due_ms in ahead:
                 self.due_times.set(part, due_ms)
+            for part in moved:
+                self.turns.set(part, _ONLY_STORED)
         if isinstance(new, Cancelled) and now_ms == self.revived_ms:
             self.cancels.set(ids, index)
 

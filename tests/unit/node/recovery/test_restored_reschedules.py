@@ -14,11 +14,12 @@ from oncekeeper.dedup.ids import Ids
 from oncekeeper.log.delay_port import RUN, Deferral, enqueued, when_resumed
 from oncekeeper.log.generation import Generation
 from oncekeeper.log.memory import MemoryLog
-from oncekeeper.log.port import ParkedTask
+from oncekeeper.log.port import ParkedTask, TaskLog
 from oncekeeper.node.cluster.restored import RestoreNote
 from oncekeeper.node.operations.reschedule_rows import note_reschedule
 from oncekeeper.node.session.generation import progress_of
-from oncekeeper.raft.ledger.commands import Advance, Hold, Result
+from oncekeeper.raft.ledger.answers import Outcome
+from oncekeeper.raft.ledger.commands import Advance, Hold, Result, Rule, Verdict
 from oncekeeper.raft.ledger.versions import NEWEST
 from tests.unit.node.recovery.test_restored import COPIED_MS, RESTORED_MS, Restored, batch
 
@@ -32,26 +33,32 @@ NEXT_MONTH_MS = RESTORED_MS + 30 * DAY_MS
 MESSAGE = batch(IDS, COPIED_MS, NEXT_MONTH_MS)
 
 
-def copies(folder: Path, ledger_ms: int, row_ms: int | None, is_passed: bool = False) -> Restored:
+def copies(
+    folder: Path, ledger_ms: int, row_ms: int | None, is_passed: bool = False, log: TaskLog | None = None
+) -> Restored:
     """A task was submitted for next month. ``ledger_ms``: its new time in the ledger; 0: none. ``row_ms``: the time
     of its row; None: it has no row. The log knows of no reschedule that the ledger lacks."""
     restored = Restored(folder, 1)
     driver = restored.driver
     driver.raise_version(NEWEST)
-    restored.log = MemoryLog(1)
+    restored.log = log or MemoryLog(1)
     restored.log.put_generation(Generation(progress=progress_of(driver.ledger)))
     if ledger_ms:
         turn = driver.do(Hold(IDS, 5000, ledger_ms, turn=0)).spans[0].fence
         driver.do(Hold(IDS, 0, ledger_ms, turn))
         note_reschedule(restored.log, driver.ledger.now_ms)
-    for _ in range(2):
-        driver.do(Advance("n1", 1000))
-    restored.log.append([MESSAGE])
+    pass_time(restored, 2000)
+    (at,) = restored.log.append([MESSAGE])
     if row_ms is not None:
-        restored.log.delays.defer([Deferral(0, 0, row_ms, RUN, MESSAGE)])
+        restored.log.delays.defer([Deferral(at.partition, at.base, row_ms, RUN, MESSAGE)])
     if is_passed:
-        restored.log.commit({0: 1})
+        restored.log.commit({at.partition: at.base + 1})
     return restored
+
+
+def pass_time(restored: Restored, ms: int) -> None:
+    for _ in range(ms // 1000):
+        restored.driver.do(Advance("n1", 1000))
 
 
 def moved_since(restored: Restored) -> Restored:
@@ -158,8 +165,7 @@ def test_a_reschedule_that_failed_and_changed_nothing_moves_no_row(tmp_path, led
 
 
 def recovered_again(restored: Restored, folder: Path) -> tuple[str, int]:
-    for _ in range(3):
-        restored.driver.do(Advance("n1", 1000))
+    pass_time(restored, 3000)
     RestoreNote(folder).write(RESTORED_MS)
     return recovered(restored)
 
@@ -168,6 +174,62 @@ def test_a_later_time_that_only_the_log_had_outlasts_a_second_recovery(tmp_path)
     restored = moved_since(copies(tmp_path, TOMORROW_MS, NEXT_WEEK_MS))
     assert recovered(restored) == ("waiting", NEXT_WEEK_MS)
     assert recovered_again(restored, tmp_path) == ("waiting", NEXT_WEEK_MS)
+
+
+def in_doubt_until_next_week(folder: Path, row_ms: int) -> Restored:
+    """A first recovery has put the task in doubt. Then it has got a row with this time."""
+    restored = moved_since(copies(folder, NEXT_WEEK_MS, None))
+    assert recovered(restored) == ("suspect", NEXT_WEEK_MS)
+    restored.log.delays.defer([Deferral(0, 0, row_ms, RUN, MESSAGE)])
+    return restored
+
+
+@pytest.mark.parametrize(
+    ("row_ms", "due_ms"), [(DUE_MS, 0), (TOMORROW_MS, TOMORROW_MS), (NEXT_MONTH_MS, NEXT_MONTH_MS)]
+)
+def test_a_newer_log_corrects_the_time_of_a_task_that_is_still_in_doubt(tmp_path, row_ms, due_ms):
+    """In the lost time, a person has resolved the task as not executed, and has moved it."""
+    restored = in_doubt_until_next_week(tmp_path, row_ms)
+    note_reschedule(restored.log, restored.driver.ledger.now_ms + DAY_MS)
+    assert recovered_again(restored, tmp_path) == ("suspect", due_ms)
+    assert restored.driver.ledger.rescheduled_to_ms(TASK) == row_ms
+
+
+@pytest.mark.parametrize("is_resolved", [False, True])
+@pytest.mark.parametrize("row_ms", [TOMORROW_MS, NEXT_MONTH_MS])
+def test_a_newer_ledger_corrects_the_row_of_a_task_that_has_been_in_doubt(tmp_path, row_ms, is_resolved):
+    """The log is put back to before the reschedule."""
+    restored = in_doubt_until_next_week(tmp_path, row_ms)
+    if is_resolved:
+        restored.driver.apply(Rule(IDS, Verdict.NOT_EXECUTED, "ann", ""), wall_ms=RESTORED_MS)
+    assert recovered_again(restored, tmp_path) == ("waiting" if is_resolved else "suspect", NEXT_WEEK_MS)
+    assert [row.due_ms for row in restored.log.delays.find(TASK)] == [NEXT_WEEK_MS]
+
+
+def test_a_task_that_was_parked_in_doubt_keeps_its_time(tmp_path):
+    restored = copies(tmp_path, NEXT_WEEK_MS, None, True)
+    restored.log.park([ParkedTask("dead", TASK, b"{}", "", 1)])
+    assert recovered(restored) == ("suspect", NEXT_WEEK_MS)
+    note_reschedule(restored.log, restored.driver.ledger.now_ms + DAY_MS)
+    assert recovered_again(restored, tmp_path) == ("suspect", NEXT_WEEK_MS)
+
+
+def test_a_reschedule_neither_moves_a_task_in_doubt_nor_keeps_its_turn_through_the_doubt(tmp_path):
+    restored = moved_since(copies(tmp_path, 0, None))
+    driver = restored.driver
+    turn = driver.do(Hold(IDS, 5000, NEXT_WEEK_MS, turn=0)).spans[0].fence
+    driver.do(Hold(IDS, 0, NEXT_WEEK_MS, turn))
+    restored.recover()
+    answers = driver.apply(
+        Hold(IDS, 0, TOMORROW_MS, turn=0),
+        Rule(IDS, Verdict.NOT_EXECUTED, "ann", ""),
+        Hold(IDS, 0, NEXT_MONTH_MS, turn),
+        Hold(IDS, 0, turn=0),
+        wall_ms=RESTORED_MS,
+    ).answers
+    outcomes = [answer.spans[0].outcome for answer in answers]
+    assert outcomes == [Outcome.BUSY, Outcome.SETTLED, Outcome.STALE, Outcome.SETTLED]
+    assert driver.ledger.rescheduled_to_ms(TASK) == NEXT_WEEK_MS
 
 
 def test_the_clock_of_a_lost_ledger_does_not_count_at_the_next_recovery(tmp_path):
