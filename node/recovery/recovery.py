@@ -42,8 +42,10 @@ from oncekeeper.node.effects.retrying_log import RetryingLog
 from oncekeeper.node.history.model import Finished
 from oncekeeper.node.leader.schedule_firer import Append
 from oncekeeper.node.ports import RestoreNotePart
+from oncekeeper.node.recovery.recovery_claims import RecoveryClaims
 from oncekeeper.node.recovery.reschedules import correct_ledger, correct_rows
-from oncekeeper.node.recovery.task_recovery import TaskRecovery, UnrecordedTime
+from oncekeeper.node.recovery.task_recovery import TaskRecovery
+from oncekeeper.node.recovery.unrecorded_time import UnrecordedTime
 from oncekeeper.node.session.generation import (
     HORIZONS_SINCE,
     LEAP_MIN,
@@ -102,11 +104,10 @@ class Recovery:
 
     def _task_recovery(self) -> TaskRecovery:
         return TaskRecovery(
-            self.config,
             self.ledger,
             self.log,
             self.proposer,
-            self.incarnation,
+            RecoveryClaims(self.config, self.ledger, self.proposer, self.incarnation),
             self.fire,
             self.is_log_shared,
             self.finished,

@@ -16,18 +16,17 @@ from functools import partial
 
 from oncekeeper.dedup.ids import TaskId, ids_of
 from oncekeeper.log.delay_port import LogPosition, WaitsFor
-from oncekeeper.log.pages import PartitionCursor, pages
-from oncekeeper.log.port import PAGE_BYTES, Located, TaskLog
+from oncekeeper.log.port import Located, TaskLog
 from oncekeeper.message.envelope import ENQUEUED
 from oncekeeper.node.coordinator.base.slices import is_delayed
 from oncekeeper.node.effects.proposer import Proposer
 from oncekeeper.node.effects.retrying_log import RetryingLog
 from oncekeeper.node.operations.reschedule_rows import deferral_of
+from oncekeeper.node.recovery.partition_pages import partition_pages
 from oncekeeper.raft.ledger.commands import Hold
 from oncekeeper.raft.ledger.ledger import Ledger
 
 LONG_AGO_MS = 1  # a wall-clock time that has passed; in a Hold, 0 would mean "no new time"
-PAGE_TASKS = 100_000
 
 
 async def correct_ledger(ledger: Ledger, log: RetryingLog, proposer: Proposer) -> None:
@@ -56,8 +55,7 @@ async def _without_rows(ledger: Ledger, log: RetryingLog) -> dict[TaskId, list[L
     found: dict[TaskId, list[Located]] = {}
     committed = await log.run(lambda log: log.committed()) if ledger.rescheduled() else {}
     for partition, offset in committed.items():
-        cursor = PartitionCursor(partition, offset, PAGE_TASKS, PAGE_BYTES, with_rows=True)
-        async for entries in pages(log.run, cursor):
+        async for entries in partition_pages(log, partition, offset):
             items = (item for item, row in entries if row is None and ledger.has_due_times(item.batch.ids))
             for item in items:
                 for at, task in enumerate(item.batch.ids):

@@ -50,12 +50,9 @@ from oncekeeper.dedup.runmap import RunMap
 from oncekeeper.dedup.suspects import HELD_WITHOUT_MESSAGE, WAS_MISSING
 from oncekeeper.dedup.value_rules import parse_rule
 from oncekeeper.log.delay_port import WHEN_RESUMED_MS, WaitRow
-from oncekeeper.log.former_data import FormerData
-from oncekeeper.log.pages import ParkedCursor, PartitionCursor, StoreCursor, pages
+from oncekeeper.log.pages import ParkedCursor, StoreCursor, pages
 from oncekeeper.log.port import Fetched, ParkedTask, TaskLog
-from oncekeeper.log.reach import Reach, stream_of
 from oncekeeper.message.envelope import TaskBatch
-from oncekeeper.node.cluster.config import NodeConfig
 from oncekeeper.node.effects.proposer import Proposer
 from oncekeeper.node.effects.retrying_log import RetryingLog
 from oncekeeper.node.history.model import Finished, HistoryAway, SearchTooLong
@@ -63,91 +60,38 @@ from oncekeeper.node.leader.schedule_firer import Append
 from oncekeeper.node.recovery.lost_merges import ENDED, LostMerges
 from oncekeeper.node.recovery.noted_children import noted_children
 from oncekeeper.node.recovery.parked_permits import admissions_of
+from oncekeeper.node.recovery.partition_pages import partition_pages
+from oncekeeper.node.recovery.recovery_claims import RecoveryClaims, in_batches
+from oncekeeper.node.recovery.unrecorded_time import UnrecordedTime
 from oncekeeper.node.session.generation import LEASE_MS
 from oncekeeper.node.telemetry.stall import NOT_IN_LOG
-from oncekeeper.raft.ledger.answers import Answered, Joined, Outcome
+from oncekeeper.raft.ledger.answers import Outcome
 from oncekeeper.raft.ledger.commands import (
     Cancel,
-    Claim,
     Close,
-    Command,
     DoubtRuns,
-    Hold,
-    Join,
-    Leave,
     Result,
     Revive,
     Rule,
-    Settle,
-    Settlement,
     Verdict,
 )
 from oncekeeper.raft.ledger.ledger import Ledger
-from oncekeeper.raft.ledger.limits import ANY_REVISION
 from oncekeeper.raft.ledger.run_doubts import RUN_DOUBTS_SINCE
 from oncekeeper.raft.ledger.value_table import SUBMITS_SINCE, VALUES_SINCE
 
 _log = logging.getLogger("oncekeeper.node")
 
-SESSION_MS = 60_000  # the timeout of the sessions in which the recovery claims tasks
-PAGE_TASKS = 100_000
-CLAIM_IDS = 16_000
-"""The most ids of one command. So many keyed ids fit into one Raft entry three times.
-A larger entry would be refused every time."""
-PAGE_BYTES = 64 << 20
 PAGE = 1000  # how many stored, parked or doubtful tasks are read at once
 BY: Final = "restore"
 WAS_PARKED: Final = "it was a dead letter, or waited for a person, when the cluster was recovered"
 
 
 @dataclass(frozen=True, slots=True)
-class UnrecordedTime:
-    """The lost time. Each field rules out that some tasks have started in it."""
-
-    until_ms: int
-    """Tasks that were submitted at this time or later have not started."""
-    due_ms: int
-    """Tasks that were due at this time or later have not started."""
-    reach: Reach | None
-    """For each handler and partition, the offset up to which the lost nodes may have claimed tasks. They wrote that
-    into the log in advance. None: it is unknown, for example because the log may be a copy, too."""
-    retries_ms: float = inf
-    """Retries that were due at this time of the ledger, or later, have not started."""
-    former: FormerData | None = None
-    """For containers: which tasks the database had already when it went back to an older state. If that is known,
-    it decides in place of ``until_ms`` and ``reach``."""
-    has_reschedules: bool = False
-    """Whether the log may have seen a reschedule in the lost time. If not, no task has started before the time
-    that the ledger or its message has for it."""
-
-    def reached(self, item: Fetched) -> Ids:
-        """Returns those of the tasks that are within the reach."""
-        batch = item.batch
-        if self.former is not None:
-            return self.former.among(item)
-        if self.reach is None:
-            return batch.ids
-        end = self.reach.end(stream_of(batch.queue, batch.handler), item.partition, batch.submitted_ms)
-        return batch.ids.part(0, int(max(0, min(len(batch), end - item.base))))
-
-    def begun(self, item: Fetched) -> Ids:
-        """Returns those of the tasks that may have started at this place, by the times in their message."""
-        return self.submitted(item) if item.batch.due_ms < self.due_ms else NO_IDS
-
-    def submitted(self, item: Fetched) -> Ids:
-        """Like ``begun``, whatever due time the message has."""
-        is_early = self.former is not None or item.batch.submitted_ms < self.until_ms
-        return self.reached(item) if is_early else NO_IDS
-
-
-@dataclass(frozen=True, slots=True)
 class TaskRecovery:
-    config: NodeConfig
     ledger: Ledger
     log: RetryingLog
     proposer: Proposer
-    incarnation: int
-    """The incarnation for the claims of the recovery. This node does nothing else under it."""
+    claims: RecoveryClaims
     fire: Callable[[int, Append], Awaitable[None]]
     """Fires the schedules that were due by a time, and stores their tasks with the given function."""
     is_log_shared: bool = False
@@ -167,9 +111,9 @@ class TaskRecovery:
         # copy of the log may have only the notes. Any other log has deleted the notes of all that it has stored.
         if lost.reach is None:  # the log may be a copy
             async for ids, reason in noted_children(self.ledger, self.log):
-                await self._doubt([ids])
-                for part in _merged([ids]):
-                    await self._hold(part, HELD_WITHOUT_MESSAGE, reason)
+                await self.claims.doubt([ids])
+                for part in in_batches([ids]):
+                    await self.claims.hold(part, HELD_WITHOUT_MESSAGE, reason)
         committed = await self.log.run(lambda log: log.committed())
         merges = LostMerges(self.ledger, self.log, self._found)
         passed = [
@@ -185,7 +129,7 @@ class TaskRecovery:
         await self._hold_dependents(merges, committed, now_ms)
         # Not the parked ones: a person may have freed one by now, and no node would read it once it is in doubt.
         copies = self._among((begun for _, begun in passed), is_found=True)
-        await self._doubt(
+        await self.claims.doubt(
             part
             for ids in self._without_postponed(copies, lost)
             for part, _, is_parked in cut(ids, self._parked.spans(ids))
@@ -223,7 +167,7 @@ class TaskRecovery:
     async def _store_firings(self, lost: UnrecordedTime, batches: Sequence[TaskBatch]) -> None:
         """The tasks that wait in the log already have been judged by their places there."""
         ids = [batch.ids for batch in batches]
-        await self._doubt(self._among(ids, is_found=False))
+        await self.claims.doubt(self._among(ids, is_found=False))
         await self._doubt_runs(lost, (batch.submitted_ms for batch in batches))
         await self.log.run(lambda log: log.append(batches))
         self._find(ids)
@@ -242,8 +186,7 @@ class TaskRecovery:
     async def _doubt_partition(self, partition: int, offset: int, lost: UnrecordedTime) -> None:
         """A task that was moved to an earlier time may have run, although its message is not due. Its row is
         deleted then. So after a reschedule, only a row shows that a task still waits."""
-        cursor = PartitionCursor(partition, offset, PAGE_TASKS, PAGE_BYTES, with_rows=True)
-        async for entries in pages(self.log.run, cursor):
+        async for entries in partition_pages(self.log, partition, offset):
             self._find(item.batch.ids for item, _ in entries)
             as_before = []
             perhaps_moved = []
@@ -303,7 +246,7 @@ class TaskRecovery:
                     doubtful.append(ids_of(task for task in part if not self._is_late_retry(task, lost)))
                 else:
                     doubtful.append(part)
-        await self._doubt(self._without_postponed(doubtful, lost) if trusts_times else doubtful)
+        await self.claims.doubt(self._without_postponed(doubtful, lost) if trusts_times else doubtful)
 
     def _without_postponed(self, found: Iterable[Ids], lost: UnrecordedTime) -> Iterator[Ids]:
         """Leaves out the tasks that the ledger has as rescheduled to after the lost time."""
@@ -342,12 +285,12 @@ class TaskRecovery:
             elif known.state == "new":
                 dead.append(task.id)
         if dead:
-            await self._close(ids_of(dead), Result.DEAD)
+            await self.claims.close(ids_of(dead), Result.DEAD)
         if held:
             ids = ids_of(held)
             await self.proposer.propose((Revive(ids, BY),))
-            await self._doubt([ids])
-            await self._hold(ids, BY, reason)
+            await self.claims.doubt([ids])
+            await self.claims.hold(ids, BY, reason)
 
     # --- tasks that have ended ----------------------------------------------------------------------------------
 
@@ -358,8 +301,7 @@ class TaskRecovery:
         ledger. They have ended, or were stored elsewhere. Each pair has some of these ids, and those among them
         that may have started. Also puts the tasks in doubt that wait only for the time of a rule."""
         found: list[tuple[Ids, Ids]] = []
-        cursor = PartitionCursor(partition, 0, PAGE_TASKS, PAGE_BYTES, end, with_rows=True)
-        async for entries in pages(self.log.run, cursor):
+        async for entries in partition_pages(self.log, partition, 0, end):
             for item, row in entries:
                 ids = item.batch.ids
                 if row is not None:
@@ -389,8 +331,8 @@ class TaskRecovery:
 
     async def _end(self, found: Iterable[Ids]) -> int:
         count = 0
-        for ids in _merged(found):
-            await self._close(ids, Result.DONE, Revive(ids, BY))
+        for ids in in_batches(found):
+            await self.claims.close(ids, Result.DONE, Revive(ids, BY))
             await self.proposer.propose(
                 (Rule(ids, Verdict.EXECUTED, BY, "its place in the task log was passed"),)
             )
@@ -406,7 +348,7 @@ class TaskRecovery:
         if self.finished is None or not self.is_log_shared:
             return 0
         before = self.ledger.counts().suspect
-        for asked in _merged(run.ids for run in self.ledger.suspects(None, before)):
+        for asked in in_batches(run.ids for run in self.ledger.suspects(None, before)):
             try:
                 attempts = await self.finished(asked)
             except (HistoryAway, SearchTooLong) as error:
@@ -430,14 +372,14 @@ class TaskRecovery:
         while runs := self.ledger.suspects(after, PAGE):
             after = list(runs[-1].ids)[-1]
             lost = [run.ids for run in runs if not run.suspect.held_by]
-            for ids in _merged(self._among(lost, is_found=False)):
-                await self._hold(ids, HELD_WITHOUT_MESSAGE, WAS_MISSING)
+            for ids in in_batches(self._among(lost, is_found=False)):
+                await self.claims.hold(ids, HELD_WITHOUT_MESSAGE, WAS_MISSING)
                 count += len(ids)
         return count
 
     async def _cancel_missing_with_permits(self, partitions: Sequence[int], lost: UnrecordedTime) -> None:
         def missing() -> list[Ids]:
-            return list(_merged(self._among([ids_of(self.ledger.values.permits)], is_found=False)))
+            return list(in_batches(self._among([ids_of(self.ledger.values.permits)], is_found=False)))
 
         if missing():  # they may be among the stored tasks that were not due
             async for _ in self._read(
@@ -447,7 +389,7 @@ class TaskRecovery:
         for ids in missing():
             await self.proposer.propose((Cancel(ids, BY), Close(ids, BY, NOT_IN_LOG)))
 
-    # --- the ledger ---------------------------------------------------------------------------------------------
+    # --- which tasks the log has -----------------------------------------------------------------------------
 
     def _find(self, found: Iterable[Ids]) -> None:
         for ids in found:
@@ -457,46 +399,6 @@ class TaskRecovery:
         """Yields those of the tasks that still wait somewhere in the log, or the others."""
         for ids in some:
             yield from (part for part, _, waits in cut(ids, self._found.spans(ids)) if waits == is_found)
-
-    async def _doubt(self, found: Iterable[Ids]) -> None:
-        """Claims the tasks in a session that ends at once, so that they are in doubt. Tasks that have ended in
-        the ledger stay as they are."""
-        for ids in _merged(found):
-            session, _ = await self._claim(ids)
-            await self.proposer.propose((Leave(session),))
-
-    async def _close(self, ids: Ids, result: Result, *before: Command) -> None:
-        session, fence = await self._claim(ids, *before)
-        await self.proposer.propose((Settle(session, (Settlement(fence, ids, result),)), Leave(session)))
-
-    async def _claim(self, ids: Ids, *before: Command) -> tuple[int, int]:
-        """Returns the session and the fence. Also claims tasks that wait for a retry, or for the time of a
-        reschedule. The ledger keeps the latter time."""
-        config = self.config
-        join = Join(config.node_id, self.incarnation, SESSION_MS, False, str(config.http), self.ledger.speaks)
-        (joined,) = (await self.proposer.propose((join,))).answers
-        if not isinstance(joined, Joined):
-            raise TypeError(f"a Join was answered by {joined!r}")
-        claim = Claim(joined.session, ids, revision=ANY_REVISION)
-        make_due = Hold(ids, 0)
-        answer = (await self.proposer.propose((*before, make_due, claim))).answers[-1]
-        if not isinstance(answer, Answered):
-            raise TypeError(f"a Claim was answered by {answer!r}")
-        if any(span.outcome is Outcome.LAPSED for span in answer.spans):
-            return await self._claim(ids, *before)  # a node on another machine has begun to recover, too
-        granted = (span.fence for span in answer.spans if span.outcome is Outcome.GRANTED)
-        return joined.session, next(granted, 0)
-
-    async def _hold(self, ids: Ids, by: str, reason: str) -> None:
-        await self.proposer.propose((Rule(ids, Verdict.HELD, by, reason),))
-
-
-def _merged(found: Iterable[Ids]) -> Iterator[Ids]:
-    """Yields all ids, in batches that fit into one claim."""
-    some = list(found)
-    ids = Ids(tuple(run for ids in some for run in ids.runs), tuple(key for ids in some for key in ids.keys))
-    for at in range(0, len(ids), CLAIM_IDS):
-        yield ids.part(at, CLAIM_IDS)
 
 
 def _park(tasks: Sequence[ParkedTask], log: TaskLog) -> None:

@@ -71,7 +71,7 @@ from oncekeeper.node.operations import reschedule
 from oncekeeper.node.pools.evidence import Evidence
 from oncekeeper.node.pools.work_dispatcher import WorkDispatcher
 from oncekeeper.node.recovery.recovery import Recovery
-from oncekeeper.node.recovery.task_recovery import UnrecordedTime
+from oncekeeper.node.recovery.unrecorded_time import UnrecordedTime
 from oncekeeper.node.remote.gateway import Gateway
 from oncekeeper.node.session import testimony
 from oncekeeper.node.session.session import SessionKeeper

@@ -450,7 +450,7 @@ def test_so_many_tasks_that_no_single_claim_can_name_them_are_in_doubt(tmp_path:
         else Ids(((100 + row * 2048, 2048),))
         for row in range(rows)
     ]
-    asyncio.run(restored.recovery._task_recovery()._doubt(found))
+    asyncio.run(restored.recovery._task_recovery().claims.doubt(found))
     restored.driver.ledger.check_invariants()
     assert max(sizes) < PAYLOAD_BYTES_MAX
     assert restored.driver.ledger.counts().suspect == rows * 2048
