@@ -94,6 +94,8 @@ def _cells(row: dict[str, Any]) -> tuple[object, ...]:
         waits_for = f"a new submit: {reason}"
     if not row["held"] and row.get("lacks_worker"):
         waits_for = "a worker for its check"
+    if due_in_ms := row.get("due_in_ms"):
+        waits_for = f"a person, or its due time in {span_text(due_in_ms)}"
     since = f"{span_text(row['since_ms_ago'])} ago"
     cause = row.get("doubt") or row["why"]
     return row["id"], row["handler"], row["fence"], row["node"], cause, since, waits_for

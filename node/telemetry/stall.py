@@ -43,8 +43,9 @@ CAUSES: Final = {
     ),
     "not_due": Advice(
         "Tasks are in doubt, and no node decides about them before their due time",
-        "They may have run early. Look for their effects, and resolve them with `oncekeeper in-doubt resolve`. "
-        "Those that were not executed still wait for their time.",
+        "They may have run early: a restore may have lost their reschedule, or a clock was ahead. Look for their "
+        "effects, and resolve each as `oncekeeper why ID` says. Those that were not executed still wait for their "
+        "time.",
     ),
     "no_owner": Advice(
         "No node reads some partitions of the task log",

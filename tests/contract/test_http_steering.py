@@ -11,6 +11,7 @@ from oncekeeper.context import TaskProgress
 from oncekeeper.dedup.ids import Ids, TaskId, id_text, ids_of, keyed_id
 from oncekeeper.dedup.suspects import HELD_WITHOUT_MESSAGE, WAS_MISSING
 from oncekeeper.letters import ON_CANCELLED, ON_RULED
+from oncekeeper.log.delay_port import RUN, Deferral
 from oncekeeper.log.port import ParkedTask, UnknownAppend, Unsent
 from oncekeeper.message.wire import encode_task
 from oncekeeper.node.api import PartitionStatus
@@ -29,6 +30,7 @@ from oncekeeper.raft.ledger.commands import (
     Verdict,
 )
 from oncekeeper.raft.ledger.versions import NEWEST
+from oncekeeper.text.words import span_text
 from oncekeeper.worker.messages import Ended, Mode, Part
 from oncekeeper.worker.output import PrintedLine
 from tests.support.http_node import NOW_MS, Caller, FakeNode, handler, one, settled
@@ -193,6 +195,22 @@ async def test_a_task_in_doubt_that_the_log_has_lost_says_so_and_can_be_ended(
     assert "It is stuck. It is missing." in (await call.get("/v1/tasks/1/why")).body["summary"]
     await call.post("/v1/tasks/1/cancel", {})
     assert node.ledger.describe(1).state == "cancelled"
+
+
+async def test_a_task_in_doubt_that_is_not_due_says_so(node: FakeNode, call: Caller) -> None:
+    await call.post("/v1/tasks", TASK)
+    node.settle(node.join(), one(1), Result.DOUBT)
+    (row,) = (await call.get("/v1/suspects")).body["suspects"]
+    assert row["due_in_ms"] == 0
+    (at,) = node.log.find(1)
+    due_ms = time.time_ns() // 1_000_000 + 3 * 86_400_000
+    node.log.delays.defer([Deferral(at.partition, at.offset, due_ms, RUN, at.batch)])
+    (row,) = (await call.get("/v1/suspects")).body["suspects"]
+    assert span_text(row["due_in_ms"]) == "3 days"
+    assert (await call.get("/v1/tasks/1/why")).body["summary"][-1] == (
+        "No node decides before it is due, in 3 days. Find out whether it took effect, then run: "
+        "oncekeeper in-doubt resolve 1 --executed (or --not-executed) --reason TEXT"
+    )
 
 
 async def test_suspects_are_listed_with_pages_and_ruled_in_bulk(node: FakeNode, call: Caller) -> None:

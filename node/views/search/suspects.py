@@ -20,6 +20,7 @@ from oncekeeper.node.telemetry.stall import NOT_IN_LOG
 from oncekeeper.node.views.search.wanted_tasks import WantedTasks
 from oncekeeper.node.views.task.attempts import cause_of_doubt, doubt_of
 from oncekeeper.node.views.task.inquiry import Inquiry
+from oncekeeper.node.views.task.state import due_ms_of
 from oncekeeper.node.views.task.texts import read_id
 
 LOOKED_AT = 200  # tasks that a filtered search looks at for one page, at least
@@ -44,6 +45,7 @@ class SuspectRow(msgspec.Struct, kw_only=True):
     doubt: Annotated[str, Meta(description="why it is unknown whether the task took effect")] = ""
     cause: Annotated[str, Meta(description="of the doubt, as in /v1/suspects/causes")] = ""
     lacks_worker: Annotated[str, Meta(description="why no remote worker can ask its check now")] = ""
+    due_in_ms: Annotated[int, Meta(description="no node decides about the task before it is due")] = 0
 
 
 class SuspectsAnswer(msgspec.Struct):
@@ -93,10 +95,12 @@ async def find_suspects(inquiry: Inquiry, wanted: WantedTasks) -> tuple[list[Sus
 
 
 async def _name(node: NodeApi, rows: list[SuspectRow]) -> None:
-    """Adds what the messages say."""
+    """Adds what the task log says."""
     for at in range(0, len(rows), NAMED_AT_ONCE):
         some = [parse_id(row.id) for row in rows[at : at + NAMED_AT_ONCE]]
         named = await node.with_log(partial(messages_of, ids=some))
+        undecided = [each for each in some if not node.ledger.describe(each).held_by]
+        dues_ms = await node.with_log(partial(_dues_ms, undecided)) if undecided else {}
         for row, task_id in zip(rows[at : at + NAMED_AT_ONCE], some, strict=True):
             batch, reason = named.get(task_id, (None, NOT_IN_LOG))
             if batch is not None:
@@ -107,6 +111,12 @@ async def _name(node: NodeApi, rows: list[SuspectRow]) -> None:
                 if info is not None and info.on_doubt == "check":
                     row.lacks_worker = node.lacks_worker(batch.queue, batch.handler)
             row.reason = row.reason or reason
+            row.due_in_ms = max(0, dues_ms.get(task_id, 0) - wall_ms())
+
+
+def _dues_ms(ids: Sequence[TaskId], log: TaskLog) -> dict[TaskId, int]:
+    """Returns the earliest due time that the log's store of waiting tasks has for each task; 0: none."""
+    return {each: min((due_ms_of(None, row) for row in log.delays.find(each)), default=0) for each in ids}
 
 
 def suspects_page(node: NodeApi, limit: int, after: str) -> tuple[list[SuspectRow], str | None]:

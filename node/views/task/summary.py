@@ -14,7 +14,7 @@ from oncekeeper.dedup.suspects import WAS_MISSING
 from oncekeeper.node.history.model import Attempt, Ending, EventKind
 from oncekeeper.node.telemetry.activity import NodeStep
 from oncekeeper.node.views.task.state import ShownState
-from oncekeeper.node.views.task.task_facts import Facts, closing, expired_unpulled, lacks_check
+from oncekeeper.node.views.task.task_facts import Facts, closing, expired_unpulled, lacks_check, undue_ms
 from oncekeeper.node.views.task.why import (
     MISSING,
     NO_CONTAINER,
@@ -156,7 +156,8 @@ def _in_doubt(facts: Facts) -> Iterator[str]:
     lost = _last(facts, Ending.DOUBT)
     first, last = facts.recovery
     if any(each.kind is EventKind.SUSPECTED and first < each.index <= last for each in facts.events[-3:]):
-        cause = "The cluster was restored, and does not know whether the task ran before that."
+        ran = "was rescheduled to an earlier time, and ran" if undue_ms(facts) else "ran before that"
+        cause = f"The cluster was restored, and does not know whether the task {ran}."
     elif lost is not None and lost.fence == now.fence and lost.error:
         how = "raised an error" if has_raised(lost) else "has no clear end"
         cause = f"Attempt {lost.attempt} on {named(lost.node)} {how}: {first_line(lost.error)}."
@@ -164,7 +165,9 @@ def _in_doubt(facts: Facts) -> Iterator[str]:
         cause = begun(_LOST.get(now.why, "Its attempt on {} has no clear end.").format(named(now.node)))
     if not now.held_by:
         yield cause
-        if lacks_check(facts):
+        if left_ms := undue_ms(facts):
+            yield f"No node decides before it is due, in {span_text(left_ms)}. {_how_to_resolve(facts)}"
+        elif lacks_check(facts):
             yield f"{facts.lacks_worker}, so nobody can ask its check. {_start_worker(facts)}"
         elif stuck := _stuck(facts):
             yield stuck
@@ -186,8 +189,12 @@ def _in_doubt(facts: Facts) -> Iterator[str]:
             " Each further step of its run will be in doubt, too, until you run `oncekeeper workflow trust`."
         )
     yield cause
+    yield _how_to_resolve(facts)
+
+
+def _how_to_resolve(facts: Facts) -> str:
     executed = "--executed --result JSON" if run_of_step(facts.key) else "--executed"
-    yield (
+    return (
         f"Find out whether it took effect, then run: oncekeeper in-doubt resolve {id_text(facts.id)} {executed} "
         "(or --not-executed) --reason TEXT"
     )

@@ -139,6 +139,11 @@ def lacks_check(facts: Facts) -> bool:
     return bool(facts.lacks_worker) and facts.on_doubt == "check"
 
 
+def undue_ms(facts: Facts) -> int:
+    """Returns for how much longer a task in doubt waits for its due time. No node decides about it until then."""
+    return max(0, facts.due_ms - facts.now_ms) if facts.now_ms and not facts.standing.held_by else 0
+
+
 class ClosedBy(NamedTuple):
     by: str
     at_ms: int

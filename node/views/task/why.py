@@ -23,6 +23,7 @@ from oncekeeper.node.views.task.task_facts import (
     closing,
     expired_unpulled,
     lacks_check,
+    undue_ms,
 )
 from oncekeeper.raft.ledger.ledger import TaskState
 from oncekeeper.raft.ledger.value_table import EXPIRED
@@ -442,6 +443,8 @@ def _suspect(facts: Facts) -> Iterable[str]:
         "hold": "the handler's policy is to ask a person",
     }.get(facts.on_doubt, "the handler's policy decides next")
     yield f"It is in doubt: {asked}, and {next_step}. Until then it neither runs nor counts as executed."
+    if undue_ms(facts):
+        yield "No node decides before its due time. If it is resolved as not executed, it still waits until then."
     if lacks_check(facts):
         yield f"{facts.lacks_worker}, so nobody can ask the check."
     if facts.is_pulled:

@@ -195,6 +195,17 @@ def test_a_task_in_doubt_without_a_message_waits_for_a_submit_and_not_for_eviden
     assert "a new submit: gone" in capsys.readouterr().out
 
 
+def test_a_task_in_doubt_that_is_not_due_does_not_wait_for_evidence(node, capsys):
+    suspect = {"id": "7", "handler": "pay", "fence": 1, "node": "n1", "why": "left", "held": False}
+    suspect |= {"reason": None, "since_ms_ago": 5, "due_in_ms": 7_200_000}
+    node.answers["GET /v1/suspects"] = 200, {"suspects": [suspect], "total": 1, "held": 0, "next": None}
+    assert run(["in-doubt", "list"]) == 0
+    assert (
+        capsys.readouterr().out.splitlines()[1].split("ago")[1].strip()
+        == "a person, or its due time in 2 hours"
+    )
+
+
 def test_a_narrow_table_keeps_ids_whole_and_groups_only_the_digits_of_amounts(capsys):
     task = "k" + "0123456789abcdef" * 2
     table = table_of(("id", "error", "limit", "waiting#"), [(task, "a long text " * 20, 100_000, 100_000)])

@@ -328,6 +328,19 @@ def test_attempts_whose_records_were_lost_with_their_node_are_told() -> None:
     assert story(done)[2] == f"One attempt before attempt 2 {gone}"
 
 
+def test_a_task_that_a_recovery_has_doubted_before_its_time_names_the_reschedule_and_the_command() -> None:
+    doubted = event(505, EventKind.SUSPECTED, fence=504, node="n1", what="left")
+    standing = TaskState("suspect", 504, node="n1", attempt=1)
+    known = facts(
+        "suspect", standing, events=(doubted,), recovery=(500, 510), now_ms=T0, due_ms=T0 + 7_200_000
+    )
+    assert summary(known)[1:] == [
+        "The cluster was restored, and does not know whether the task was rescheduled to an earlier time, and ran.",
+        "No node decides before it is due, in 2 hours. Find out whether it took effect, then run: "
+        "oncekeeper in-doubt resolve 17 --executed (or --not-executed) --reason TEXT",
+    ]
+
+
 def test_a_retry_that_a_recovery_has_put_in_doubt_says_why_nothing_clears_it() -> None:
     doubted = event(505, EventKind.SUSPECTED, fence=504, node="n1", what="left")
     standing = TaskState("suspect", 504, node="n1", attempt=2)
