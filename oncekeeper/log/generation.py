@@ -70,7 +70,8 @@ class Generation(msgspec.Struct, frozen=True, kw_only=True):
         late write does no harm."""
         if new.stage < self.stage:
             return self
-        has_recovered = self.is_recovering and not new.is_recovering
+        # On Kafka, compaction may have deleted the record with which that recovery began.
+        has_recovered = new.stage > self.stage and not new.is_recovering
         rescheduled_ms = max(self.rescheduled_ms, new.rescheduled_ms)
         return replace(
             new,

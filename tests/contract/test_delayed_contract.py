@@ -11,6 +11,7 @@ from oncekeeper.log.embedded.log import EmbeddedLog, open_log
 from oncekeeper.log.memory import MemoryLog
 from tests.support.delayed_suite import *  # noqa: F403
 from tests.support.delayed_suite import Clock
+from tests.support.recovered_times_suite import *  # noqa: F403
 
 
 @pytest.fixture(params=["embedded", "embedded, all is far off", "memory"])

@@ -25,6 +25,7 @@ from tests.support.key_files import tasks_wait_for_missing_keys
 from tests.support.log_suite import *  # noqa: F403
 from tests.support.log_suite import NOW_MS, Clock, page_of, run
 from tests.support.postgres import running_postgres
+from tests.support.recovered_times_suite import *  # noqa: F403
 from tests.support.table_suite import *  # noqa: F403
 from tests.support.value_storm import Storm
 

@@ -243,12 +243,12 @@ def delete_topics(bootstrap: str, starting_with: str) -> None:
 
 def limit_messages(bootstrap: str, topic: str, size: int) -> None:
     """Sets max.message.bytes, and waits until the broker obeys it."""
-    _configure(bootstrap, topic, "max.message.bytes", str(size))
+    configure_topic(bootstrap, topic, "max.message.bytes", str(size))
     # A broker shows a setting before it obeys it. But it has finished one change when it shows the next.
-    _configure(bootstrap, topic, "file.delete.delay.ms", str(size))
+    configure_topic(bootstrap, topic, "file.delete.delay.ms", str(size))
 
 
-def _configure(bootstrap: str, topic: str, name: str, value: str) -> None:
+def configure_topic(bootstrap: str, topic: str, name: str, value: str) -> None:
     client = admin(bootstrap)
     entry = ConfigEntry(name, value, incremental_operation=AlterConfigOpType.SET)
     change = ConfigResource(ConfigResource.Type.TOPIC, topic, incremental_configs=[entry])
