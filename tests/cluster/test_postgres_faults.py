@@ -23,6 +23,7 @@ from tests.support.restored_suite import (
     a_task_in_doubt_that_the_log_has_lost_is_shown,
     nodes_go_back_and_the_log_does_not,
     the_log_goes_back_and_the_nodes_do_not,
+    the_nodes_go_back_and_the_log_knows_of_later_reschedules,
 )
 from tests.support.served_cluster import Load
 from tests.support.served_queues import nodes_serve_their_queues
@@ -128,12 +129,15 @@ def test_when_a_replica_takes_over_that_was_behind_no_task_runs_twice_and_the_lo
 
 
 @pytest.mark.nightly
+@pytest.mark.parametrize(
+    "story", [nodes_go_back_and_the_log_does_not, the_nodes_go_back_and_the_log_knows_of_later_reschedules]
+)
 def test_nodes_put_back_from_a_backup_learn_from_the_log_what_has_run(
-    server: PostgresServer, tmp_path: Path
+    server: PostgresServer, tmp_path: Path, story
 ) -> None:
     with PostgresCluster(tmp_path, log_url(server.port), nodes=1) as cluster:
         cluster.up()
-        nodes_go_back_and_the_log_does_not(cluster, tmp_path)
+        story(cluster, tmp_path)
 
 
 @pytest.mark.nightly

@@ -18,14 +18,20 @@ from tests.support.restored_suite import (
     a_task_in_doubt_that_the_log_has_lost_is_shown,
     nodes_go_back_and_the_log_does_not,
     the_log_goes_back_and_the_nodes_do_not,
+    the_nodes_go_back_and_the_log_knows_of_later_reschedules,
 )
 
 pytestmark = pytest.mark.nightly
 
 
-def test_nodes_put_back_from_a_backup_learn_from_kafka_what_has_run(kafka: Kafka, tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    "story", [nodes_go_back_and_the_log_does_not, the_nodes_go_back_and_the_log_knows_of_later_reschedules]
+)
+def test_nodes_put_back_from_a_backup_learn_from_kafka_what_has_run(
+    kafka: Kafka, tmp_path: Path, story
+) -> None:
     with working(tmp_path, kafka.bootstrap(), nodes=1) as cluster:
-        nodes_go_back_and_the_log_does_not(cluster, tmp_path)
+        story(cluster, tmp_path)
     delete_topics(kafka.bootstrap(), cluster.prefix)
 
 

@@ -12,7 +12,8 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 from oncekeeper.chaos.harness.waiting import eventually
-from oncekeeper.dedup.ids import id_text
+from oncekeeper.dedup.ids import TaskId, id_text
+from oncekeeper.message.times import wall_ms
 from oncekeeper.node.cluster.supervisor import EXIT_BAD_CONFIG
 from tests.support.real_cluster import RealCluster
 from tests.support.served_cluster import ServedCluster
@@ -119,3 +120,37 @@ def a_lost_log_stops_the_node_until_a_person_accepts_that(
     new = cluster.submit("careful")
     cluster.wait_idle()
     assert cluster.effects_of(new) == [1]
+
+
+def the_nodes_go_back_and_the_log_knows_of_later_reschedules(cluster: ServedCluster, folder: Path) -> None:
+    """The backup has all tasks as due in five hours. Afterwards one runs at once, and two get other times."""
+    ids = list(cluster.submit("careful", count=4, due_ms=wall_ms() + 3_600_000))
+    ran, sooner, later, unchanged = ids
+
+    def move(task: TaskId, delay: str) -> None:
+        cluster.cli("task", "reschedule", id_text(task), "--delay", delay)
+
+    def hours_left(task: TaskId) -> int:
+        return round(cluster.api().get(f"/v1/tasks/{id_text(task)}")["due_in_ms"] / 3_600_000)
+
+    for task in ids:
+        move(task, "5h")
+    cluster.cli("backup", "create", str(folder / "backup"))
+    for task, delay in (ran, "0s"), (sooner, "3h"), (later, "7h"):
+        move(task, delay)
+    eventually("the task has run", lambda: cluster.state(ran) == "executed")
+    eventually("its row is deleted", lambda: cluster.api().get("/v1/status")["tasks"]["delayed"] == 3)
+    eventually("all positions are committed", lambda: cluster.committed() == ends(cluster))
+    cluster.kill(*cluster.nodes)
+
+    shutil.rmtree(cluster.cluster.dir)
+    cluster.cli("backup", "restore", str(folder / "backup"))
+    cluster.up()
+    cluster.forget_client()
+    assert [cluster.state(task) for task in ids] == ["executed", "delayed", "delayed", "delayed"]
+    assert [hours_left(task) for task in (sooner, later, unchanged)] == [3, 7, 5]
+    assert cluster.effects_of(ids) == [1, 0, 0, 0]
+    for task in sooner, later, unchanged:
+        move(task, "0s")
+    eventually("each task has run once", lambda: cluster.effects_of(ids) == [1] * 4)
+    cluster.wait_idle()
