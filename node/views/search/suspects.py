@@ -115,8 +115,11 @@ async def _name(node: NodeApi, rows: list[SuspectRow]) -> None:
 
 
 def _dues_ms(ids: Sequence[TaskId], log: TaskLog) -> dict[TaskId, int]:
-    """Returns the earliest due time that the log's store of waiting tasks has for each task; 0: none."""
-    return {each: min((due_ms_of(None, row) for row in log.delays.find(each)), default=0) for each in ids}
+    """Returns the earliest due time that the log's store of waiting tasks has for each task that is there."""
+    return {
+        each: min((due_ms_of(None, row) for row in log.delays.find(each)), default=0)
+        for each in log.delays.having_rows(ids)
+    }
 
 
 def suspects_page(node: NodeApi, limit: int, after: str) -> tuple[list[SuspectRow], str | None]:
