@@ -18,7 +18,6 @@ from contextvars import ContextVar
 from functools import wraps
 from typing import Any
 
-from celery import signals
 from celery.app import trace
 from celery.exceptions import Ignore
 
@@ -129,11 +128,9 @@ def watched(hook: Callable[..., Any], name: str) -> Callable[..., Any]:
     return call
 
 
-def watch_process(task: Any) -> None:
+def watch_process() -> None:
     """Lets each CommitWatch of this process hear of sessions and of receivers' errors. It may be repeated."""
-    has_receivers = any(getattr(signals, each).receivers for each in _SIGNALS.values())
-    if has_receivers or any(trace.task_has_custom(task, each) for each in HOOKS):
-        watch_sessions()  # it makes each statement a little slower, which is of no use without hooks
+    watch_sessions()  # also without hooks: a module that a task imports may still connect a receiver
     for function, signal in _SIGNALS.items():
         if not hasattr(send := getattr(trace, function), _WATCHED):
             setattr(trace, function, _watched_send(send, f"a receiver of {signal}"))

@@ -13,9 +13,12 @@ import sys
 from collections.abc import Callable
 from contextlib import suppress
 from contextvars import ContextVar
-from functools import partial
+from functools import cache, partial
+from types import ModuleType
 from typing import Any
 from weakref import WeakKeyDictionary, WeakSet, ref
+
+from oncekeeper.celery.import_watch import when_imported
 
 _WRITE = re.compile(
     r"(?:\s|--[^\n]*|/\*.*?\*/)*+"  # comments
@@ -109,18 +112,30 @@ def _connections_of_django() -> list[Any]:
 # --- the events of SQLAlchemy -----------------------------------------------------------------------------------
 
 
+@cache
 def watch_sessions() -> None:
-    """Listens to all sessions of this process, unless that has been done, or the application has no ORM."""
-    session = getattr(sys.modules.get("sqlalchemy.orm"), "Session", None)
-    if not hasattr(session, "get_nested_transaction"):  # it is new in SQLAlchemy 1.4
-        return
+    """Listens to all sessions of this process, also if only a task's own code imports SQLAlchemy."""
+    # Listen to engines before the first exists, if possible: a new listener may break another thread's statement.
+    when_imported("sqlalchemy", _listen_to_engines)
+    when_imported("sqlalchemy.orm", _listen_to_sessions)
+
+
+def _listen_to_engines(_sqlalchemy: ModuleType) -> None:
     from sqlalchemy import event
     from sqlalchemy.engine import Engine
 
-    if not event.contains(session, "after_commit", _on_commit):
+    if not event.contains(Engine, "after_cursor_execute", _on_statement):
+        event.listen(Engine, "after_cursor_execute", _on_statement)
+
+
+def _listen_to_sessions(orm: ModuleType) -> None:
+    from sqlalchemy import event
+
+    session = orm.Session
+    is_supported = hasattr(session, "get_nested_transaction")  # it is new in SQLAlchemy 1.4
+    if is_supported and not event.contains(session, "after_commit", _on_commit):
         event.listen(session, "after_transaction_create", _on_begin)
         event.listen(session, "after_begin", _on_connect)
-        event.listen(Engine, "after_cursor_execute", _on_statement)
         event.listen(session, "after_commit", _on_commit)
 
 

@@ -348,7 +348,7 @@ class TaskRunner:
             for name in ("retry", "replace"):
                 setattr(task, name, resends.held(getattr(task, name)))
         self._prepared_in = os.getpid()
-        late_commits.watch_process(task)
+        late_commits.watch_process()
         with (
             ExitStack() as hooks,
             replacing(task, "run", wraps(task.run)(partial(self._call, code))),

@@ -1,0 +1,69 @@
+"""Calls a function as soon as the application has imported a module, without importing that module itself.
+
+A task may import a library only in its own code. To import it in advance would cost each worker process time and
+memory, even if no task uses it.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Sequence
+from importlib import import_module
+from importlib.abc import Loader
+from importlib.machinery import ModuleSpec
+from types import ModuleType
+from typing import Any
+
+Listener = Callable[[ModuleType], object]
+
+
+def when_imported(name: str, listener: Listener) -> None:
+    """Calls ``listener`` with the module: now if it is imported, or else before its import returns. It may be
+    called more than once."""
+    if sys.modules.get(name) is None:
+        sys.meta_path.insert(0, _Finder(name, listener))
+    else:
+        listener(import_module(name))  # that waits if another thread is still importing it
+
+
+class _Finder:
+    """Python asks it for each new module. It lets the other finders find ours, and wraps their loader."""
+
+    def __init__(self, name: str, listener: Listener) -> None:
+        self._name = name
+        self._listener = listener
+
+    def find_spec(
+        self, name: str, path: Sequence[str] | None, target: ModuleType | None = None
+    ) -> ModuleSpec | None:
+        if name != self._name:
+            return None
+        # Python has asked the finders before this one already.
+        for finder in sys.meta_path[sys.meta_path.index(self) + 1 :]:
+            if hasattr(finder, "find_spec") and (spec := finder.find_spec(name, path, target)) is not None:
+                if spec.loader is not None:
+                    spec.loader = _Loader(spec.loader, self._listener)
+                return spec
+        return None
+
+
+class _Loader(Loader):
+    """Lets the real loader run the module's code, and then calls the listener."""
+
+    def __init__(self, real: Loader, listener: Listener) -> None:
+        self._real = real
+        self._listener = listener
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._real, name)
+
+    def create_module(self, spec: ModuleSpec) -> ModuleType | None:
+        return self._real.create_module(spec)
+
+    def exec_module(self, module: ModuleType) -> None:
+        # Tools such as pkg_resources choose by the class of a module's loader, so the module gets the real one.
+        module.__loader__ = self._real
+        if module.__spec__ is not None:
+            module.__spec__.loader = self._real
+        self._real.exec_module(module)
+        self._listener(module)
