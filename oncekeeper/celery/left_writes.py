@@ -1,6 +1,6 @@
 """Finds the writes that a task's code has left uncommitted, and sees whether one of its hooks commits them.
 
-    SQLAlchemy   a session that has begun its transaction in this attempt, and has written or has changed objects
+    SQLAlchemy   a session that this attempt has used, and that has written or has changed objects
     Django       a connection of this thread that is in an atomic block, or has no autocommit
 
 Django does not say whether a transaction has written, nor whether one without an atomic block was committed.
@@ -27,6 +27,8 @@ _WRITE = re.compile(
 )
 
 _here: ContextVar[LeftWrites | None] = ContextVar("oncekeeper_celery_left_writes", default=None)
+_transactions: WeakKeyDictionary[Any, ref[Any]] = WeakKeyDictionary()
+"""For each connection of a session, that session's transaction. An earlier task may have left it open."""
 
 
 class LeftWrites:
@@ -40,9 +42,7 @@ class LeftWrites:
         """Is called when a hook has committed the last of these writes."""
         self.has_committed_in_vain = False
         """Whether a hook has committed a session whose writes were rolled back before the hooks began."""
-        self._sessions: WeakSet[Any] = WeakSet()  # those that have begun a transaction in this attempt
-        self._reading: WeakKeyDictionary[Any, ref[Any]] = WeakKeyDictionary()
-        """For each connection that has not written yet, the transaction of its session."""
+        self._sessions: WeakSet[Any] = WeakSet()  # those that this attempt has used
         self._written: WeakSet[Any] = WeakSet()  # the transactions of sessions that have sent a write
         self._left: dict[ref[Any], ref[Any]] = {}
         """For each session in which the code has left writes, their transaction; until that is committed."""
@@ -134,26 +134,30 @@ def _listen_to_sessions(orm: ModuleType) -> None:
     session = orm.Session
     is_supported = hasattr(session, "get_nested_transaction")  # it is new in SQLAlchemy 1.4
     if is_supported and not event.contains(session, "after_commit", _on_commit):
-        event.listen(session, "after_transaction_create", _on_begin)
+        event.listen(session, "after_transaction_create", _on_use)
+        event.listen(session, "after_attach", _on_use)  # ``add`` sends no statement
         event.listen(session, "after_begin", _on_connect)
         event.listen(session, "after_commit", _on_commit)
 
 
-def _on_begin(session: Any, _transaction: object) -> None:
+def _on_use(session: Any, _: object) -> None:
     if (writes := _here.get()) is not None:
         writes._sessions.add(session)
 
 
-def _on_connect(session: Any, transaction: Any, connection: Any) -> None:
-    if (writes := _here.get()) is not None and transaction.parent is None:
-        writes._reading[connection] = ref(transaction)
+def _on_connect(_session: Any, transaction: Any, connection: Any) -> None:
+    if transaction.parent is None:
+        _transactions[connection] = ref(transaction)
 
 
 def _on_statement(connection: Any, _cursor: object, statement: object, *_: object) -> None:
-    if (writes := _here.get()) is None or connection not in writes._reading:
+    if (writes := _here.get()) is None or (of_connection := _transactions.get(connection)) is None:
         return
-    is_write = isinstance(statement, str) and _WRITE.match(statement)
-    if is_write and (transaction := writes._reading.pop(connection)()) is not None:
+    if (transaction := of_connection()) is None or transaction in writes._written:
+        return
+    if transaction.session is not None:  # earlier versions of SQLAlchemy clear it when the transaction ends
+        writes._sessions.add(transaction.session)
+    if isinstance(statement, str) and _WRITE.match(statement):
         writes._written.add(transaction)
 
 

@@ -19,6 +19,7 @@ from sqlalchemy.orm import Session
 from oncekeeper import App, InDoubt, checks
 from oncekeeper.celery import clients, endings
 from oncekeeper.celery.application import declare_tasks
+from oncekeeper.celery.left_writes import watch_sessions
 from oncekeeper.celery.message import ReadyMessage
 from oncekeeper.celery.names import APP
 from oncekeeper.celery.worker import CeleryWorker
@@ -187,6 +188,31 @@ def test_each_way_to_write_in_a_session_counts(shop: CeleryShop, writes: Callabl
         shop.session.commit()
 
     shop.send(lambda: writes(shop.session), fails_before_its_commit)
+    assert shop.outcome() == HELD
+
+
+@pytest.mark.parametrize("writes", [flushes, changes, deletes, updates])
+def test_writes_count_in_a_transaction_that_an_earlier_task_has_left_open(
+    shop: CeleryShop, writes: Callable[[Session], None]
+) -> None:
+    def fails_before_its_commit() -> None:
+        int("no number")
+        shop.session.commit()
+
+    watch_sessions()  # as a worker does before its first task
+    shop.session.execute(sa.text("SELECT 1"))
+    shop.send(lambda: writes(shop.session), fails_before_its_commit)
+    assert shop.outcome() == HELD
+
+
+def test_writes_count_in_a_session_that_was_not_rolled_back_after_the_failed_commit_of_an_earlier_task(
+    shop: CeleryShop,
+) -> None:
+    shop.adds()
+    with pytest.raises(sa.exc.IntegrityError):
+        shop.session.commit()
+    shop.order_id = 2
+    shop.send(shop.adds, shop.session.commit)
     assert shop.outcome() == HELD
 
 
