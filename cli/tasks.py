@@ -52,6 +52,10 @@ STATES = (
 ShownState = StrEnum("ShownState", [(word, word) for word in STATES.split()])  # type: ignore[misc]
 ASKED_AS = {"dead-letter": "dead", "in-doubt": "suspect"}
 WITH_DUE = ("delayed", "retrying")
+ONLY_ENDED = (
+    "only tasks with an attempt that has ended are listed. For the others, add --state with one of: "
+    "waiting, delayed, paused, blocked, running, in-doubt, dead-letter, cancelled"
+)
 NameArgument = Annotated[
     str,
     Argument(
@@ -326,7 +330,8 @@ def list_tasks(
     cluster: ClusterOption = None,
     json: JsonOption = False,
 ) -> None:
-    """Find tasks. Finished ones are listed newest first, and delayed ones by due time."""
+    """Find tasks. Without --state, a text or a key, it lists only those with an attempt that has ended. Finished
+    ones are listed newest first, and delayed ones by due time."""
     wanted = state and ASKED_AS.get(state, str(state))
     if limit < 1:
         raise BadUsage(f"limit={limit} must be at least 1")
@@ -350,6 +355,9 @@ def list_tasks(
         print_json(answer)
         return
     print_tasks(answer["tasks"], *(("due",) if wanted in WITH_DUE else ()))
+    # A text or key is searched for in all states, and the other filters here ask for ended attempts anyway.
+    if not (wanted or words or key or error or cause or since or until):
+        note(ONLY_ENDED)
     if answer["unreachable"]:
         note(f"{silence_text(answer)}: tasks may be missing")
     if answer.get("stale"):

@@ -19,6 +19,11 @@ TASK = {
     "attempt": 2, "held": False, "attempts": [FAILED], "summary": ["It is retrying."],
 }  # fmt: skip
 
+ONLY_ENDED = (
+    "only tasks with an attempt that has ended are listed. For the others, add --state with one of: "
+    "waiting, delayed, paused, blocked, running, in-doubt, dead-letter, cancelled\n"
+)
+
 
 @pytest.fixture
 def node(monkeypatch):
@@ -128,6 +133,22 @@ def test_a_state_is_taken_and_shown_by_the_word_of_people(node, capsys, word):
     assert "in doubt" in capsys.readouterr().out
 
 
+@pytest.mark.parametrize(
+    ("typed", "hint"),
+    [
+        ("", ONLY_ENDED),
+        ("--queue money", ONLY_ENDED),
+        *((each, "") for each in ("--state running", "4711", "key:4711", "--error refused", "--since 2d")),
+    ],
+)
+def test_a_list_that_leaves_out_unfinished_tasks_says_so_beside_its_output(node, capsys, typed, hint):
+    node.answers["GET /v1/tasks"] = (200, {"tasks": [], "unreachable": []})
+    assert run(["task", "list", *typed.split()]) == 0
+    assert capsys.readouterr() == ("id  state  queue  handler\n", hint)
+    assert run(["task", "list", *typed.split(), "--json"]) == 0
+    assert capsys.readouterr() == ('{"tasks":[],"unreachable":[]}\n', "")
+
+
 def test_help_lists_the_commands_in_groups(capsys):
     run(["--help"])
     titles = [line for line in capsys.readouterr().out.splitlines() if line.endswith(":")]
@@ -168,7 +189,7 @@ def test_a_list_goes_on_after_an_empty_page_and_tells_an_error_from_silence(node
     assert run(["task", "list", "--handler", "shop.pay"]) == 0
     out, error = capsys.readouterr()
     assert "7   dead letter" in out
-    assert error == "n2 did not answer; n3 answered with an error: full: tasks may be missing\n"
+    assert error == f"{ONLY_ENDED}n2 did not answer; n3 answered with an error: full: tasks may be missing\n"
 
 
 def test_a_fence_and_a_cursor_are_printed_as_their_options_take_them(node, capsys):
