@@ -29,6 +29,7 @@ import msgspec
 
 from oncekeeper.check_strategy import CheckStrategy, Found
 from oncekeeper.context import CurrentTask
+from oncekeeper.conversion.flags import as_flag
 from oncekeeper.declarations.check_templates import filled_path, filled_url, has_task_id, verify_template
 from oncekeeper.dedup.ids import TaskId
 from oncekeeper.errors import InvalidHandler
@@ -88,7 +89,7 @@ def sql(
     import oncekeeper.sql.engines  # noqa: F401
     from oncekeeper.sql.marks import SqlMarks
 
-    return SqlMarks(engine, table, must_mark, result)
+    return SqlMarks(engine, table, as_flag("must_mark", must_mark), result)
 
 
 def django(

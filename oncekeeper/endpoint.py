@@ -23,6 +23,7 @@ import msgspec
 
 from oncekeeper.connection.pem_files import authorities_in
 from oncekeeper.context import CurrentTask, current_task
+from oncekeeper.conversion.flags import as_flag
 from oncekeeper.conversion.signature import encode_json
 from oncekeeper.errors import AlreadyExecuted, InDoubt
 from oncekeeper.foreign import Foreign, ForeignError, result_of
@@ -98,6 +99,7 @@ class Endpoint(Foreign):
         self.url = url
         self._ca = ca
         self._proxy = _checked_proxy(proxy) if isinstance(proxy, str) and proxy else bool(proxy)
+        as_flag("marks_answers", marks_answers)  # only for its warning: None differs from False here
         self._marks_answers = marks_answers
         self._session: aiohttp.ClientSession | None = None
         self._loop: object = None

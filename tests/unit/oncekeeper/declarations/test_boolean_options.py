@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from oncekeeper import App, InvalidHandler
+from oncekeeper import App, InvalidHandler, checks
+from oncekeeper.endpoint import Endpoint
 
 
 def pay() -> None: ...
@@ -33,3 +34,10 @@ def test_a_submit_warns_of_an_option_that_is_no_boolean(oncekeeper_cluster):
     for option in ("once", "submit_now"):
         with pytest.warns(UserWarning, match=f"{option}='' must be True or False; it counts as False"):
             app.together(**{option: ""})
+
+
+def test_a_check_and_an_endpoint_warn_of_an_option_that_is_no_boolean():
+    with pytest.warns(UserWarning, match="^must_mark='no' must be True or False; it counts as True$"):
+        checks.sql("sqlite://", must_mark="no")
+    with pytest.warns(UserWarning, match="^marks_answers='no' must be True or False; it counts as True$"):
+        Endpoint("https://shop.example/pay", "s" * 32, marks_answers="no")
