@@ -28,8 +28,8 @@ from oncekeeper.log.port import ParkedTask
 from oncekeeper.log.run_port import SummaryCursor
 from oncekeeper.message.times import wall_ms
 from oncekeeper.node.cluster.directory import ClusterDirectory
-from oncekeeper.runs.entries import summary_in
 from oncekeeper.runs.history import page_id, summary_id
+from oncekeeper.runs.pages import summary_in
 
 APP = f"{history_app.__name__}:app"
 RUNS_AT_ONCE = 10_000

@@ -12,7 +12,7 @@ from oncekeeper.log.run_port import SummaryCursor
 from oncekeeper.node.views.runs.loading import history_of
 from oncekeeper.raised.reading import one_line
 from oncekeeper.runs.concerns import Concern
-from oncekeeper.runs.entries import RunSummary, summary_in
+from oncekeeper.runs.pages import RunSummary, summary_in
 
 _RUNS_MAX = 10_000
 

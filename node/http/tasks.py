@@ -26,7 +26,7 @@ from oncekeeper.node.views.task.readers import error_for, is_of_queues, is_open_
 from oncekeeper.node.views.task.state import FINAL, ShownState, ledger_state
 from oncekeeper.node.views.task.task_logs import LogsAnswer, task_logs
 from oncekeeper.node.views.task.texts import read_id
-from oncekeeper.runs.entries import RunSummary
+from oncekeeper.runs.pages import RunSummary
 from oncekeeper.text.cutting import cut_bytes
 
 WAIT_MS_MAX = 60_000

@@ -31,11 +31,11 @@ from oncekeeper.node.operations.give_up_runs import give_up_failure
 from oncekeeper.node.ports import LogPart
 from oncekeeper.node.views.runs.loading import find_history
 from oncekeeper.raft.ledger.ledger import Ledger
-from oncekeeper.runs import entries as e
 from oncekeeper.runs.chunks import chunk_id, chunk_in, floor_id, floor_of, floor_record
 from oncekeeper.runs.history import page_id, summary_id
 from oncekeeper.runs.history_reader import lowest_page
 from oncekeeper.runs.names import letter_key
+from oncekeeper.runs.pages import RunSummary, summary_in
 
 T = TypeVar("T")
 
@@ -78,7 +78,7 @@ class RunCleaner:
             while found := await self.with_log(partial(_summaries, cursor)):
                 if not self._is_leader():
                     return False
-                await self._step([e.summary_in(each.text) for each in found])
+                await self._step([summary_in(each.text) for each in found])
                 cursor = SummaryCursor(found[-1].id)
                 await asyncio.sleep(self._step_ms / 1000)
         except _FAILURES as error:
@@ -86,7 +86,7 @@ class RunCleaner:
             return False
         return True
 
-    async def _step(self, summaries: list[e.RunSummary]) -> None:
+    async def _step(self, summaries: list[RunSummary]) -> None:
         before_ms = self._wall_ms() - results_kept_ms(self._ledger)
         for summary in summaries:
             if (
@@ -101,7 +101,7 @@ class RunCleaner:
                     while await self.with_log(partial(drop, summary, before_ms)):
                         pass
 
-    async def _is_given_up(self, summary: e.RunSummary, before_ms: int) -> bool:
+    async def _is_given_up(self, summary: RunSummary, before_ms: int) -> bool:
         opened = summary.opened
         letter = keyed_id(opened.queue, letter_key(opened.run, opened.birth, summary.halt))
         if (is_closed := self._ledger.describe(letter).is_closed) or not summary.parent:
@@ -123,7 +123,7 @@ def _summaries(after: SummaryCursor, log: TaskLog) -> list[HistoryRecord]:
     return summaries_in(log, after, STEP_ROWS)
 
 
-def _drop_chunks(summary: e.RunSummary, before_ms: int, log: TaskLog) -> bool:
+def _drop_chunks(summary: RunSummary, before_ms: int, log: TaskLog) -> bool:
     """Deletes the oldest items of steps that may go. Returns whether more may follow."""
     runs = runs_of(log)
     opened = summary.opened
@@ -146,7 +146,7 @@ def _drop_chunks(summary: e.RunSummary, before_ms: int, log: TaskLog) -> bool:
     return count > 0
 
 
-def _drop_some(summary: e.RunSummary, before_ms: int, log: TaskLog) -> bool:
+def _drop_some(summary: RunSummary, before_ms: int, log: TaskLog) -> bool:
     """Deletes the oldest pages that may go. Returns whether more may follow."""
     runs = runs_of(log)
     run = summary.opened.run

@@ -17,9 +17,10 @@ from oncekeeper.log.run_port import HistoryRecord, PageWrite, runs_of
 from oncekeeper.node.api import BARRIER_MS, LedgerAndLog
 from oncekeeper.runs import chunks
 from oncekeeper.runs.chunks import Chunk, ChunkPart, SentItems, StreamPosition
-from oncekeeper.runs.entries import Opened, encode, summary_in
+from oncekeeper.runs.entries import Opened, encode
 from oncekeeper.runs.history import page_id, summary_id
 from oncekeeper.runs.names import birth_of_step, run_of_step
+from oncekeeper.runs.pages import summary_in
 
 _WINDOW_MAX = 64
 

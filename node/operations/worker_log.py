@@ -50,7 +50,7 @@ from oncekeeper.node.views.search.merged_calls import merged_calls
 from oncekeeper.node.views.search.running_celery_tasks import is_running
 from oncekeeper.node.views.task.state import first_that_is
 from oncekeeper.raft.ledger.answers import Outcome
-from oncekeeper.runs.entries import entries_in, summary_in
+from oncekeeper.runs.pages import entries_in, summary_in
 from oncekeeper.runs.step_records import KeptError
 from oncekeeper.submits.owned_records import NO_BATCHES, is_note, note_ids
 from oncekeeper.submits.parent import as_child

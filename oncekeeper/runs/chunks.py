@@ -14,9 +14,10 @@ import msgspec
 from msgspec import Meta, Raw
 
 from oncekeeper.log.run_port import PAGE_IDS, HistoryRecord
-from oncekeeper.runs.entries import Opened, _decoded, encode
+from oncekeeper.runs.entries import Opened, encode
 from oncekeeper.runs.history_reader import Find
 from oncekeeper.runs.names import digest
+from oncekeeper.runs.pages import _decoded
 
 PATH: Final = "/v1/streams/items"
 CHUNK_FORMAT: Final = 1

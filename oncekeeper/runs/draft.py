@@ -1,7 +1,7 @@
 """The next page of a history, and the tasks that its entries call for (pure). Workers and nodes write pages by it.
 
 An entry is applied to the history as soon as it is added. So a writer whose page was not stored must throw its
-history away, unless ``may_swap`` allows otherwise.
+history away, unless ``may_swap`` (rival_pages.py) allows otherwise.
 
 Whatever a run waits for has a task that will tell the run:
 
@@ -32,6 +32,7 @@ from oncekeeper.runs.history import RunHistory
 from oncekeeper.runs.loose_ends import loose_ends, staying
 from oncekeeper.runs.names import HALTED, MESSAGE, SUBMITTER, TURN, flag_key, letter_key
 from oncekeeper.runs.notes import RunNotes
+from oncekeeper.runs.pages import page_text
 from oncekeeper.runs.run_step import RunStep
 from oncekeeper.text.cutting import cut
 
@@ -206,7 +207,7 @@ class Draft:
             self.watch()  # it may end without a worker
         if self.entries:
             self._notes = history.new_notes.for_one_page()
-            text = e.page_text(self._texts, self._notes, max(map(e.format_of, self.entries)))
+            text = page_text(self._texts, self._notes, max(map(e.format_of, self.entries)))
             page = HistoryRecord(history.next_page_id, text, self.now_ms)
         if self._has_summary:
             summary = history.summary(self.now_ms, history.pages + bool(page))

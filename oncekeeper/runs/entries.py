@@ -1,5 +1,5 @@
-"""What the history of a run consists of, and its stored form (pure). history.py says what the entries mean
-together.
+"""What the history of a run consists of, and the stored form of each entry (pure). history.py says what the entries
+mean together, and pages.py has the records in which the log keeps them.
 
 There are three kinds of entries:
 
@@ -18,28 +18,21 @@ These words mean the same wherever they occur:
     clean-up  what the function does in an ``except`` or a ``finally``
     strand    a plain function as a whole, or one asyncio task of an async one
 
-A page is ``{"v": 1, "entries": […]}``, and may have "notes" (notes.py). A new kind of entry, or a new
-meaning, needs a new FORMAT. A field that earlier releases may ignore does not. Each page names the lowest format
-that has its entries (``format_of``), so during an upgrade the workers of both releases can move most runs on.
+A new kind of entry, or a new meaning, needs a new FORMAT. A field that earlier releases may ignore does not. Each
+page names the lowest format that has its entries (``format_of``), so during an upgrade the workers of both releases
+can move most runs on.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import Final, Literal, TypeVar
+from typing import Final, Literal
 
 import msgspec
 from msgspec import Raw
 
-from oncekeeper.errors import LogUnusable
-from oncekeeper.message.formats import too_new
 from oncekeeper.runs.names import ParentLink
-from oncekeeper.runs.notes import RunNotes
-
-T = TypeVar("T")
 
 FORMAT: Final = 2
-SUMMARY_FORMAT: Final = 1
 NULL: Final = Raw(b"null")
 
 RunState = Literal["pending", "running", "stopped", "failed", "succeeded", "cancelled"]
@@ -550,67 +543,4 @@ def format_of(entry: Entry) -> int:
     return 2 if is_new else 1
 
 
-class RunSummary(msgspec.Struct, frozen=True, omit_defaults=True):
-    """Says where a history begins, and has what lists show. It is written whenever the state changes."""
-
-    v: int
-    opened: Opened
-    state: RunState
-    at_ms: int
-    pages: int
-    first_page: int = 0
-    """The page of the last Restarted. Only the stream needs earlier pages."""
-    is_over: bool = False
-    key: str = ""
-    arguments: str = ""  # the beginning of their JSON
-    parent: str = ""
-    halt: int = 0
-    error: str = ""
-    error_class: str = ""
-    holds_parent: bool = False  # as in Halted
-
-
-class _Numbered(msgspec.Struct, frozen=True):
-    v: int
-
-
-class _Page(_Numbered, frozen=True):
-    entries: list[Entry]
-
-
-class _NotedPage(msgspec.Struct, frozen=True):
-    notes: RunNotes = msgspec.field(default_factory=RunNotes)
-
-
 encode = msgspec.json.Encoder().encode
-_decode_notes = msgspec.json.Decoder(_NotedPage)
-_decode_page = msgspec.json.Decoder(_Page)
-_decode_summary = msgspec.json.Decoder(RunSummary)
-_decode_number = msgspec.json.Decoder(_Numbered).decode
-
-
-def page_text(entries: Sequence[bytes], notes: RunNotes, version: int) -> bytes:
-    noted = b',"notes":%b' % encode(notes) if notes.times or notes.values else b""
-    return b'{"v":%d,"entries":[%b]%b}' % (version, b",".join(entries), noted)
-
-
-def notes_in(page: bytes) -> RunNotes:
-    return _decoded(page, _decode_notes).notes if b'"notes":' in page else RunNotes()
-
-
-def entries_in(page: bytes) -> list[Entry]:
-    return _decoded(page, _decode_page).entries
-
-
-def summary_in(text: bytes) -> RunSummary:
-    return _decoded(text, _decode_summary)
-
-
-def _decoded(text: bytes, decoder: msgspec.json.Decoder[T]) -> T:
-    """Raises LogUnusable."""
-    try:
-        if why := too_new(_decode_number(text).v, FORMAT):
-            raise LogUnusable(f"the history of a workflow: {why}")
-        return decoder.decode(text)
-    except msgspec.DecodeError as error:
-        raise LogUnusable(f"the history of a workflow is damaged: {error}") from error

@@ -29,6 +29,7 @@ from oncekeeper.runs import entries as e
 from oncekeeper.runs.debts import RunDebts
 from oncekeeper.runs.names import SUBMIT_KEY, ParentLink, digest, step_key
 from oncekeeper.runs.notes import RunNotes
+from oncekeeper.runs.pages import SUMMARY_FORMAT, RunSummary, notes_in
 from oncekeeper.runs.run_step import RunStep
 from oncekeeper.text.cutting import cut_bytes
 
@@ -203,8 +204,8 @@ class RunHistory:
     def summary(self, now_ms: int, pages: int) -> HistoryRecord:
         began = self.began
         failure = self.end.outcome if self.end else self.halt
-        summary = e.RunSummary(
-            e.SUMMARY_FORMAT, self.opened, self.state, now_ms, pages, self.first_page, is_over=self.end is not None,
+        summary = RunSummary(
+            SUMMARY_FORMAT, self.opened, self.state, now_ms, pages, self.first_page, is_over=self.end is not None,
             key=began.key if began else "",
             arguments=cut_bytes(bytes(began.body), _ARGUMENTS_BYTES) if began else "",
             parent=began.parent.run if began and began.parent else "", halt=self.halt.serial if self.halt else 0,
@@ -232,7 +233,7 @@ class RunHistory:
         self.size += len(page.text)
         for entry in entries[-1:] if self.pages and not self.is_opened else entries:
             self.apply(entry, page.at_ms)
-        self.notes.update(notes := e.notes_in(page.text))
+        self.notes.update(notes := notes_in(page.text))
         self.new_notes.remove(notes)
         self.pages += 1
 
@@ -485,32 +486,3 @@ class RunHistory:
         self.messages = dict.fromkeys(entry.taken)
         for message in entry.inbox:
             self._arrive(message)
-
-
-def may_swap(ours: Sequence[e.Entry], theirs: Sequence[e.Entry]) -> bool:
-    """Whether the entries of two writers add up to the same state in either order, and each stays true.
-
-    Then the writer that came second need not read the history again. Arrivals are true whenever they are written,
-    and a decision stays right if more arrives after it."""
-    if not (only_arrive(ours) or only_arrive(theirs)):
-        return False
-    of_the_run = e.Opened | e.Restarted | e.Resumed | e.RunEnded | e.CancelAsked | e.Undoing | e.Unwinding
-    # The end of a call does not count any more when its step has got a task.
-    # And a call of an undo by hand is left out if the child that has called the same undo ends first.
-    in_order = of_the_run | e.HandedOver | e.MayRepayParent
-    return not any(isinstance(each, in_order) for each in (*ours, *theirs)) and not (
-        _subjects(ours) & _subjects(theirs)
-    )
-
-
-def only_arrive(entries: Iterable[e.Entry]) -> bool:
-    return all(isinstance(each, e.Arrival) for each in entries)
-
-
-def _subjects(entries: Iterable[e.Entry]) -> set[object]:
-    """Returns what the arrivals are about. All messages count as one subject, because their order matters."""
-    return {
-        each.serial if isinstance(each, e.Finished) else each if isinstance(each, e.Rang) else "messages"
-        for each in entries
-        if isinstance(each, e.Arrival)
-    }

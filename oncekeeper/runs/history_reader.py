@@ -7,8 +7,9 @@ from collections.abc import Callable, Mapping, Sequence
 
 from oncekeeper.errors import LogUnusable
 from oncekeeper.log.run_port import HistoryRecord
-from oncekeeper.runs.entries import Entry, Opened, RunSummary, entries_in, summary_in
+from oncekeeper.runs.entries import Entry, Opened
 from oncekeeper.runs.history import RunHistory, page_id, summary_id
+from oncekeeper.runs.pages import RunSummary, entries_in, summary_in
 
 WINDOW_MAX = 256
 

@@ -15,13 +15,14 @@ from oncekeeper.runs.draft import Draft
 from oncekeeper.runs.function_call import FunctionCall
 from oncekeeper.runs.function_thread import STUCK_S, Abandoned
 from oncekeeper.runs.history import RunHistory
+from oncekeeper.runs.pages import entries_in
 
 
 def history_in(run: str, first_page: int, pages: Iterable[bytes]) -> RunHistory:
     """Raises LogUnusable."""
     history = RunHistory(run, first_page)
     for text in pages:
-        history.add_page(HistoryRecord(b"", text, 0), e.entries_in(text))
+        history.add_page(HistoryRecord(b"", text, 0), entries_in(text))
     return history
 
 

@@ -25,12 +25,12 @@ from oncekeeper.runs.history import (
     INBOX_MAX,
     VALUE_BYTES_MAX,
     RunHistory,
-    may_swap,
-    only_arrive,
     page_id,
 )
 from oncekeeper.runs.history_reader import HistoryReader
 from oncekeeper.runs.names import MESSAGE, birth_of
+from oncekeeper.runs.pages import notes_in
+from oncekeeper.runs.rival_pages import may_swap, only_arrive
 from oncekeeper.runs.run_turn import (
     CallEnded,
     InlineCall,
@@ -169,7 +169,7 @@ class RunJob:
         if self.reader is None:
             return True
         ours = self.live.history.new_notes
-        if any(ours.contradict(e.notes_in(page.text)) for page, _ in self.reader.pages):
+        if any(ours.contradict(notes_in(page.text)) for page, _ in self.reader.pages):
             self._begin_again()  # the function has read something else here than in another worker
             return False
         if self._draft is not None:  # another writer was first

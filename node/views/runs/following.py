@@ -18,6 +18,7 @@ from oncekeeper.node.views.runs.loading import RunsAtHand, as_shown, no_run, rec
 from oncekeeper.runs import entries as e
 from oncekeeper.runs.history import RunHistory, page_id
 from oncekeeper.runs.history_reader import WINDOW_MAX
+from oncekeeper.runs.pages import RunSummary, entries_in
 
 POLL_S_MIN = 0.005
 POLL_S_MAX = 0.25
@@ -59,7 +60,7 @@ async def run_result(node: RunsAtHand, run: str, wait_ms: int) -> RunResultAnswe
     if summary.state == "succeeded":
         if not (last := (await pages_of(node, summary, summary.pages - 1, 1))[0]):
             raise no_run(run)
-        end = e.entries_in(last[0].text)[-1]
+        end = entries_in(last[0].text)[-1]
         assert isinstance(end, e.RunEnded)
         answer.result = end.outcome.result
     return answer
@@ -78,7 +79,7 @@ async def run_pages(node: LedgerAndLog, run: str, first: int) -> PagesAnswer:
 
 
 async def pages_of(
-    node: LedgerAndLog, summary: e.RunSummary, first: int, most: int
+    node: LedgerAndLog, summary: RunSummary, first: int, most: int
 ) -> tuple[list[HistoryRecord], bool]:
     return await row_of(node, partial(page_id, summary.opened.run, summary.opened.birth), first, most)
 

@@ -15,9 +15,10 @@ from oncekeeper.node.api import ApiError
 from oncekeeper.node.views.runs.loading import RunsAtHand, as_shown, records
 from oncekeeper.node.views.runs.words import SearchedArguments, folded, words_in
 from oncekeeper.node.views.task.texts import when
-from oncekeeper.runs.entries import RunState, RunSummary, summary_in
+from oncekeeper.runs.entries import RunState
 from oncekeeper.runs.history import summary_id
 from oncekeeper.runs.names import STEP_KEY
+from oncekeeper.runs.pages import RunSummary, summary_in
 
 SEARCHED_MAX = 2_000  # summaries, in one request
 _CURSOR = re.compile(r"([0-9]{1,15})-((?:[0-9a-f]{2}){16})")

@@ -12,9 +12,9 @@ from oncekeeper.dedup.ids import parse_id
 from oncekeeper.log.port import TaskLog
 from oncekeeper.log.run_port import HistoryRecord, runs_of
 from oncekeeper.node.api import ApiError, LedgerAndLog
-from oncekeeper.runs.entries import RunSummary, summary_in
 from oncekeeper.runs.history import RunHistory, summary_id
 from oncekeeper.runs.history_reader import HistoryReader
+from oncekeeper.runs.pages import RunSummary, summary_in
 from oncekeeper.worker.messages import HandlerInfo
 
 T = TypeVar("T")

@@ -22,6 +22,7 @@ from oncekeeper.runs import entries as e
 from oncekeeper.runs.chunks import Chunk, chunk_id, chunk_in, floor_of
 from oncekeeper.runs.history import page_id
 from oncekeeper.runs.history_reader import WINDOW_MAX, lowest_page
+from oncekeeper.runs.pages import RunSummary, entries_in
 
 _CURSOR = re.compile(r"([0-9]{1,15})-([0-9]{1,15})(?:-([0-9]{1,15})-([0-9]{1,15}))?")
 _CHUNKS_MAX = 64
@@ -60,7 +61,7 @@ class _Cursor(msgspec.Struct):
 
     def pass_page(self, page: HistoryRecord) -> list[ItemRow]:
         items = []
-        for entry in e.entries_in(page.text):
+        for entry in entries_in(page.text):
             if isinstance(entry, e.Emitted) and entry.number > self.last:
                 self.last = entry.number
                 items.append(ItemRow(str(self), entry.value))
@@ -103,7 +104,7 @@ async def run_stream(
         summary = await summary_of(node, run)
 
 
-async def _read(node: LedgerAndLog, summary: e.RunSummary, cursor: _Cursor) -> tuple[list[ItemRow], bool]:
+async def _read(node: LedgerAndLog, summary: RunSummary, cursor: _Cursor) -> tuple[list[ItemRow], bool]:
     """Moves the cursor on. Returns the items that it has passed, and whether nothing more is stored."""
     # The pages come first: the chunks of a step are stored before the page that has its end.
     found_pages, has_all_pages = await pages_of(node, summary, cursor.page, WINDOW_MAX)
@@ -126,7 +127,7 @@ async def _read(node: LedgerAndLog, summary: e.RunSummary, cursor: _Cursor) -> t
     return items, has_all_pages and has_all_chunks and not (pages or chunks)
 
 
-def _lowest(summary: e.RunSummary, log: TaskLog) -> int:
+def _lowest(summary: RunSummary, log: TaskLog) -> int:
     return lowest_page(summary, runs_of(log).run_records)
 
 

@@ -18,8 +18,8 @@ from oncekeeper.node.views.task.state import ledger_state
 from oncekeeper.node.views.task.texts import when
 from oncekeeper.runs.concerns import Concern
 from oncekeeper.runs.draft import LETTER_DELAY_MS
-from oncekeeper.runs.entries import RunSummary, summary_in
 from oncekeeper.runs.names import HALTED, is_born_before, letter_key
+from oncekeeper.runs.pages import RunSummary, summary_in
 from oncekeeper.text.words import counted
 
 NAMED_MAX = 10

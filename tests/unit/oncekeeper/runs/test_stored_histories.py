@@ -9,9 +9,9 @@ import pytest
 from oncekeeper import App, GiveUp, RunCancelled, workflows
 from oncekeeper.errors import LogUnusable
 from oncekeeper.log.run_port import HistoryRecord, PageWrite
-from oncekeeper.runs import entries
 from oncekeeper.runs.history import page_id, summary_id
 from oncekeeper.runs.names import ParentLink, letter_key, message_key, step_key
+from oncekeeper.runs.pages import entries_in
 
 STORED = Path(__file__).parents[3] / "data" / "histories-1.json"
 app = App("old")
@@ -76,4 +76,4 @@ def test_ids_and_keys_are_those_of_format_1():
 
 def test_a_newer_format_is_refused_with_both_numbers():
     with pytest.raises(LogUnusable, match=r"3.*2"):
-        entries.entries_in(b'{"v":3,"entries":[{"is":"new"}]}')
+        entries_in(b'{"v":3,"entries":[{"is":"new"}]}')

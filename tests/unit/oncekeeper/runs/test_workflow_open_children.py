@@ -9,7 +9,7 @@ import pytest
 
 from oncekeeper import App, GiveUp, StepFailed, workflows
 from oncekeeper.runs import entries as e
-from oncekeeper.runs.history import may_swap
+from oncekeeper.runs.rival_pages import may_swap
 from oncekeeper.worker.attempts import hosts
 from tests.support.workflow_shop import letters
 

@@ -1,0 +1,36 @@
+"""Decides whether a writer may still append its entries after another has taken the page that it wanted (pure)."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+
+from oncekeeper.runs import entries as e
+
+
+def may_swap(ours: Sequence[e.Entry], theirs: Sequence[e.Entry]) -> bool:
+    """Whether the entries of two writers add up to the same state in either order, and each stays true.
+
+    Then the writer that came second need not read the history again. Arrivals are true whenever they are written,
+    and a decision stays right if more arrives after it."""
+    if not (only_arrive(ours) or only_arrive(theirs)):
+        return False
+    of_the_run = e.Opened | e.Restarted | e.Resumed | e.RunEnded | e.CancelAsked | e.Undoing | e.Unwinding
+    # The end of a call does not count any more when its step has got a task.
+    # And a call of an undo by hand is left out if the child that has called the same undo ends first.
+    in_order = of_the_run | e.HandedOver | e.MayRepayParent
+    return not any(isinstance(each, in_order) for each in (*ours, *theirs)) and not (
+        _subjects(ours) & _subjects(theirs)
+    )
+
+
+def only_arrive(entries: Iterable[e.Entry]) -> bool:
+    return all(isinstance(each, e.Arrival) for each in entries)
+
+
+def _subjects(entries: Iterable[e.Entry]) -> set[object]:
+    """Returns what the arrivals are about. All messages count as one subject, because their order matters."""
+    return {
+        each.serial if isinstance(each, e.Finished) else each if isinstance(each, e.Rang) else "messages"
+        for each in entries
+        if isinstance(each, e.Arrival)
+    }
