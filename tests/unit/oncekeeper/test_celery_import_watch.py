@@ -55,3 +55,28 @@ def test_the_import_hook_of_another_library_still_works(heard, position):
     sys.meta_path.insert(position, other := AsksAllFinders())
     module = import_module(NAME)
     assert (set(heard), other.asks, type(module.__loader__)) == ({module}, 2, SourceFileLoader)
+
+
+class AsksTheOtherFinders:
+    """An import hook that avoids only itself, and has no other guard against a loop."""
+
+    def find_spec(self, name, path, target=None):
+        specs = (each.find_spec(name, path, target) for each in sys.meta_path if each is not self)
+        return next(filter(None, specs), None)
+
+
+@pytest.mark.parametrize("position", [0, 1])
+def test_an_import_hook_that_asks_ours_in_turn_makes_no_loop(heard, position):
+    when_imported(NAME, heard.append)
+    sys.meta_path.insert(position, AsksTheOtherFinders())
+    module = import_module(NAME)
+    assert (heard, type(module.__loader__)) == ([module], SourceFileLoader)
+
+
+@pytest.mark.parametrize("is_imported", [False, True])
+def test_a_listener_that_fails_is_logged_and_breaks_no_import(heard, caplog, is_imported):
+    if is_imported:
+        import_module(NAME)
+    when_imported(NAME, lambda module: vars(module)["Session"])
+    assert import_module(NAME).VERSION == 2
+    assert caplog.messages == [f"Oncekeeper cannot watch {NAME}: KeyError: 'Session'"]
