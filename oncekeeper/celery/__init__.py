@@ -9,7 +9,8 @@
                          settings.py checks the settings, and beat.py and beat_rows.py send periodic tasks
     for each task        runner.py calls Celery's tracer; sends.py, chords.py, interrupter.py and doubt.py help it
                          late_commits.py notices that a hook has failed to commit what left_writes.py has found;
-                         import_watch.py tells left_writes.py when SQLAlchemy is imported
+                         import_watch.py tells left_writes.py when SQLAlchemy is imported, and open_sessions.py
+                         what a task has changed in a transaction that an earlier one has left open
     after a task         endings.py tells the result backend of ends that no worker has seen
 
 Importing this package teaches kombu the scheme ``oncekeeper://``. Programs need not do that: kombu has no entry

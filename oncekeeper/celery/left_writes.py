@@ -19,6 +19,7 @@ from typing import Any
 from weakref import WeakKeyDictionary, WeakSet, ref
 
 from oncekeeper.celery.import_watch import when_imported
+from oncekeeper.celery.open_sessions import OpenSessions, note_use
 
 _WRITE = re.compile(
     r"(?:\s|--[^\n]*|/\*.*?\*/)*+"  # comments
@@ -50,6 +51,7 @@ class LeftWrites:
         self._aliases: set[str] = set()  # of Django's databases with a transaction that is not committed
 
     def __enter__(self) -> LeftWrites:
+        self._open_before = OpenSessions()
         self._token = _here.set(self)
         return self
 
@@ -65,7 +67,7 @@ class LeftWrites:
         """Call it when the task's own code has ended."""
         # The task must not fail because we cannot read a session. Then its hooks' errors are only logged.
         with suppress(Exception):
-            for session in self._sessions:
+            for session in {*self._sessions, *self._open_before.changed()}:
                 transaction = session.get_transaction()
                 if transaction is not None and (transaction in self._written or _has_unflushed(session)):
                     self._left[ref(session)] = ref(transaction)
@@ -141,6 +143,7 @@ def _listen_to_sessions(orm: ModuleType) -> None:
 
 
 def _on_use(session: Any, _: object) -> None:
+    note_use(session)
     if (writes := _here.get()) is not None:
         writes._sessions.add(session)
 

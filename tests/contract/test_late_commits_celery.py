@@ -205,6 +205,22 @@ def test_writes_count_in_a_transaction_that_an_earlier_task_has_left_open(
     assert shop.outcome() == HELD
 
 
+@pytest.mark.parametrize("earlier_state", ["new", "packed"])
+@pytest.mark.parametrize(("work", "outcome"), [(changes, HELD), (deletes, HELD), (repr, AS_ON_REDIS)])
+def test_a_task_is_held_only_for_its_own_change_to_an_object_that_an_earlier_task_has_loaded(
+    shop: CeleryShop, earlier_state: str, work: Callable[[Session], object], outcome: object
+) -> None:
+    def fails_before_its_commit() -> None:
+        int("no number")
+        shop.session.commit()
+
+    watch_sessions()
+    order = shop.session.get_one(Order, 1)  # while we hold it, the task gets it without a statement
+    order.state = earlier_state
+    shop.send(lambda: work(shop.session), fails_before_its_commit)
+    assert shop.outcome() == outcome
+
+
 def test_writes_count_in_a_session_that_was_not_rolled_back_after_the_failed_commit_of_an_earlier_task(
     shop: CeleryShop,
 ) -> None:
