@@ -12,6 +12,7 @@ from typing import Generic, Protocol, TypeVar, assert_never
 
 from oncekeeper.dedup.ids import TaskId
 from oncekeeper.log.children import children_of
+from oncekeeper.log.locating import handlers_of
 from oncekeeper.log.tables.log import TableLog
 from oncekeeper.log.unbound_numbers import unbound_arguments
 from oncekeeper.node.coordinator.base import messages as m
@@ -118,6 +119,8 @@ class CoordinatorDriver(Generic[W]):
                 self._events.append(effect.step(log))
             case m.FindArguments(numbers, unknown_until_ms):
                 self._events.append(m.ArgumentsFound(unbound_arguments(numbers, unknown_until_ms, log)))
+            case m.LookUpHandlers(ids):
+                self._events.append(m.HandlersFound(handlers_of(ids, log)))
             case m.Remember(attempts):
                 self.world.attempts.extend(attempts)
             case m.Defer() | m.MoveDelayed() | m.EnqueueDue():

@@ -93,7 +93,7 @@ class Coordinator:
         # The running slices come last. Such a slice still lists its finished tasks until all have ended, and
         # ``where`` must find their later state first.
         self._holders: tuple[TaskHolder, ...] = (
-            *waiting, state.closings, self._claimer, state.parking, self._intake, state.working
+            *waiting, state.closings, self._claimer, state.moved_keys, state.parking, self._intake, state.working
         )  # fmt: skip
         """The parts that have tasks in memory. Left out are borrowed tasks that are not being claimed yet, and the
         *lines*: tasks that wait for the ledger's *permit* for their value of ``per``, such as one customer."""
@@ -194,6 +194,8 @@ class Coordinator:
                 self._reading.delays_changed(partitions)
             case m.ArgumentsFound():
                 intake.compared(event)
+            case m.HandlersFound():
+                state.moved_keys.answered(event)
             case m.Forwarded(ticket):
                 intake.forwarded(ticket)
             case m.TasksCancelled(ids):
@@ -240,6 +242,7 @@ class Coordinator:
         self._claimer.look_at_classes()
         state.effects += state.suspects.poll(state.now_ms, state.session)
         state.effects += state.forwarding.moves()
+        state.effects += state.moved_keys.questions()
         state.effects += state.suspects.unsure.take()
         if unknown := state.other_apps.to_ask():
             state.effects.append(m.AskOthers(unknown))
@@ -336,7 +339,8 @@ class Coordinator:
         """Whether no task of this node is running, or is being claimed, settled, stored or forwarded."""
         state = self._state
         is_writing = state.store_writer.is_writing or state.forwarding.tasks or state.parking
-        return not (is_writing or state.working or state.closings or self._claimer.tickets)
+        is_claiming = self._claimer.tickets or state.moved_keys.pieces()
+        return not (is_writing or is_claiming or state.working or state.closings)
 
     def unsettled(self) -> list[tuple[Result, Ids]]:
         """Returns how the tasks have ended whose settlements the ledger has not answered yet."""

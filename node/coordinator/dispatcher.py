@@ -15,6 +15,8 @@ cluster.
 
 from __future__ import annotations
 
+from functools import partial
+
 import msgspec
 
 from oncekeeper.dedup.overruled import OVERRULED_SINCE
@@ -39,6 +41,7 @@ from oncekeeper.node.coordinator.dead_letters import (
 )
 from oncekeeper.node.coordinator.in_flight import Claiming
 from oncekeeper.node.coordinator.intake import Intake
+from oncekeeper.node.coordinator.moved_keys import moved_reason
 from oncekeeper.node.coordinator.scheduling.fleet import SLOT
 from oncekeeper.node.coordinator.scheduling.learned_classes import SHORT
 from oncekeeper.node.coordinator.state import CoordinatorState
@@ -72,6 +75,7 @@ class Dispatcher:
         self._suspects = state.suspects  # this node's tasks in doubt
         self._parking = state.parking  # the tasks that are being parked
         self._stops = state.stops  # claimed tasks that must not start any more, because of a cancel
+        self._moved_keys = state.moved_keys  # finds keys that were used in another queue of their handler
         self._gate = state.gate  # knows the weight of each queue, by which queues share the workers
         self._intake = intake  # gets the tasks back after their claim, and decides where they wait next
         self.settled_tasks = 0
@@ -124,10 +128,27 @@ class Dispatcher:
             self._closings.append(closing.doubted(Lost.UNKNOWN))  # nobody knows if it has ever started
         elif self._stops.holds(piece):  # the cancel has come before the answer to the claim
             self._closings.append(closing.ended(Result.RELEASED))
+        elif twins := self._moved_keys.unknown(piece, span.fence, span.detail, info):
+            # The handler has moved, and its other queue has tasks with these keys. The log must tell whose they
+            # are. Much may change until it answers, so all the checks above are made again then.
+            again = partial(self.granted, piece, span, past, session, claiming, asked_ms)
+            self._moved_keys.wait(piece, twins, again)
         else:
             closing.start_by_ms = claiming.start_by_ms
             closing.grace_ms = claiming.grace_ms
-            self._dispatch_or_doubt(closing, info, asked_ms)
+            self._start_unless_repeated(closing, info, asked_ms)
+
+    def _start_unless_repeated(self, claim: Closing, info: HandlerInfo, asked_ms: int) -> None:
+        """Puts the tasks in doubt whose key may have run in another queue of their handler. The others go on."""
+        at = 0
+        for count, queue in self._moved_keys.repeats(claim.piece, claim.fence, claim.attempt, info):
+            part = claim.part(at, count)
+            at += count
+            if queue:
+                part.error = moved_reason(queue)
+                self._closings.append(part.doubted(Lost.UNKNOWN))
+            else:
+                self._dispatch_or_doubt(part, info, asked_ms)
 
     def _dispatch_or_doubt(self, claim: Closing, info: HandlerInfo, asked_ms: int) -> None:
         """Hands the tasks to workers. But a step of a workflow that was restored from a backup may have run before

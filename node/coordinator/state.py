@@ -24,6 +24,7 @@ from oncekeeper.node.coordinator.base.settlements import Closings
 from oncekeeper.node.coordinator.base.slices import Mailbox, TaskSlice
 from oncekeeper.node.coordinator.dead_letters import Parking
 from oncekeeper.node.coordinator.in_flight import ClaimedIds
+from oncekeeper.node.coordinator.moved_keys import MovedKeys
 from oncekeeper.node.coordinator.other_apps import OtherApps
 from oncekeeper.node.coordinator.scheduling.fleet import Fleet
 from oncekeeper.node.coordinator.scheduling.lanes import Lanes
@@ -189,7 +190,9 @@ class CoordinatorState:
         attempts."""
         self.closings = Closings()
         """The settlements that were not sent to the ledger yet."""
-        self.suspects = Suspects(ledger, settings, self.numbers, self.other_apps)
+        self.moved_keys = MovedKeys(ledger)
+        """Finds the tasks whose idempotency key was used before, in another queue of their handler."""
+        self.suspects = Suspects(ledger, settings, self.numbers, self.other_apps, self.moved_keys)
         """The tasks *in doubt*, which may or may not have taken effect."""
         self.parking = Parking(self.numbers)
         """The dead letters and tasks in doubt that are being written outside of the partitions, where they wait for

@@ -25,6 +25,8 @@ to read. Evidence is gathered in this order:
 3. *A person*: if the policy is ``hold``, if no node has the handler, or if the check could not tell in that time or
    has raised ``Undecidable``. The task's message is *parked* (stored outside of its partition), and the task is
    ruled *held*. Then nobody need read it from the log again, so the partition's position may pass it.
+   Whatever the policy is, a person also decides if the task's key may have run in another queue of its handler
+   (node/coordinator/moved_keys.py).
 
 Each ruling names the fence of the claim that was lost, so it can never decide about a later claim.
 
@@ -56,6 +58,7 @@ from oncekeeper.node.coordinator.base.restored_steps import ASK_A_PERSON, may_ha
 from oncekeeper.node.coordinator.base.settings import CoordinatorSettings
 from oncekeeper.node.coordinator.base.settlements import make_work, retry_delay_ms
 from oncekeeper.node.coordinator.base.slices import Mailbox, SliceState, TaskSlice, gather_ids, is_keyed
+from oncekeeper.node.coordinator.moved_keys import MovedKeys, moved_reason
 from oncekeeper.node.coordinator.other_apps import OtherApps
 from oncekeeper.raft.ledger.commands import Rule, Verdict
 from oncekeeper.raised.undecidable import is_undecidable
@@ -139,6 +142,8 @@ class Suspects:
     """Gives out the number of each Work, the message in which a worker gets tasks to check."""
     _other_apps: OtherApps
     """Knows whether another node has a handler that this one lacks."""
+    _moved_keys: MovedKeys
+    """Knows whether a task's idempotency key was used before, in another queue of its handler."""
 
     handlers: Mapping[str, HandlerInfo] = field(factory=dict, init=False)
     """What the application registers, by name."""
@@ -271,6 +276,19 @@ class Suspects:
         if info is not None and (away_ms := self._away_ms(doubt, suspect, info)) > 0:
             self._wait(doubt, now_ms + min(away_ms, AWAY_LOOK_MS))
             return
+        if info is None:
+            self._follow_policy(doubt, suspect, now_ms, effects)
+            return
+        repeats = self._moved_keys.repeats(doubt.piece, doubt.fence, doubt.attempt, info)
+        for part, queue in divided(doubt.piece, repeats):
+            if queue:
+                self._park(replace(doubt, piece=part), moved_reason(queue))
+            else:
+                self._follow_policy(replace(doubt, piece=part), suspect, now_ms, effects)
+
+    def _follow_policy(self, doubt: _Doubt, suspect: Suspect, now_ms: int, effects: list[m.Effect]) -> None:
+        handler = doubt.piece.batch.handler
+        info = self.handlers.get(handler)
         match info.on_doubt if info is not None else "unknown":
             case "rerun":
                 self._rule(doubt, Verdict.NOT_EXECUTED, "policy:rerun", "the handler may run more than once")

@@ -23,6 +23,7 @@ from oncekeeper.log.delay_port import FetchedRows, WaitRow, WaitStore, fetched_u
 from oncekeeper.log.delay_table import DueRanges
 from oncekeeper.log.fingerprints import fingerprint_of
 from oncekeeper.log.items import NotFinished
+from oncekeeper.log.locating import handlers_of
 from oncekeeper.log.port import Appended, TaskLog
 from oncekeeper.log.unbound_numbers import unbound_arguments
 from oncekeeper.node.chaos_hooks import CrashPoint
@@ -267,6 +268,10 @@ class DelayEffects:
     async def find_arguments(self, effect: m.FindArguments) -> None:
         find = partial(unbound_arguments, effect.numbers, effect.unknown_until_ms)
         self._feed(m.ArgumentsFound(await self._patiently(partial(self._log.query, find))))
+
+    async def find_handlers(self, effect: m.LookUpHandlers) -> None:
+        find = partial(handlers_of, effect.ids)
+        self._feed(m.HandlersFound(await self._patiently(partial(self._log.query, find))))
 
     def _ask(self, work: Callable[[LogReads], T]) -> asyncio.Future[T]:
         answer: asyncio.Future[T] = asyncio.get_running_loop().create_future()

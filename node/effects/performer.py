@@ -173,6 +173,8 @@ class Performer:
                 self._spawn(self._search(effect))
             case m.FindArguments():
                 self._spawn(self._delays.find_arguments(effect))
+            case m.LookUpHandlers():
+                self._spawn(self._delays.find_handlers(effect))
             case m.Forward(ticket, tasks):
                 self._spawn(self._forward(ticket, tasks))
             case m.LoadDue() | m.LoadLines() if self._delays.may_lag(effect):

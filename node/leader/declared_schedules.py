@@ -59,9 +59,11 @@ def declaration(node: str, handlers: Mapping[str, HandlerInfo], source: str) -> 
     encoded = msgspec.msgpack.encode(
         [_Handler(name, info.app, schedules.get(name)) for name, info in sorted(handlers.items())]
     )
-    digest = hashlib.blake2b(encoded + source.encode(), digest_size=VERSION_BYTES).digest()
+    # The same source may declare other queues in another environment, so they are part of the digest.
+    queues = tuple((name, info.queue) for name, info in sorted(handlers.items()))
+    digest = hashlib.blake2b(encoded + f"{queues}{source}".encode(), digest_size=VERSION_BYTES).digest()
     apps = repr(sorted({info.app for info in handlers.values()})).encode()
-    return Declare(node, hashlib.blake2b(apps, digest_size=8).hexdigest(), digest, encoded)
+    return Declare(node, hashlib.blake2b(apps, digest_size=8).hexdigest(), digest, encoded, queues)
 
 
 def wanted_schedules(

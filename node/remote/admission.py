@@ -88,10 +88,16 @@ def enlisting(
         raise Unwelcome(f"queues: a worker may name {QUEUES_MAX} at most, not {len(queues)}")
     _check_application(handlers, known, hello.replaces_app, allowed)
     scope = tuple(sorted(allowed))
-    code, encoded = encode_code(_within(allowed, handlers, known), scope)
+    declared = _within(allowed, handlers, known)
+    code, encoded = encode_code(declared, scope)
     if len(encoded) > CODE_BYTES_MAX:
         raise Unwelcome(f"the {len(handlers)} handlers take more than {CODE_BYTES_MAX} bytes to describe")
     about = _host_of(hello), _UNSHOWN.sub("_", release), _UNSHOWN.sub("_", hello.source)
+    # The ledger lacks the queues of workers that joined before its version 8, so name the known ones, too.
+    before = [known[info.name] for info in declared if info.name in known]
+    handler_queues = [(info.name, info.queue) for info in before]
+    # A worker whose token is for some queues cannot move a handler to another one.
+    handler_queues += [(info.name, info.queue) for info in declared if not allowed or info.queue in allowed]
     return Enlist(
         name_of(hello),
         hello.incarnation,
@@ -103,6 +109,7 @@ def enlisting(
         scope,
         *about,
         hello.resumes,
+        tuple(dict.fromkeys(handler_queues)),
     )
 
 

@@ -102,6 +102,12 @@ def message_of(task_id: TaskId, log: TaskLog, *, scan: bool = True) -> TaskBatch
     return next((entry.batch for entry in log.find(task_id)), None)
 
 
+def handlers_of(ids: Sequence[TaskId], log: TaskLog) -> dict[TaskId, str]:
+    """Returns the handler of each task, also of those that have ended; "" if the log does not find it."""
+    found = log.find_passed(ids)
+    return {task_id: found[task_id].handler if task_id in found else "" for task_id in ids}
+
+
 def valid_copy(copies: Sequence[TaskBatch]) -> TaskBatch:
     """Chooses among the records of a task in a log that stores every submit of a key. Later submits may have other
     arguments or options, and do not count. But a copy that was enqueued when it became due replaces the first."""

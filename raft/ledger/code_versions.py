@@ -17,6 +17,7 @@ from typing import Final
 
 from oncekeeper.raft.ledger.answers import Done
 from oncekeeper.raft.ledger.commands import Declare
+from oncekeeper.raft.ledger.handler_queues import note_queues
 from oncekeeper.raft.ledger.input_checks import check_name, check_number
 from oncekeeper.raft.ledger.records import NodeCode, WorkerLease
 from oncekeeper.raft.ledger.state import LedgerState
@@ -38,12 +39,14 @@ def declare(state: LedgerState, command: Declare) -> Done:
     check_name("app", command.app)
     check_number("the length of code", len(command.code), VERSION_BYTES, VERSION_BYTES)
     check_number("the length of handlers", len(command.handlers), 1, CODE_BYTES_MAX)
+    note_queues(state, command.handler_queues)
     # Forget the nodes that have gone. Nodes without disks get a new name at each start, so the table would grow for
     # ever. A node that comes back declares its code again.
     running = running_nodes(state)
     state.code_of = {node: code for node, code in state.code_of.items() if node in running}
     state.code_of[command.node] = command.code
-    state.node_codes[command.code] = NodeCode(command.app, command.handlers, _rank(state, command.code))
+    rank = _rank(state, command.code)
+    state.node_codes[command.code] = NodeCode(command.app, command.handlers, rank, command.handler_queues)
     # An application's newest version stays even if no node runs it, until its rank is forgotten (RANKS_MAX). Its
     # nodes may only be restarting, so the leader must know its schedules, to set them aside.
     by_rank = sorted(state.node_codes.items(), key=lambda each: each[1].rank)

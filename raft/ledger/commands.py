@@ -429,6 +429,8 @@ class Declare(msgspec.Struct, frozen=True, array_like=True, tag="DC"):
     app: str  # a digest of the names of its applications
     code: bytes  # a digest of the version; empty: the node has no application
     handlers: bytes  # the encoded list of its handlers; the ledger only stores it
+    handler_queues: tuple[tuple[str, str], ...] = ()
+    """Each handler with the queue that this version declares for it (raft/ledger/handler_queues.py)."""
 
 
 Command = (

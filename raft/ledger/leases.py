@@ -23,6 +23,7 @@ from oncekeeper.raft.ledger.answers import Done, Gone, Joined
 from oncekeeper.raft.ledger.code_versions import RANKS_SINCE, rank_of_worker
 from oncekeeper.raft.ledger.commands import Enlist, Keep
 from oncekeeper.raft.ledger.events import LeaseOpened
+from oncekeeper.raft.ledger.handler_queues import note_queues
 from oncekeeper.raft.ledger.input_checks import check_name, check_number, check_text, reject
 from oncekeeper.raft.ledger.records import WorkerLease
 from oncekeeper.raft.ledger.state import LEASES_FROM, LedgerState
@@ -71,6 +72,7 @@ def enlist(state: LedgerState, command: Enlist) -> Joined | Gone:
     if live is None:
         _check_room(state)
     code = state.codes.get(command.code) or new_code(state, command)
+    note_queues(state, command.handler_queues)
     if state.version >= RANKS_SINCE:
         rank = rank_of_worker(state, command.code, command.source)
         # Versions of the source that declare the same handlers share one code, which gets their highest rank.

@@ -197,6 +197,15 @@ class LedgerReads:
         worker."""
         return MappingProxyType(self._state.codes)
 
+    def queues_of(self, handler: str) -> tuple[str, ...]:
+        """Returns the queues that present and former codes have declared for the handler."""
+        return self._state.handler_queues.get(handler, ())
+
+    def declared_by(self, node: str) -> tuple[tuple[str, str], ...]:
+        """Returns each handler of the code that this node has declared last, with its queue."""
+        code = self._state.code_of.get(node)
+        return () if code is None else self._state.node_codes[code].handler_queues
+
     def claimed_by(self, holder: int) -> int:
         """Returns how many open claims a session or lease has."""
         held = self._state.open.get(holder)

@@ -117,6 +117,7 @@ class NodeCode(msgspec.Struct, frozen=True, array_like=True):
     handlers: bytes
     """The encoded list of its handlers. The ledger only stores it for the nodes."""
     rank: int  # as in WorkerCode
+    handler_queues: tuple[tuple[str, str], ...] = ()  # each handler with the queue that this version declares
 
 
 class NodeSeen(msgspec.Struct, frozen=True, array_like=True):

@@ -79,6 +79,9 @@ class Enlist(msgspec.Struct, frozen=True, array_like=True, tag="EN"):
     resumes: bool = False
     """Whether the worker's program is able to go on under a lease that has become absent. The present program
     always says so. An older one has killed its tasks by then, so its absent lease is closed. Version 7."""
+    handler_queues: tuple[tuple[str, str], ...] = ()
+    """Handlers, each with a queue that this worker or earlier code declares for it
+    (raft/ledger/handler_queues.py). A renewal ignores them. Version 8."""
 
 
 class Keep(msgspec.Struct, frozen=True, array_like=True, tag="KP"):

@@ -199,6 +199,8 @@ class _Body(msgspec.Struct, frozen=True, array_like=True):
     """After the task log was restored from a backup, any workflow that was submitted before ``before_ms`` (wall
     clock; 0: there was no restore) may repeat a *step*, one of its tasks. Nodes put the first attempts of their
     steps in doubt, unless these have ``on_doubt="rerun"``. A person ends that for all workflows at once."""
+    handler_queues: tuple[tuple[str, tuple[str, ...]], ...] = ()
+    """For each handler, the queues that its code has declared, in the order in which they were last declared."""
 
 
 _FIELDS = {
@@ -209,7 +211,7 @@ _FIELDS = {
     5: (22, 22),
     6: (29, 22),
     7: (33, 22),
-    8: (48, 22),
+    8: (49, 22),
 }
 """How many fields of _Body, and how many of LedgerSettings, are written, by version of the ledger."""
 
@@ -346,6 +348,7 @@ def freeze(state: LedgerState) -> FrozenState:
         database_ms=state.database_ms,
         worked_ms=state.worked_ms,
         run_doubt=state.run_doubt,
+        handler_queues=tuple(state.handler_queues.items()),
     )
     row = dict(zip(_Body.__struct_fields__[:body_fields], astuple(body), strict=False))
     row["settings"] = astuple(state.settings)[:setting_fields]
@@ -420,6 +423,7 @@ def state_from(data: ByteReader, bloom_seed: int, speaks: int) -> LedgerState:
     state.node_codes = dict(body.node_codes)
     state.code_of = dict(body.code_of)
     state.ranks = dict(body.ranks)
+    state.handler_queues = dict(body.handler_queues)
     state.steering = Steering(body.steering)
     state.firsts = FirstSubmits(body.firsts)
     state.access = dict(body.access)

@@ -204,6 +204,9 @@ class LedgerState:
         self.ranks: dict[bytes, int] = {}
         """For each version of the application, by a digest of handlers and source: a number that grows in the order
         in which nodes and remote workers first ran them. The highest is the newest."""
+        self.handler_queues: dict[str, tuple[str, ...]] = {}
+        """For each handler, the queues that versions of the application have declared for it. Handlers and queues
+        are in the order in which they were last declared (handler_queues.py)."""
         self.states = TaskStates()
         """The state of each task that is neither new nor executed."""
         self.steering = Steering()

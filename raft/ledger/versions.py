@@ -114,6 +114,7 @@ programs that know only version 2 would count other majorities (raft/messages.py
    Nodes tell each other of ordered tasks that a client may have put into the wrong partition.
    A late retry, or a task that is appended again, undoes no cancel or reschedule (raft/ledger/steering.py).
    The ledger knows which of the application's versions is the newer (raft/ledger/code_versions.py).
+   It remembers the queues that each handler has had (raft/ledger/handler_queues.py).
    Schedules follow a wall clock that has jumped (raft/ledger/leaps.py).
    An id is bound to the arguments and options of its first submit (dedup/first_submits.py).
    If the nodes have no disks, and keep the ledger in a database, its clock catches up after a time in which none of

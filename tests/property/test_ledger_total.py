@@ -149,7 +149,9 @@ commands: st.SearchStrategy[Command] = st.one_of(
     ),
     st.builds(DeleteSchedule, st.just("t"), owners, texts, numbers, flags),
     st.builds(words.MoveSchedule, st.just("t"), st.just(1), st.just(1), numbers),
-    st.builds(words.Declare, texts, texts, keys, keys),
+    st.builds(
+        words.Declare, texts, texts, keys, keys, st.lists(st.tuples(texts, texts), max_size=2).map(tuple)
+    ),
 )
 proposals = st.builds(Proposal, numbers, numbers, st.lists(commands, max_size=4).map(tuple))
 

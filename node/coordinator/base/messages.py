@@ -223,6 +223,13 @@ class Confirmed(msgspec.Struct, frozen=True):
     ticket: int
 
 
+class HandlersFound(msgspec.Struct, frozen=True):
+    """The answer to LookUpHandlers."""
+
+    handlers: Mapping[TaskId, str]
+    """The handler of each id that was asked for; "" if the log has not found the task."""
+
+
 class ArgumentsFound(msgspec.Struct, frozen=True):
     """The answer to FindArguments."""
 
@@ -258,7 +265,7 @@ Event = (
     | WasParked | Confirmed | Deferred | DelayedMoved | DueLoaded | DueFetched | DueEnqueued | LookedUp
     | DelaysChanged | TasksCancelled | TasksEnded | TaskStopped | OthersAsked | Forwarded | Tick | Drain
     | EconomyChanged | WorkerReached | OthersUse | Unfollowed | PermitsFreed | LinesLoaded | FlowsWalked
-    | WorkersReady | StraysSearched | Offered | Borrowed | ArgumentsFound
+    | WorkersReady | StraysSearched | Offered | Borrowed | ArgumentsFound | HandlersFound
 )  # fmt: skip
 
 
@@ -346,6 +353,12 @@ class Confirm(msgspec.Struct, frozen=True):
     ticket: int
 
 
+class LookUpHandlers(msgspec.Struct, frozen=True):
+    """Ask the log which handlers these tasks have (node/coordinator/moved_keys.py). The answer is HandlersFound."""
+
+    ids: tuple[bytes, ...]
+
+
 class FindArguments(msgspec.Struct, frozen=True):
     """A program that is not Oncekeeper's client has used these numbers as ids, which belong to other tasks. Search
     the log for those tasks, to compare the arguments (node/coordinator/waiting/later_submits.py). The answer is
@@ -408,5 +421,5 @@ StoreRead = LoadDue | FetchDue | LookUp | LoadLines
 Effect = (
     Read | Propose | Dispatch | Park | Confirm | Remember | CheckUnsure | Release | WalkFlows
     | Defer | MoveDelayed | LoadDue | FetchDue | EnqueueDue | LookUp | AskOthers | Forward | TellLoad
-    | LoadLines | StartWorker | StraySearch | TellOffers | Borrow | FindArguments
+    | LoadLines | StartWorker | StraySearch | TellOffers | Borrow | FindArguments | LookUpHandlers
 )  # fmt: skip

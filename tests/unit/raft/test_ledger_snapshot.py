@@ -85,7 +85,7 @@ def test_a_restored_ledger_has_all_that_was_stored() -> None:
     driver.do(PutSchedule("apart", Timetable("every 1s", "", "h", "q", b"{}"), "hand", "ann", 1, "skip"))
     unique = ValueRule("doc", unique="waiting")
     driver.do(Admit(run_of(800), "h", unique, bytes(16), 0, (5,), queue="mail"))
-    driver.do(Declare("n3", "shop", bytes(16), b"h"))
+    driver.do(Declare("n3", "shop", bytes(16), b"h", (("h", "mail"),)))
     driver.do(MoveSchedule("apart", driver.ledger.schedules["apart"].revision, 1, 500_000))
     driver.do(DeleteSchedule("s", "hand", seen_index=driver.index, sets_aside=True))
     driver.index += 1

@@ -39,8 +39,24 @@ def test_a_token_for_one_queue_changes_nothing_for_others_whatever_its_worker_sa
     catalog.refresh()
     send = info("send", "mail", queues=limits[:1])
     assert catalog.handlers == {"charge": charge, "refund": info("refund", "pay"), "send": send}
+    assert [driver.ledger.queues_of(name) for name in ("charge", "refund", "send")] == [
+        ("pay",),
+        (),
+        ("mail",),
+    ]
     # It may still run the tasks of all its handlers that are submitted to its queue.
     assert (command.queues, set(catalog.takes(command.code))) == (("mail",), {"charge", "refund", "send"})
+
+
+def test_the_ledger_learns_of_a_move_from_a_worker_that_joined_before_it_kept_queues():
+    driver = Driver()
+    driver.raise_version(7)
+    old = info("send", "default")
+    driver.do(enlisted(hello(old)))
+    assert driver.ledger.queues_of("send") == ()
+    driver.raise_version(8)
+    driver.do(enlisted(hello(info("send", "mail"), host="new"), known=[old]))
+    assert driver.ledger.queues_of("send") == ("default", "mail")
 
 
 def test_the_name_of_a_worker_is_harmless_text_and_only_its_secret_gives_it():

@@ -1,0 +1,174 @@
+"""Finds the tasks whose idempotency key was used before, in another queue of their handler (pure).
+
+A task's id is the hash of its queue and its key. So after a deploy has moved a handler to another queue, a repeated
+submit gets a new id. The *ledger* (the cluster's replicated record of tasks) remembers which queues the code has
+declared for each handler (raft/ledger/handler_queues.py). A task's *twins* are the ids of its key in the others of
+these queues. A task has none if its handler has never moved, or if its submitter chose a queue that was never
+declared for the handler.
+
+A node looks at the twins when it has got the *claim* (the ledger's grant) for a task's first attempt. Its replica
+then has all earlier claims, so of two twins that race, the later one always sees the earlier. A claim's *fence* is
+the index of the ledger's entry that granted it.
+
+The ledger does not know a twin's handler, so the node asks the task log. If the twin belongs to another handler,
+the task runs. Otherwise it is put *in doubt*, and waits for a person. It is not dropped, because a program may use
+one key in two queues on purpose. The handler's ``on_doubt`` does not decide either: a check may look for the effect
+by the task's id, which is not the twin's.
+
+A *piece* is some neighbouring tasks of one batch.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from functools import lru_cache
+from typing import Final, NamedTuple
+
+import msgspec
+
+from oncekeeper.dedup.ids import TaskId, keyed_id
+from oncekeeper.dedup.runmap import in_spans
+from oncekeeper.node.coordinator.base import messages as m
+from oncekeeper.node.coordinator.base.slices import TaskSlice
+from oncekeeper.worker.messages import HandlerInfo
+
+TWINS_KEPT: Final = 65_536
+"""When a node has the handlers of more twins than this in memory, it forgets them, and asks the log again."""
+
+
+class Twin(NamedTuple):
+    id: bytes
+    queue: str
+
+
+def moved_reason(queue: str) -> str:
+    """Returns why a task waits for a person. The ledger keeps this text and is not encrypted, so it has no key."""
+    return (
+        f"its handler has changed its queue, and a task with the same key may have run in the queue {queue}"
+    )
+
+
+class MovedKeys:
+    def __init__(self, ledger: m.LedgerReads) -> None:
+        self._ledger = ledger  # this node's replica
+        self._handlers: dict[TaskId, str] = {}
+        """The handler of each twin for which the log was asked; "": the log has not found it."""
+        self._waiting: list[tuple[TaskSlice, Callable[[], None]]] = []
+        """The claimed pieces that wait for the log's answer, each with what to do after it."""
+        self._unasked: set[bytes] = set()
+        """The twins for the next question to the log."""
+        self._is_asking = False
+        """Whether a question has no answer yet. One on Kafka may take seconds, so later twins share the next."""
+
+    def repeats(self, piece: TaskSlice, fence: int, attempt: int, info: HandlerInfo) -> list[tuple[int, str]]:
+        """Divides the tasks of a claim, in order, into (count, the queue in which their key may have run before).
+        The queue is "" for those that may run."""
+        twins = self._earlier_twins(piece, fence, attempt, info)
+        if not twins:
+            return [(piece.count, "")]
+        return list(in_spans(self._first_queue(some, info.name) for some in twins))
+
+    def _first_queue(self, twins: list[Twin], handler: str) -> str:
+        """Returns the queue of the first twin that is not known to belong to another handler; "" if all are."""
+        return next((each.queue for each in twins if self._handlers.get(each.id, "") in ("", handler)), "")
+
+    def _earlier_twins(
+        self, piece: TaskSlice, fence: int, attempt: int, info: HandlerInfo
+    ) -> list[list[Twin]]:
+        """Returns for each task the twins that came before this claim. Empty if no task can have any."""
+        own = piece.batch.queue
+        declared = self._ledger.queues_of(info.name)
+        if info.queue not in declared:  # this node has new code, and has not told the ledger yet
+            declared = (*declared, info.queue)
+        # A later attempt comes only after the first has run, or a person has allowed it.
+        if len(declared) == 1 or own not in declared or attempt > 1:
+            return []
+        others = [queue for queue in declared if queue != own]
+        twins = [
+            list(self._before(task_id, key, others, fence))
+            for task_id, key in zip(
+                piece.ids, piece.keys, strict=False
+            )  # tasks without keys may have no entry
+        ]
+        if not any(twins):
+            return []
+        beside = self._queues_beside(info.name, own)
+        return [[each for each in some if each.queue not in beside] for some in twins]
+
+    def _before(self, task_id: TaskId, key: str, queues: Sequence[str], fence: int) -> Iterator[Twin]:
+        """Yields the twins that have begun or ended before the task's claim. Each of the others will see this task
+        when its own claim is granted."""
+        if not key or isinstance(task_id, int):
+            return
+        for queue in queues:
+            twin = keyed_id(queue, key)
+            known = self._ledger.describe(twin)
+            if known.attempt != 1 or known.state == "dead":
+                yield Twin(twin, queue)  # it has ended, or has had an attempt
+            elif known.state in ("claimed", "suspect") and (known.fence, twin) < (fence, task_id):
+                yield Twin(twin, queue)  # if one entry has granted both, the lower id counts as the earlier
+
+    def _queues_beside(self, handler: str, own: str) -> set[str]:
+        """Returns the queues in which the handler lives beside the queue ``own``, and so has not moved.
+
+        An application may take the queue from its environment, as with one queue for each region. Then each of the
+        two queues is declared by a live node or remote worker that does not serve the other one."""
+        homes = list(self._homes(handler))
+        served_with_own = [served for queue, served in homes if queue == own]
+        return {
+            queue
+            for queue, served in homes
+            if own not in served and any(queue not in each for each in served_with_own)
+        }
+
+    def _homes(self, handler: str) -> Iterator[tuple[str, frozenset[str]]]:
+        """For each live node and remote worker that has the handler, and serves only some queues: yields the queue
+        that its code declares for the handler, and those that it serves."""
+        ledger = self._ledger
+        for node, served in ledger.served_queues().items():
+            if served and (queue := dict(ledger.declared_by(node)).get(handler)):
+                yield queue, served
+        for lease in ledger.leases.values():
+            if lease.queues and (queue := _queues_in(ledger.codes[lease.code].handlers).get(handler)):
+                yield queue, frozenset(lease.queues)
+
+    # --- asking the log for the handlers of twins -----------------------------------------------------------------
+
+    def unknown(self, piece: TaskSlice, fence: int, attempt: int, info: HandlerInfo) -> set[bytes]:
+        """Returns the twins for which the log must be asked before ``repeats`` can tell."""
+        twins = self._earlier_twins(piece, fence, attempt, info)
+        return {each.id for some in twins for each in some if each.id not in self._handlers}
+
+    def wait(self, piece: TaskSlice, twins: set[bytes], go_on: Callable[[], None]) -> None:
+        """Keeps a claimed piece until the log's next answer, and then calls ``go_on``."""
+        self._unasked |= twins
+        self._waiting.append((piece, go_on))
+
+    def pieces(self) -> list[TaskSlice]:
+        return [piece for piece, _ in self._waiting]
+
+    def questions(self) -> list[m.LookUpHandlers]:
+        if self._is_asking or not self._unasked:
+            return []
+        self._is_asking = True
+        question = m.LookUpHandlers(tuple(sorted(self._unasked)))
+        self._unasked = set()
+        return [question]
+
+    def answered(self, event: m.HandlersFound) -> None:
+        """A piece whose twins were not in this question comes to ``wait`` again."""
+        if len(self._handlers) > TWINS_KEPT:
+            self._handlers = {}
+        self._handlers.update(event.handlers)
+        self._is_asking = False
+        self._unasked = set()
+        waiting = self._waiting
+        self._waiting = []
+        for _, go_on in waiting:
+            go_on()
+
+
+@lru_cache(maxsize=64)
+def _queues_in(encoded: bytes) -> dict[str, str]:
+    """Returns the queue of each handler in the list that a remote worker has declared."""
+    return {info.name: info.queue for info in msgspec.msgpack.decode(encoded, type=list[HandlerInfo])}

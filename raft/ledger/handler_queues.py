@@ -1,0 +1,38 @@
+"""Remembers the queues that the application's code has declared for each handler. Ledger version 8.
+
+A task's id is the hash of its queue and its idempotency key. So after a deploy has moved a handler to another
+queue, an old key gets a new id. With this table, a node finds the key's other ids
+(node/coordinator/moved_keys.py). A former queue is not forgotten with time, because its tasks may be delayed for
+years.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from oncekeeper.raft.ledger.input_checks import check_name
+from oncekeeper.raft.ledger.state import LedgerState
+
+HANDLER_QUEUES_SINCE: Final = 8
+"""The first version of the ledger's rules that keeps this table."""
+QUEUES_KEPT: Final = 8
+"""How many queues of a handler are remembered: those that were declared last. Each costs a node one look-up for
+each task with a key."""
+HANDLERS_KEPT: Final = 20_000
+"""How many handlers are remembered: those that were declared last."""
+
+
+def note_queues(state: LedgerState, declared: tuple[tuple[str, str], ...]) -> None:
+    """``declared`` has pairs (handler, queue). Raises BadInput before it changes anything."""
+    if state.version < HANDLER_QUEUES_SINCE:
+        return
+    for handler, queue in declared:
+        check_name("handler", handler)
+        check_name("queue", queue)
+    table = state.handler_queues
+    for handler, queue in declared:
+        # The handler and its queue both move to the end, so that the first ones are the longest unused.
+        others = [each for each in table.pop(handler, ()) if each != queue]
+        table[handler] = (*others, queue)[-QUEUES_KEPT:]
+    for handler in list(table)[:-HANDLERS_KEPT]:
+        del table[handler]
