@@ -41,7 +41,6 @@ from oncekeeper.node.coordinator.dead_letters import (
 )
 from oncekeeper.node.coordinator.in_flight import Claiming
 from oncekeeper.node.coordinator.intake import Intake
-from oncekeeper.node.coordinator.moved_keys import moved_reason
 from oncekeeper.node.coordinator.scheduling.fleet import SLOT
 from oncekeeper.node.coordinator.scheduling.learned_classes import SHORT
 from oncekeeper.node.coordinator.state import CoordinatorState
@@ -128,11 +127,11 @@ class Dispatcher:
             self._closings.append(closing.doubted(Lost.UNKNOWN))  # nobody knows if it has ever started
         elif self._stops.holds(piece):  # the cancel has come before the answer to the claim
             self._closings.append(closing.ended(Result.RELEASED))
-        elif twins := self._moved_keys.unknown(piece, span.fence, span.detail, info):
+        elif self._moved_keys.asks_log(piece, span.fence, span.detail, info):
             # The handler has moved, and its other queue has tasks with these keys. The log must tell whose they
             # are. Much may change until it answers, so all the checks above are made again then.
             again = partial(self.granted, piece, span, past, session, claiming, asked_ms)
-            self._moved_keys.wait(piece, twins, again)
+            self._moved_keys.wait(piece, again)
         else:
             closing.start_by_ms = claiming.start_by_ms
             closing.grace_ms = claiming.grace_ms
@@ -141,11 +140,11 @@ class Dispatcher:
     def _start_unless_repeated(self, claim: Closing, info: HandlerInfo, asked_ms: int) -> None:
         """Puts the tasks in doubt whose key may have run in another queue of their handler. The others go on."""
         at = 0
-        for count, queue in self._moved_keys.repeats(claim.piece, claim.fence, claim.attempt, info):
+        for count, reason in self._moved_keys.repeats(claim.piece, claim.fence, claim.attempt, info):
             part = claim.part(at, count)
             at += count
-            if queue:
-                part.error = moved_reason(queue)
+            if reason:
+                part.error = reason
                 self._closings.append(part.doubted(Lost.UNKNOWN))
             else:
                 self._dispatch_or_doubt(part, info, asked_ms)

@@ -15,6 +15,9 @@ the task runs. Otherwise it is put *in doubt*, and waits for a person. It is not
 one key in two queues on purpose. The handler's ``on_doubt`` does not decide either: a check may look for the effect
 by the task's id, which is not the twin's.
 
+A task with the option ``unique`` or ``debounce`` is never held, because it may run in place of new tasks. They
+would be lost if a person resolved the repeat as executed.
+
 A *piece* is some neighbouring tasks of one batch.
 """
 
@@ -28,24 +31,21 @@ import msgspec
 
 from oncekeeper.dedup.ids import TaskId, keyed_id
 from oncekeeper.dedup.runmap import in_spans
+from oncekeeper.dedup.value_rules import parse_rule
 from oncekeeper.node.coordinator.base import messages as m
 from oncekeeper.node.coordinator.base.slices import TaskSlice
 from oncekeeper.worker.messages import HandlerInfo
 
 TWINS_KEPT: Final = 65_536
 """When a node has the handlers of more twins than this in memory, it forgets them, and asks the log again."""
+LOOK_AHEAD: Final = 500
+"""A question to the log covers the twins of so many tasks of a batch. A claim may have only a few of them, and a
+question for each claim would keep a large repeated submit in the way of new tasks for minutes."""
 
 
 class Twin(NamedTuple):
     id: bytes
     queue: str
-
-
-def moved_reason(queue: str) -> str:
-    """Returns why a task waits for a person. The ledger keeps this text and is not encrypted, so it has no key."""
-    return (
-        f"its handler has changed its queue, and a task with the same key may have run in the queue {queue}"
-    )
 
 
 class MovedKeys:
@@ -61,16 +61,23 @@ class MovedKeys:
         """Whether a question has no answer yet. One on Kafka may take seconds, so later twins share the next."""
 
     def repeats(self, piece: TaskSlice, fence: int, attempt: int, info: HandlerInfo) -> list[tuple[int, str]]:
-        """Divides the tasks of a claim, in order, into (count, the queue in which their key may have run before).
-        The queue is "" for those that may run."""
+        """Divides the tasks of a claim, in order, into (count, why they must wait for a person). The reason is ""
+        for those that may run."""
         twins = self._earlier_twins(piece, fence, attempt, info)
         if not twins:
             return [(piece.count, "")]
-        return list(in_spans(self._first_queue(some, info.name) for some in twins))
+        return list(in_spans(self._reason(some, info.name) for some in twins))
 
-    def _first_queue(self, twins: list[Twin], handler: str) -> str:
-        """Returns the queue of the first twin that is not known to belong to another handler; "" if all are."""
-        return next((each.queue for each in twins if self._handlers.get(each.id, "") in ("", handler)), "")
+    def _reason(self, twins: list[Twin], handler: str) -> str:
+        """Returns "" if all twins belong to other handlers. The ledger keeps the text and is not encrypted, so it
+        has no key. People resolve all tasks with one text at once, so a task that may be new has its own text."""
+        queues = {self._handlers.get(each.id, ""): each.queue for each in twins}  # by the twin's handler
+        moved = "its handler has changed its queue, and"
+        if handler in queues:
+            return f"{moved} a task with the same key may have run in the queue {queues[handler]}"
+        if "" in queues:
+            return f"{moved} its key was used in the queue {queues['']}, perhaps by another handler"
+        return ""
 
     def _earlier_twins(
         self, piece: TaskSlice, fence: int, attempt: int, info: HandlerInfo
@@ -82,6 +89,8 @@ class MovedKeys:
             declared = (*declared, info.queue)
         # A later attempt comes only after the first has run, or a person has allowed it.
         if len(declared) == 1 or own not in declared or attempt > 1:
+            return []
+        if any(rule and rule.merges for rule in map(parse_rule, (piece.batch.per, info.per))):
             return []
         others = [queue for queue in declared if queue != own]
         twins = [
@@ -134,14 +143,24 @@ class MovedKeys:
 
     # --- asking the log for the handlers of twins -----------------------------------------------------------------
 
-    def unknown(self, piece: TaskSlice, fence: int, attempt: int, info: HandlerInfo) -> set[bytes]:
-        """Returns the twins for which the log must be asked before ``repeats`` can tell."""
+    def asks_log(self, piece: TaskSlice, fence: int, attempt: int, info: HandlerInfo) -> bool:
+        """Returns whether ``repeats`` needs an answer of the log first, and then prepares the question. Call it
+        again after the answer, which may be to an earlier question."""
+        if not (unknown := self._unknown(piece, fence, attempt, info)):
+            return False
+        if not (self._is_asking or self._unasked):
+            count = min(LOOK_AHEAD, len(piece.batch) - piece.at)
+            ahead = TaskSlice(piece.partition, piece.epoch, piece.offset, piece.batch, piece.at, count)
+            unknown |= self._unknown(ahead, fence, attempt, info)
+        self._unasked |= unknown
+        return True
+
+    def _unknown(self, piece: TaskSlice, fence: int, attempt: int, info: HandlerInfo) -> set[bytes]:
         twins = self._earlier_twins(piece, fence, attempt, info)
         return {each.id for some in twins for each in some if each.id not in self._handlers}
 
-    def wait(self, piece: TaskSlice, twins: set[bytes], go_on: Callable[[], None]) -> None:
+    def wait(self, piece: TaskSlice, go_on: Callable[[], None]) -> None:
         """Keeps a claimed piece until the log's next answer, and then calls ``go_on``."""
-        self._unasked |= twins
         self._waiting.append((piece, go_on))
 
     def pieces(self) -> list[TaskSlice]:

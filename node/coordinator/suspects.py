@@ -58,7 +58,7 @@ from oncekeeper.node.coordinator.base.restored_steps import ASK_A_PERSON, may_ha
 from oncekeeper.node.coordinator.base.settings import CoordinatorSettings
 from oncekeeper.node.coordinator.base.settlements import make_work, retry_delay_ms
 from oncekeeper.node.coordinator.base.slices import Mailbox, SliceState, TaskSlice, gather_ids, is_keyed
-from oncekeeper.node.coordinator.moved_keys import MovedKeys, moved_reason
+from oncekeeper.node.coordinator.moved_keys import MovedKeys
 from oncekeeper.node.coordinator.other_apps import OtherApps
 from oncekeeper.raft.ledger.commands import Rule, Verdict
 from oncekeeper.raised.undecidable import is_undecidable
@@ -279,10 +279,14 @@ class Suspects:
         if info is None:
             self._follow_policy(doubt, suspect, now_ms, effects)
             return
+        if self._moved_keys.asks_log(doubt.piece, doubt.fence, doubt.attempt, info):
+            # The key may belong to another handler, and then the policy decides as for any task.
+            self._wait(doubt, now_ms + LOOK_MS)
+            return
         repeats = self._moved_keys.repeats(doubt.piece, doubt.fence, doubt.attempt, info)
-        for part, queue in divided(doubt.piece, repeats):
-            if queue:
-                self._park(replace(doubt, piece=part), moved_reason(queue))
+        for part, reason in divided(doubt.piece, repeats):
+            if reason:
+                self._park(replace(doubt, piece=part), reason)
             else:
                 self._follow_policy(replace(doubt, piece=part), suspect, now_ms, effects)
 

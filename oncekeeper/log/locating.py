@@ -104,7 +104,10 @@ def message_of(task_id: TaskId, log: TaskLog, *, scan: bool = True) -> TaskBatch
 
 def handlers_of(ids: Sequence[TaskId], log: TaskLog) -> dict[TaskId, str]:
     """Returns the handler of each task, also of those that have ended; "" if the log does not find it."""
-    found = log.find_passed(ids)
+    # The index comes first, because it decodes a batch only once, and also finds dead letters. Kafka has none.
+    found = {task_id: batch for batch in log.stored_under(ids_of(ids)) for task_id in batch.ids}
+    if rest := [task_id for task_id in ids if task_id not in found]:
+        found |= log.find_passed(rest)
     return {task_id: found[task_id].handler if task_id in found else "" for task_id in ids}
 
 

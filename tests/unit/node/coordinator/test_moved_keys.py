@@ -5,7 +5,10 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
+from oncekeeper.chaos.testing import coordinator_driver
 from oncekeeper.dedup.ids import Ids, keyed_id
+from oncekeeper.dedup.value_rules import ValueRule
+from oncekeeper.log.locating import handlers_of
 from oncekeeper.log.memory import MemoryLog
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.coordinator.base import messages as m
@@ -59,8 +62,9 @@ class Shop(World):
 
     def put(self, queue, *keys, name="send", due_ms=0):
         ids = Ids((), tuple(keyed_id(queue, key) for key in keys))
-        bodies = (b"{}",) * len(keys)
-        self.log.append([TaskBatch(name, queue, due_ms=due_ms, ids=ids, bodies=bodies, keys=keys)])
+        bodies = (b'{"doc":1}',) * len(keys)
+        per = self.handlers[name].per
+        self.log.append([TaskBatch(name, queue, due_ms=due_ms, per=per, ids=ids, bodies=bodies, keys=keys)])
         self.read()
 
     def run(self, queue, *keys, name="send"):
@@ -74,6 +78,13 @@ class Shop(World):
 def reason(queue):
     return (
         f"its handler has changed its queue, and a task with the same key may have run in the queue {queue}"
+    )
+
+
+def unproven(queue):
+    return (
+        f"its handler has changed its queue, and its key was used in the queue {queue}, "
+        "perhaps by another handler"
     )
 
 
@@ -112,7 +123,7 @@ def test_a_cancelled_key_does_not_run_in_the_new_queue():
     shop.propose((Cancel(Ids((), (OLD,)), "ann"),))
     shop.deploy("mail")
     shop.run("mail", "order-7")
-    assert (shop.effects, shop.held()) == ({}, {NEW: reason("default")})
+    assert (shop.effects, shop.held()) == ({}, {NEW: unproven("default")})
 
 
 def test_a_node_knows_of_its_own_move_before_the_ledger_does():
@@ -151,8 +162,60 @@ def test_a_person_decides_if_the_log_has_forgotten_whose_key_it_was(monkeypatch)
     shop.run("default", "order-7", name="pay")
     shop.deploy("mail")
     monkeypatch.setattr(MemoryLog, "find_passed", lambda *_: {})
+    monkeypatch.setattr(MemoryLog, "stored_under", lambda *_: ())
     shop.run("mail", "order-7")
-    assert (shop.effects, shop.held()) == ({OLD: 1}, {NEW: reason("default")})
+    # With the cause of the proven repeats, one command would call this task executed together with them.
+    assert (shop.effects, shop.held()) == ({OLD: 1}, {NEW: unproven("default")})
+
+
+def test_the_check_decides_after_a_crash_of_the_node_if_the_key_is_of_another_handler():
+    shop = Shop()
+    shop.deploy("mail")
+    shop.run("default", "order-7", name="pay")
+    shop.put("mail", "order-7")
+    shop.nodes["a"].answer_all()
+    shop.nodes["a"].work_one(die_before_report=True)
+    shop.nodes["a"].kill()
+    settle_all(shop)
+    assert (shop.effects, shop.held()) == ({OLD: 1, NEW: 1}, {})
+
+
+@pytest.mark.parametrize(
+    "rule",
+    [
+        ValueRule("doc", unique="waiting"),
+        ValueRule("doc", unique="unfinished"),
+        ValueRule("doc", debounce_ms=500, debounce_max_ms=5_000),
+    ],
+    ids=lambda rule: rule.text,
+)
+def test_a_repeat_runs_if_it_may_stand_for_new_tasks(rule):
+    shop = Shop()
+    shop.handlers["send"] = replace(shop.handlers["send"], per=rule.text)
+    shop.deploy("default")
+    shop.run("default", "order-7")
+    shop.deploy("mail")
+    shop.run("mail", *(("order-8", "order-7") if rule.debounce_ms else ("order-7", "order-8")))
+    assert shop.ledger.describe(keyed_id("mail", "order-8")).state == "executed"
+    assert (shop.effects, shop.held()) == ({OLD: 1, NEW: 1}, {})
+
+
+def test_many_repeats_of_one_batch_share_a_question_to_the_log(monkeypatch):
+    shop = Shop(log=MemoryLog(1))
+    keys = [f"order-{number}" for number in range(60)]
+    shop.run("default", *keys)
+    shop.deploy("mail")
+    asked = []
+
+    def counted(ids, log):
+        asked.append(len(ids))
+        return handlers_of(ids, log)
+
+    monkeypatch.setattr(coordinator_driver, "handlers_of", counted)
+    monkeypatch.setattr(MemoryLog, "find", None)  # it would decode the whole batch for each task
+    shop.run("mail", *keys)
+    assert asked == [60]
+    assert shop.held() == {keyed_id("mail", key): reason("default") for key in keys}
 
 
 @pytest.mark.parametrize("has_moved", [False, True])
