@@ -5,7 +5,8 @@
 
 A *claim* is the grant of the *ledger* (the cluster's replicated record of tasks) to run a task, and a *settlement*
 tells the ledger how the attempt has ended. With ``per``, a task also needs a *permit* for its value, such as one
-customer. A *piece* is some neighbouring tasks of one batch.
+customer. A *piece* is some neighbouring tasks of one batch. A task is *in doubt* if nobody knows whether it has
+taken effect. It then waits for a *ruling*, which says "executed" or "not executed".
 """
 
 from __future__ import annotations
@@ -109,8 +110,9 @@ class Ticket(msgspec.Struct):
     """What one proposal asked of the ledger, in the order of its commands: settlements, rulings, some permits,
     claims, other permits, declared limits. Further commands may follow, whose answers do not matter.
 
-    Permits stand before the claims if the proposal also claims their tasks. So do those of tasks with ``unique``,
-    so that the ledger can still merge such a task into one that the proposal claims."""
+    Permits stand before the claims if the proposal also claims their tasks. So do those of tasks with ``unique``:
+    the ledger *merges* such a task into an earlier one of its value, which then runs for both, and with
+    ``unique="waiting"`` it does that only until the earlier one is claimed."""
 
     session: int
     """This node's session, its registration in the ledger, when it made the proposal; 0: it had none, and so

@@ -203,6 +203,7 @@ class Partitions:
     def may_have_run(self, piece: TaskSlice) -> bool:
         """Whether a task that the ledger calls new may have run so long ago that the ledger has forgotten it. It
         never forgets a run if the task's id is a number, only if it is the hash of an idempotency key, or random.
+        ``is_keyed`` is true for both of these.
 
         For a task from the store, its age does not count. Its row says whether that was possible when the row was
         written, and a run since then would have deleted the row.
@@ -219,11 +220,12 @@ class Partitions:
         """Lets the piece wait in memory until ``until_ms`` (monotonic clock). One of an earlier epoch is dropped.
 
         ``why`` names the reason by an answer of the ledger. HELD: a node or remote worker may have their *claim*,
-        the sole right to run them, or our request for it was refused as a whole. EARLY: the ledger gives that right
-        only later, because of a retry's delay or a *reschedule*, a change of their due time (its command ``Hold``
-        leads to EARLY, not to HELD). NEW: they wait for their due time, a limit of their value, or a *debounce* (a
-        time in which a newer task may replace them). None: this node does not serve their queue, or its code lacks
-        their handler or has refused their arguments.
+        the sole right to run them, or we cannot tell, because the ledger has refused our whole request without
+        looking at them, as when this node's registration had ended. EARLY: the ledger gives that right only later,
+        because of a retry's delay or a *reschedule*, a change of their due time (its command ``Hold`` leads to
+        EARLY, not to HELD). NEW: they wait for their due time, a limit of their value, or a *debounce* (a time in
+        which a newer task may replace them). None: this node does not serve their queue, or its code lacks their
+        handler or has refused their arguments.
 
         ``value``: the *key* (a hash) of their value, if ``take_freed`` may end the wait early."""
         piece.enter(_WAITING.get(why, SliceState.TIMED))
@@ -268,7 +270,7 @@ class Partitions:
     def more(self, numbers: frozenset[int] | None) -> bool:
         """Reads these partitions again, because tasks may have been appended to them; None: all partitions.
 
-        Returns False if none of them is ours."""
+        Returns False if partitions are named, and none of them is ours."""
         ours = self._owned.keys() if numbers is None else numbers & self._owned.keys()
         for number in ours:
             partition = self._owned[number]
@@ -297,7 +299,8 @@ class Partitions:
 
     @property
     def are_read(self) -> bool:
-        """Whether ``reads`` has nothing to return, whatever room there is."""
+        """Whether all partitions are read to their ends, and no task was left in them. Then ``reads`` has nothing
+        to return, whatever room there is."""
         return all(partition.exhausted and not partition.left.streams for partition in self._owned.values())
 
     def reads(

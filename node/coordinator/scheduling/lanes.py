@@ -60,7 +60,8 @@ class Lanes:
         self.handlers: Mapping[str, HandlerInfo] = {}
         """The present handlers by name, including those in ``remote``."""
         self.remote: frozenset[str] = frozenset()
-        """The handlers that only remote workers have."""
+        """The handlers that only remote workers have. The coordinator sets this with the handlers, and gives their
+        tasks to no local worker."""
         self._ever: dict[str, HandlerInfo] = {}
         """The present handlers, and those that the application had before it was changed. Some of their tasks may
         still run."""
@@ -75,7 +76,8 @@ class Lanes:
         self._computing: set[str] = set()
         """The handlers that were moved to the lane COMPUTING."""
         self.round_trip = RoundTrip()
-        """How long the ledger usually takes to answer a claim."""
+        """How long the ledger usually takes to answer a claim. A lane claims enough short tasks ahead to keep its
+        workers busy for that long."""
         self.counts = StreamCounts()
         """How many tasks wait in all lanes, by partition and by a name: (queue, handler, the priority given at the
         submit, whether they are delayed)."""
@@ -176,8 +178,8 @@ class Lanes:
         return self.of(piece).handler(self._stream(piece))
 
     def _stream(self, piece: TaskSlice) -> str:
-        """Returns the name under which the piece's handler is queued and counted. All handlers that no worker knows
-        share one name, because there may be thousands, and none of them is run."""
+        """Returns the name under which the piece's handler is queued and counted. All handlers that this node has
+        never known share one name, because there may be thousands, and none of them is run."""
         return piece.batch.handler if piece.batch.handler in self._ever else UNKNOWN_KIND
 
     def is_slow(self, handler: str) -> bool:

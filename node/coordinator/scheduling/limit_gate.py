@@ -152,11 +152,11 @@ class LimitGate:
         return self._counts(f"queue:{queue}") or self._counts(f"handler:{handler}")
 
     def _counts(self, scope: str) -> bool:
-        """Whether the scope has a limit of rate or concurrency, or will have one when the ledger has answered the
+        """Whether the scope has a limit of rate or concurrency, or may have one when the ledger has answered the
         declarations. A weight alone is none."""
         declared = self._unconfirmed.get(scope)
-        limit = self._ledger.limits.by_scope.get(scope) or (declared.limit if declared else None)
-        return limit is not None and limit.counts
+        limits = self._ledger.limits.by_scope.get(scope), declared.limit if declared else None
+        return any(limit is not None and limit.counts for limit in limits)
 
     # --- sort keys --------------------------------------------------------------------------------------------
 
@@ -214,7 +214,7 @@ class LimitGate:
         """How many tasks of the handler and queue may be claimed now. ``lane``: the number of their lane.
         ``sort_key``: that of the first task. The result is NO_LIMIT if they have no limit. It is 1 although nothing
         is free if the lane needs a ticket: it has none, or one that ends within half of TICKET_MS, or one with a
-        higher sort key."""
+        higher sort key. But it is 0 while a claim of the lane for the same limits awaits its answer."""
         return self._room(queue, handler, lane, sort_key, queues_up=True)
 
     def free(self, queue: str, handler: str, lane: int, sort_key: SortKey) -> int:
@@ -249,8 +249,9 @@ class LimitGate:
 
     def rival(self, queue: str, handler: str, lane: int) -> SortKey | None:
         """Returns the sort key, by this node's clock, of the first other ticket for one of the same limits; None if
-        there is none. It is that of another node or lane, or of this lane's tasks with another set of scopes. The
-        caller compares it with its own first task, to see whether more urgent tasks are overtaking that one."""
+        there is none. It is that of another node or lane, or of this lane's tasks with another set of scopes. If
+        the rival is more urgent than the caller's tasks, the caller counts these as overtaken, so that they get their
+        share in the end."""
         limits = self._ledger.limits
         if not limits.queue.tickets or not (scopes := limits.of(queue, handler)):
             return None

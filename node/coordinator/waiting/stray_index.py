@@ -46,10 +46,12 @@ class _Neighbours(msgspec.Struct, frozen=True, gc=False):
     partition: int
     offset: int
     """With ``partition``: where the first of them stands."""
-    submitted_ms: int  # by the submitter's wall clock; if their message has none, when the log stored them
+    submitted_ms: int
+    """By the submitter's wall clock. If a message has no such time, the search has taken it apart, and has given
+    each task the time at which the log stored it."""
     ids: Ids
     strayed_from: str
-    """If they are strays: the name of their order. Else ""."""
+    """If they are strays: the name of their order, which several handlers may share (``ordered="name"``). Else ""."""
     dependent: TaskBatch | None
     """Their message without the arguments, if they may be waiting for other tasks. Else None."""
     due_ms: int  # by the wall clock; 0: they wait for no time
@@ -139,7 +141,9 @@ class StrayIndex:
         self._flows = flows  # knows what the walks of flows have found
         self.strays = Counter[str]()
         """For each order: how many of its ``_Neighbours`` are strays. While there are any, the index is needed."""
-        self.tasks = 0  # all in the index, also those that have had their turn and are not forgotten yet
+        self.tasks = 0
+        """How many tasks the index has, also those that have had their turn and are not forgotten yet. The more it
+        has, the longer the node keeps it before it searches anew."""
         self._newly_added = 0
         """Tasks that were added since the last ``tidy``. To keep up, the next one adds this to TIDY_KEPT_MAX."""
         self.reschedules = 0
@@ -212,7 +216,7 @@ class StrayIndex:
 
     def stored_ms(self, key: bytes, partition: int, offset: int) -> int:
         """Returns when the log stored this task, whose message has no time of its submit; 0 if the index lacks it.
-        Each such task is alone in its ``_Neighbours``."""
+        The search hands over such tasks one by one, so each is alone in its ``_Neighbours``."""
         value = self._values.get(key, _Value())
         entries = chain(value.ready.get(partition, ()), value.dependents, (tasks for _, tasks in value.timed))
         for tasks in entries:
