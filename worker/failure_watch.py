@@ -1,4 +1,4 @@
-"""Notices when the tasks of a handler fail more often than they usually do (pure)."""
+"""Notices when the tasks of a handler fail more often than they usually do (no I/O)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""How workers give back tasks that wait behind slow ones (pure).
+"""How workers give back tasks that wait behind slow ones (no I/O).
 
 Short tasks are claimed ahead. If some turn out to be slow, the others would wait in the worker while another
 machine has a free slot."""

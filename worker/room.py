@@ -1,4 +1,4 @@
-"""How many synchronous tasks an I/O worker runs at once (pure).
+"""How many synchronous tasks an I/O worker runs at once (no I/O).
 
 By Little's law, the number of tasks that run at a time is their rate times their duration. If N running tasks use
 the share u of the interpreter, then N * 0.9 / u tasks of the same kind use nine tenths of it. More would only make

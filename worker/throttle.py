@@ -1,4 +1,4 @@
-"""Finds out how many tasks at once the services behind the handlers can bear (pure).
+"""Finds out how many tasks at once the services behind the handlers can bear (no I/O).
 
 room.py knows what the worker's own process can bear. A database is invisible to it: tasks that wait for an
 overloaded database look like tasks that sleep. So the throttle changes its limit, and sees what the tasks do.

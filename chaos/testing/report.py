@@ -1,4 +1,4 @@
-"""The report on the crashes of a handler, for people (pure)."""
+"""The report on the crashes of a handler, for people (no I/O)."""
 
 from __future__ import annotations
 

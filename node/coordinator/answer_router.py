@@ -1,5 +1,5 @@
 """Passes each answer of the *ledger*, the cluster's replicated record of tasks, on to the tasks that it concerns
-(pure). claimer.py has made the proposal, and its *ticket* lists what was asked, in the order of the commands.
+(no I/O). claimer.py has made the proposal, and its *ticket* lists what was asked, in the order of the commands.
 
 A *claim* asks for the right to run tasks, a *settlement* tells how their attempt has ended, and a *ruling* decides
 a doubt or cancels tasks. With ``per``, an *admit* first asks for a task's *permit*, for which the task waits in the

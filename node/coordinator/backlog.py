@@ -1,4 +1,4 @@
-"""Decides which waiting tasks a node keeps in memory (pure).
+"""Decides which waiting tasks a node keeps in memory (no I/O).
 
 The others are on disk, in one of two places. The *log* has the submitted tasks in partitions, which the node reads
 in order. A task that it reads and does not keep is *left* there: the node notes its offset, and gets it back by a

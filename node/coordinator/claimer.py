@@ -1,4 +1,4 @@
-"""Decides what to propose to the *ledger*, the cluster's replicated record of tasks (pure).
+"""Decides what to propose to the *ledger*, the cluster's replicated record of tasks (no I/O).
 answer_router.py passes each answer on to the tasks that it concerns.
 
 One proposal carries the settlements, rulings and claims that have gathered, and at most ``proposals_max``

@@ -1,4 +1,4 @@
-"""Parks the tasks that need a person (pure).
+"""Parks the tasks that need a person (no I/O).
 
 To *park* a task is to store its message outside of the log's partitions, so it holds up no other task. That is done
 with *dead letters*, which have failed for good, and with *suspects* (tasks in doubt) that are *held* for a person's

@@ -1,5 +1,5 @@
 """Hands the tasks that the *ledger* (the cluster's replicated record of tasks) has granted to the workers, and
-decides how each claim is settled (pure).
+decides how each claim is settled (no I/O).
 
 A *claim* is the ledger's grant to run a task, and its *fence* is the claim's number. To *settle* it is to tell the
 ledger how the attempt has ended; RELEASED means that it never started. A ``Closing`` is a granted claim that is

@@ -1,4 +1,4 @@
-"""Decides which tasks have waited longer than their handler's ``expires``, and how to cancel them (pure).
+"""Decides which tasks have waited longer than their handler's ``expires``, and how to cancel them (no I/O).
 
 claimer.py asks this just before it would claim a *piece*, which is some neighbouring tasks of one batch. With
 ``unique`` or ``debounce``, a newer task may have been *merged* into a waiting one, which then runs for both. The

@@ -1,5 +1,5 @@
 """Chooses the *grace* of a claim: how long its tasks may run on after the registration of their node or remote
-worker in the cluster has expired (pure).
+worker in the cluster has expired (no I/O).
 
 A *claim* is the grant of the *ledger* (the cluster's replicated record of tasks) to run tasks. A longer grace lets
 more tasks finish while their node is only slow, or cannot reach the ledger. But if their node is dead and does not

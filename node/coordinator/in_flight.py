@@ -1,4 +1,4 @@
-"""What this node has begun and not finished: claimed ids, and proposals without an answer (pure).
+"""What this node has begun and not finished: claimed ids, and proposals without an answer (no I/O).
 
 - ``ClaimedIds``: the ids that this node has claimed or is claiming, until the claim is refused or settled.
 - ``Ticket``: a *proposal* (commands that go to the ledger together) that is not answered yet.

@@ -1,4 +1,4 @@
-"""Decides from the ledger's record of each task that was read (reading.py) where it goes next (pure).
+"""Decides from the ledger's record of each task that was read (reading.py) where it goes next (no I/O).
 
 ``sort`` routes each piece by what our replica of the *ledger* (the cluster's replicated record of tasks) says of
 it: it has ended, it is in doubt, it waits for a time, or it is due. line_up.py queues those that are due for a

@@ -1,4 +1,4 @@
-"""Joins tasks that were submitted one by one into slices, so that they cost as little as a batch (pure).
+"""Joins tasks that were submitted one by one into slices, so that they cost as little as a batch (no I/O).
 
 A *slice* or *piece* is a group of tasks that the node handles as one. Each single submit is an entry of the log,
 with its own options (its *header*). Entries of one read may be joined if they differ only in id, idempotency key,

@@ -1,4 +1,4 @@
-"""Lends ready tasks to a node that wishes for them, and follows them until they are back (pure).
+"""Lends ready tasks to a node that wishes for them, and follows them until they are back (no I/O).
 
 A loan promises nothing: the task stays this node's, and stays in its memory. The node only leaves it alone for a
 moment, and then reads in the *ledger* (the cluster's replicated record of tasks) what has become of it. Nobody

@@ -1,4 +1,4 @@
-"""Queues tasks that are due for a *claim*, the ledger's grant to run them, unless something else holds them (pure).
+"""Queues tasks that are due for a *claim*, the ledger's grant to run them, unless something holds them (no I/O).
 
 The *ledger* is the cluster's replicated record of tasks. ``add`` takes a *piece* (some neighbouring tasks of one
 batch) through these steps, and the piece waits at the first one that it cannot pass:

@@ -1,4 +1,4 @@
-"""Finds the tasks whose idempotency key was used before, in another queue of their handler (pure).
+"""Finds the tasks whose idempotency key was used before, in another queue of their handler (no I/O).
 
 A task's id is the hash of its queue and its key. So after a deploy has moved a handler to another queue, a repeated
 submit gets a new id. The *ledger* (the cluster's replicated record of tasks) remembers which queues the code has

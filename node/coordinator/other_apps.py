@@ -1,4 +1,4 @@
-"""Whether another node has a handler that this node's application lacks, or has with other arguments (pure).
+"""Whether another node has a handler that this node's application lacks, or has with other arguments (no I/O).
 
 In a rolling deploy some nodes run the new application already, and others still the old one. A task of a new
 handler waits on an old node until that node has the handler, or another one gets its partition. It also waits if

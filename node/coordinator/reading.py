@@ -1,5 +1,5 @@
 """Reads tasks as far as there is room in memory, and gives them to the *intake* (intake.py), which *sorts* them: it
-decides where each waits (pure).
+decides where each waits (no I/O).
 
 Tasks come from the *log*, to which they were submitted, and from the *store*, a table beside it in which waiting
 tasks have *rows*. A *piece* is some neighbouring tasks of one batch. A *second read* gets back the tasks of one

@@ -1,5 +1,5 @@
 """What the five duties of the coordinator (to read, sort, claim, dispatch and lend tasks) share: the clocks, the
-session, and the places where tasks wait (pure).
+session, and the places where tasks wait (no I/O).
 
 The *ledger* (the cluster's replicated record of tasks) grants the *claim* to run a task, and a *settlement* tells
 it how the attempt has ended. The *session* is this node's registration in the ledger, and its *lease* the time for

@@ -1,4 +1,4 @@
-"""Claimed tasks that must not start, because somebody has cancelled them or their further attempts (pure).
+"""Claimed tasks that must not start, because somebody has cancelled them or their further attempts (no I/O).
 
 The *ledger* (the cluster's replicated record of tasks) knows of the cancel, too, and allows such a task no further
 attempt. But the *claim*, the right of this node or a remote worker to run the task, is still open. A worker may

@@ -1,4 +1,4 @@
-"""What was handed to workers to run, and not reported on yet (pure).
+"""What was handed to workers to run, and not reported on yet (no I/O).
 
 A worker gets tasks in a message, a *Work*, and answers with one or more *reports*. A *piece* is some neighbouring
 tasks of one batch; its *seat* names the remote worker that gets them, if any. A *claim* is the grant of the

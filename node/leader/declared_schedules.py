@@ -1,4 +1,4 @@
-"""Decides which schedules the application has while several of its versions run (pure).
+"""Decides which schedules the application has while several of its versions run (no I/O).
 
 Of the versions that run, the newest decides (raft/ledger/code_versions.py). So old code changes nothing while newer
 code runs, and a rollback takes effect when the last node or remote worker with the newer code has gone.

@@ -1,4 +1,4 @@
-"""Decides from which time a schedule goes on after the leader's clock has leapt (pure).
+"""Decides from which time a schedule goes on after the leader's clock has leapt (no I/O).
 
 Nobody can tell which of two clocks is the right one. So a schedule follows the present clock, and remembers how far
 it came by the others (raft/ledger/leaps.py):

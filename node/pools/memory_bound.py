@@ -1,4 +1,4 @@
-"""When a worker process is replaced or killed for its size (pure).
+"""When a worker process is replaced or killed for its size (no I/O).
 
 The node measures resident memory from outside. A limit of the kernel on the whole process would also count memory
 that is never used, such as the stacks of threads. It would make whichever handler comes next fail, and the programs

@@ -1,4 +1,4 @@
-"""Gives parked tasks their permits (raft/ledger/values.py) again, if a recovered ledger lacks them (pure).
+"""Gives parked tasks their permits (raft/ledger/values.py) again, if a recovered ledger lacks them (no I/O).
 
 Otherwise an ordered task that died after the backup was made would no longer hold back its account.
 """

@@ -1,4 +1,4 @@
-"""What a node says that it does with a task now (pure)."""
+"""What a node says that it does with a task now (no I/O)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Says what a node's note is about (pure).
+"""Says what a node's note is about (no I/O).
 
 Released nodes send notes only as text, and released nodes and consoles search that text. So the words below are
 part of the protocol (tests/unit/test_fixed_texts.py), and no other module reads them.

@@ -1,4 +1,4 @@
-"""The words in which a node that stops names the tasks whose ends the ledger does not know (pure)."""
+"""The words in which a node that stops names the tasks whose ends the ledger does not know (no I/O)."""
 
 from __future__ import annotations
 

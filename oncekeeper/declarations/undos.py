@@ -1,4 +1,4 @@
-"""Which arguments an undo gets of its step (pure)."""
+"""Which arguments an undo gets of its step (no I/O)."""
 
 from __future__ import annotations
 

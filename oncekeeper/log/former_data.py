@@ -1,4 +1,4 @@
-"""Tells the tasks that came with a restored or promoted database from those that were submitted to it (pure)."""
+"""Tells the tasks that came with a restored or promoted database from those that were submitted to it (no I/O)."""
 
 from __future__ import annotations
 

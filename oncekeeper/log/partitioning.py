@@ -1,4 +1,4 @@
-"""Divides batches into rows, and decides which partition gets which tasks (pure).
+"""Divides batches into rows, and decides which partition gets which tasks (no I/O).
 
 Tasks with consecutive ids are spread over all partitions, so that one large submit gives work to every node. For
 keyed tasks the key decides. Single tasks that come in quick succession are the exception: see ``Turns``.

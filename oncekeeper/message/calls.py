@@ -1,4 +1,4 @@
-"""Reads the bodies of Celery's and Django's tasks, which are *calls* (pure).
+"""Reads the bodies of Celery's and Django's tasks, which are *calls* (no I/O).
 
     {"args": [7], "kwargs": {"amount": 5}, …}
 

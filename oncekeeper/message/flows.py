@@ -1,4 +1,4 @@
-"""How ``after`` says that a task waits for whole flows (pure).
+"""How ``after`` says that a task waits for whole flows (no I/O).
 
 A *flow* is a task, the tasks that its handler submitted, the tasks that these submitted, and so on. In a message,
 "17.with_children" names the flow of task 17, and "100-199.with_children" those of a range.

@@ -1,4 +1,4 @@
-"""Reads the name of a task's parent from ``submitted_by`` (oncekeeper/submits/parent.py writes it) (pure)."""
+"""Reads the name of a task's parent from ``submitted_by`` (oncekeeper/submits/parent.py writes it) (no I/O)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Gives arguments that are equal in Python the same JSON, for a rule whose value is all arguments (pure).
+"""Gives arguments that are equal in Python the same JSON, for a rule whose value is all arguments (no I/O).
 
 JSON does not show that a list is a set, or that a text is a time. Nodes know no types, so the rule has a *form* for
 such arguments. Arguments with ``keep_types``, and those of Celery, name their types themselves.

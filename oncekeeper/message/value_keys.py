@@ -1,4 +1,4 @@
-"""Finds a task's value (``per``) in its body, and makes a key of it (pure).
+"""Finds a task's value (``per``) in its body, and makes a key of it (no I/O).
 
 Submitters choose the partition by the key, and nodes the line. Both must get the same key in every release, so
 this calculation never changes for a named value.

@@ -1,4 +1,4 @@
-"""How a check says that it will never be able to tell (pure)."""
+"""How a check says that it will never be able to tell (no I/O)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Whether a step that has ended without success may have taken effect all the same (pure)."""
+"""Whether a step that has ended without success may have taken effect all the same (no I/O)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""How the items that steps emit are sent and stored (pure).
+"""How the items that steps emit are sent and stored (no I/O).
 
 They are no part of a history, so no replay reads them. A run has a second row of numbered records for them, the
 *chunks*. As with pages, a chunk never changes, and the log takes the first one of each number. A chunk says how

@@ -1,4 +1,4 @@
-"""The undos that a run owes if it fails or is cancelled, as its history adds up to them (pure).
+"""The undos that a run owes if it fails or is cancelled, as its history adds up to them (no I/O).
 
 A step's undo becomes a *debt* when the step takes effect. It stays one until the undo has succeeded, or the
 function has made the step final. A child that succeeds hands its debts to its parent. A restart keeps them.

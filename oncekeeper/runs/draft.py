@@ -1,4 +1,4 @@
-"""The next page of a history, and the tasks that its entries call for (pure). Workers and nodes write pages by it.
+"""The next page of a history, and the tasks that its entries call for (no I/O). Workers and nodes both use it.
 
 An entry is applied to the history as soon as it is added. So a writer whose page was not stored must throw its
 history away, unless ``may_swap`` (rival_pages.py) allows otherwise.

@@ -1,5 +1,5 @@
-"""What the history of a run consists of, and the stored form of each entry (pure). history.py says what the entries
-mean together, and pages.py has the records in which the log keeps them.
+"""What the history of a run consists of, and the stored form of each entry (no I/O). history.py says what the
+entries mean together, and pages.py has the records in which the log keeps them.
 
 There are three kinds of entries:
 

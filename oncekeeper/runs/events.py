@@ -1,4 +1,4 @@
-"""What the tasks of a workflow tell its run (pure). These are their arguments, so they are stored in the log.
+"""What the tasks of a workflow tell its run (no I/O). These are their arguments, so they are stored in the log.
 
 Each task may be tried more than once. So the history decides whether an event is news.
 """

@@ -1,4 +1,4 @@
-"""The state of a run, as the entries of its history add up to it (pure).
+"""The state of a run, as the entries of its history add up to it (no I/O).
 
 A history is a row of numbered pages in the task log. Anybody may read it, and try to append the next page. The log
 takes the first page of each number (oncekeeper/log/run_port.py), so all readers see the same entries, and a run

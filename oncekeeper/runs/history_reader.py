@@ -1,4 +1,4 @@
-"""Reads a history, in as few queries as possible (pure). The caller asks the log, and may serve many readers with
+"""Reads a history, in as few queries as possible (no I/O). The caller asks the log, and may serve many readers with
 one query."""
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Tells whether a recorded value reaches the function as it did the first time (pure).
+"""Tells whether a recorded value reaches the function as it did the first time (no I/O).
 
 A history has JSON, and today's classes make a value of it. A *likeness* describes such a value: for each place in
 it, such as ``.lines[].cents``, the types that are there and a checksum of their contents. All items of a container

@@ -1,4 +1,4 @@
-"""What a person must hear of when a run ends or restarts, because its history cannot settle it (pure)."""
+"""What a person must hear of when a run ends or restarts, because its history cannot settle it (no I/O)."""
 
 from __future__ import annotations
 

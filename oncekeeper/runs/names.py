@@ -1,4 +1,4 @@
-"""The names of a workflow's own handlers, the keys of its tasks, and the ids of its records (pure).
+"""The names of a workflow's own handlers, the keys of its tasks, and the ids of its records (no I/O).
 
 All of them are stored, so none may change.
 """

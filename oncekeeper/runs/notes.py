@@ -1,4 +1,4 @@
-"""What a workflow's function has read, noted beside the entries of its history (pure).
+"""What a workflow's function has read, noted beside the entries of its history (no I/O).
 
 A note is no decision: code may read more or less than before, and still fit. It is stored with the next page, so
 no decision is stored before the times on which it rests. Workers of release 0.3.0 ignore the notes of a page.

@@ -1,4 +1,4 @@
-"""Writes and reads the two kinds of records in which the log keeps a run: its pages, and its summary (pure).
+"""Writes and reads the two kinds of records in which the log keeps a run: its pages, and its summary (no I/O).
 
 A page is ``{"v": 1, "entries": […]}``, and may have "notes" (notes.py). entries.py has the entries, and says which
 format each needs.

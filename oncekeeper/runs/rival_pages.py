@@ -1,4 +1,4 @@
-"""Decides whether a writer may still append its entries after another has taken the page that it wanted (pure)."""
+"""Decides whether a writer may still append its entries after another has taken the page it wanted (no I/O)."""
 
 from __future__ import annotations
 

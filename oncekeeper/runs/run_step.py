@@ -1,4 +1,4 @@
-"""What a history knows of one step (pure)."""
+"""What a history knows of one step (no I/O)."""
 
 from __future__ import annotations
 

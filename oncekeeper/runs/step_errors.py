@@ -1,4 +1,4 @@
-"""Brings an error of the application from a step to the function of its workflow (pure).
+"""Brings an error of the application from a step to the function of its workflow (no I/O).
 
 Only JSON travels: the names of the error's classes, its ``args`` and its fields. The workflow's worker looks the
 names up among the subclasses of StepError that it has imported, and calls none of their code.

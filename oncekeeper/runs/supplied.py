@@ -1,4 +1,4 @@
-"""What people are told of a halted run, and of the step or undo for whose result it waits (pure).
+"""What people are told of a halted run, and of the step or undo for whose result it waits (no I/O).
 
 The command that supplies a result names its task. Otherwise a second press would count for the next one, which
 nobody has seen.

@@ -1,4 +1,4 @@
-"""Pays the debts of a run or of a block, one at a time and the newest first (pure).
+"""Pays the debts of a run or of a block, one at a time and the newest first (no I/O).
 
 It needs only the history. So no shape of the function can skip an undo, and neither can a deploy.
 """

@@ -1,4 +1,4 @@
-"""The rows of the stored list, and what they mean: whose commands count, and who leads (pure).
+"""The rows of the stored list, and what they mean: whose commands count, and who leads (no I/O).
 
 Nodes without disks (*containers*) append their commands for the *ledger* (the replicated record of tasks) as *rows*
 to one table, *the list*. The database only numbers the rows, and stamps each with its time and its origin. Every

@@ -1,4 +1,4 @@
-"""Bounds the memory that the *bodies* (the arguments) of a node's tasks take (pure).
+"""Bounds the memory that the *bodies* (the arguments) of a node's tasks take (no I/O).
 
 The other limits on the coordinator's backlog count tasks, which is enough while they are small. A batch is *heavy*
 if its tasks have more than LIGHT_BYTES on average. The bytes of heavy batches are counted here, in whatever state

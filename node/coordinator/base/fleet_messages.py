@@ -1,4 +1,4 @@
-"""The coordinator's messages about remote workers: which there are, and how the nodes share them (pure).
+"""The coordinator's messages about remote workers: which there are, and how the nodes share them (no I/O).
 
 A *remote worker* runs tasks for the nodes that reach it, and the *fleet* is all such workers. Each is registered in
 the *ledger* (the cluster's replicated record of tasks), and ``lease`` is the number of that registration. A *claim*

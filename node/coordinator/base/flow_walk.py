@@ -1,4 +1,4 @@
-"""Finds the task that keeps a flow from being over (``after=parent.with_children``; pure).
+"""Finds the task that keeps a flow from being over (``after=parent.with_children``; no I/O).
 
 A *flow* is a task with all that it has submitted, and that those have submitted in turn. Its *dependents* wait
 until all of these have ended. A *walk* follows these links, in rounds. A task is *open* until the *ledger* (the

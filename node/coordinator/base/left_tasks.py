@@ -1,4 +1,4 @@
-"""Where the tasks stand that this node has seen, but does not keep in memory (pure).
+"""Where the tasks stand that this node has seen, but does not keep in memory (no I/O).
 
 Such tasks are *left*. They stay in the log (``LeftTasks``), or as *rows* in the store, a table of waiting tasks
 beside the log (``LeftRows``), until their stream has room for them. A *stream* is the tasks of one queue, handler

@@ -1,4 +1,4 @@
-"""What nodes tell each other to share ready tasks (pure). docs/internals/sharing.md has the argument.
+"""What nodes tell each other to share ready tasks (no I/O). docs/internals/sharing.md has the argument.
 
 A node *offers* the tasks for which its workers have no *slot* (room for one more task). A node with a free slot
 sends it a *wish*, and gets a *loan*. The node that has read the tasks from the log stays their *owner*. Either node

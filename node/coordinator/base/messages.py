@@ -1,5 +1,5 @@
 """Everything that passes between the coordinator (node/coordinator/coordinator.py) and its caller, as plain data
-(pure).
+(no I/O).
 
 The caller gives it settings and reads of the ledger, then events. The coordinator answers each event with effects,
 which the caller performs.

@@ -1,5 +1,5 @@
 """Keeps track of which offsets of a partition are *settled*: their tasks have ended or are stored elsewhere, and
-need not be read again (pure).
+need not be read again (no I/O).
 
 Tasks settle out of order. The *position* is the lowest offset that is not settled. Tasks that stay in the log for
 lack of memory count as settled, too, until ``reopen``: partitions.py holds the position back for them."""

@@ -1,4 +1,4 @@
-"""Tells whether a remote worker of release 0.3 serves a queue, and so might get a workflow's tasks (pure).
+"""Tells whether a remote worker of release 0.3 serves a queue, and so might get a workflow's tasks (no I/O).
 
 Each run of a workflow records what it has done in a history, and such a worker cannot read histories of format 2
 (oncekeeper/runs/entries.py). Remote workers may be upgraded long after the nodes, so the cluster's version does not

@@ -1,4 +1,4 @@
-"""Recognises the claims of a recovery (pure).
+"""Recognises the claims of a recovery (no I/O).
 
 A *claim* is the grant of the *ledger* (the cluster's replicated record of tasks) to run a task, and its *fence* is
 a number that grows with time. A recovery from a backup claims the tasks that may have run since, and then *signs

@@ -1,4 +1,4 @@
-"""What the coordinator shows to people of a partition that this node owns (pure).
+"""What the coordinator shows to people of a partition that this node owns (no I/O).
 
 A *partition* is a part of the task log, in which each task has an *offset*. The *store* is a table of waiting tasks
 beside the log, in which tasks have *rows*. A node *claims* a task before it runs, and *settles* it afterwards. A

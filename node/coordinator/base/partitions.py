@@ -1,4 +1,4 @@
-"""The partitions that a node owns: what was read of each, what waits, and how far each is settled (pure).
+"""The partitions that a node owns: what was read of each, what waits, and how far each is settled (no I/O).
 
 A task is *settled* here when nobody need read it from the log again: it has ended, was skipped as a repeated
 submit, or is on disk elsewhere. Tasks settle out of order, but a log keeps only one *position* for each partition,

@@ -1,4 +1,4 @@
-"""Finds the steps of workflows that may have run before a restore, although the ledger does not know them (pure).
+"""Finds the steps of workflows that may have run before a restore, although the ledger does not know them (no I/O).
 
 A *run* is one call of a workflow, and its *steps* are the tasks that it starts. After a restore from a backup, a
 run goes on from an older state, and may start steps that it has started before. The restored *ledger* (the

@@ -1,4 +1,4 @@
-"""The limits and intervals of the coordinator (pure)."""
+"""The limits and intervals of the coordinator (no I/O)."""
 
 from __future__ import annotations
 

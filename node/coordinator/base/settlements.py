@@ -1,4 +1,4 @@
-"""Turns what a worker reported of a claimed task into the settlement that the ledger gets (pure).
+"""Turns what a worker reported of a claimed task into the settlement that the ledger gets (no I/O).
 
 A *claim* is the grant of the *ledger* (the cluster's replicated record of tasks) to run a task, and its *fence* is
 the claim's number. A *settlement* closes it, with the result of the attempt: DONE, RETRY, DEAD (failed for good),

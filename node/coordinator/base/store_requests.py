@@ -1,4 +1,4 @@
-"""The messages with which the coordinator puts waiting tasks into the log's store, and gets them back (pure).
+"""The messages with which the coordinator puts waiting tasks into the log's store, and gets them back (no I/O).
 
 The store is a table beside the log. Its *rows*, each for some neighbouring tasks, are sorted by their due time
 (wall clock). Tasks may instead wait for a paused queue, room in memory, other tasks, or a *permit* to run. In place

@@ -1,4 +1,4 @@
-"""Finds cancelled tasks among those that wait in a node's memory (pure).
+"""Finds cancelled tasks among those that wait in a node's memory (no I/O).
 
 Tasks wait in *lanes*, one for each pool of workers, as *pieces*: some neighbouring tasks of one batch. The *ledger*
 (the cluster's replicated record of tasks) does not let a cancelled task run. But it forgets after some weeks that a

@@ -1,4 +1,4 @@
-"""Which remote worker has room for the next tasks (pure).
+"""Which remote worker has room for the next tasks (no I/O).
 
 A remote worker is known by the number of its *lease* in the *ledger* (the cluster's replicated record of tasks). It
 has *lanes* (pools, such as "io"), each with a *slot* for every task that can run at once. A *seat* names the worker

@@ -1,4 +1,4 @@
-"""How much a node may claim for one of its own pools of workers (pure).
+"""How much a node may claim for one of its own pools of workers (no I/O).
 
 A *lane* is one pool with the tasks that wait for it. The pool has a *slot* for each task that it can hold at once.
 A *Work* is the tasks that a worker gets in one message. *Isolated* tasks do not run beside others in their process,

@@ -1,4 +1,4 @@
-"""The lanes of a node: in which one a task waits, and how many are claimed for each (pure).
+"""The lanes of a node: in which one a task waits, and how many are claimed for each (no I/O).
 
 A *lane* is a pool of workers with the tasks that wait for it. The pool has a *slot* for each task that it can hold
 at once. Before a task runs, the node *claims* it in the *ledger* (the cluster's replicated record of tasks). A

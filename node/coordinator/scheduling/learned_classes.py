@@ -1,4 +1,4 @@
-"""How the tasks of a handler are classed, learned from how long they run and compute (pure).
+"""How the tasks of a handler are classed, learned from how long they run and compute (no I/O).
 
 **Short or long.** A pool of workers has a *slot* for each task that it can hold. It keeps a tenth of them, its
 *last slots*, for short tasks, so that these need not wait for long ones. lane.py says which pools keep none.

@@ -1,4 +1,4 @@
-"""How much the cluster's limits let this node claim now (pure).
+"""How much the cluster's limits let this node claim now (no I/O).
 
 A queue or handler may have a *limit* of rate or concurrency. To *claim* a task is to ask the *ledger* (the
 cluster's replicated record of tasks) for the right to run it, and the ledger enforces the limits then
@@ -250,8 +250,8 @@ class LimitGate:
     def rival(self, queue: str, handler: str, lane: int) -> SortKey | None:
         """Returns the sort key, by this node's clock, of the first other ticket for one of the same limits; None if
         there is none. It is that of another node or lane, or of this lane's tasks with another set of scopes. If
-        the rival is more urgent than the caller's tasks, the caller counts these as overtaken, so that they get their
-        share in the end."""
+        the rival is more urgent than the caller's tasks, the caller counts these as overtaken, so that they get
+        their share in the end."""
         limits = self._ledger.limits
         if not limits.queue.tickets or not (scopes := limits.of(queue, handler)):
             return None

@@ -1,4 +1,4 @@
-"""How long a node usually waits until the cluster has answered a *claim*, its request to run tasks (pure).
+"""How long a node usually waits until the cluster has answered a *claim*, its request to run tasks (no I/O).
 
 That is a few milliseconds on a healthy cluster. It is hundreds if disks are slow, nodes are far apart, or the
 machine is overloaded."""

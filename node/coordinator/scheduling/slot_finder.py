@@ -1,4 +1,4 @@
-"""Finds slots for the tasks that wait in a node's lanes, and so says which may be claimed now (pure).
+"""Finds slots for the tasks that wait in a node's lanes, and so says which may be claimed now (no I/O).
 
 A *lane* is a pool of workers with the tasks that wait for it (lanes.py). The pool has a *slot* for each task that
 it can hold at once. Before a task runs, the node *claims* it in the *ledger* (the cluster's replicated record of

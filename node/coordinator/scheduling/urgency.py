@@ -1,4 +1,4 @@
-"""How urgent a ready task is, as one value that nodes can compare: its *sort key*. The lowest is next (pure).
+"""How urgent a ready task is, as one value that nodes can compare: its *sort key*. The lowest is next (no I/O).
 
 Each task has a *level*, which may be negative. Within a queue, a higher level goes first, however long the others
 have waited. Between queues, levels count only if Celery's workers ask for that (``QueueOrder.is_strict``). These

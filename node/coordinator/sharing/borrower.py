@@ -1,4 +1,4 @@
-"""Borrows other nodes' ready tasks when this node has a slot for them, and passes them on to be claimed (pure).
+"""Borrows other nodes' ready tasks when this node has a slot for them, and passes them on to be claimed (no I/O).
 
 A *slot* is the room for one task in a *lane*, a pool of workers. Other nodes *offer* the tasks for which they have
 none, by *kind* (a queue and a handler). This node sends such a node a *wish*, and gets a *loan*. A *piece* is some

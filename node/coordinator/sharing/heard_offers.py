@@ -1,4 +1,4 @@
-"""What the other nodes offer, and which of them this node may ask now (pure).
+"""What the other nodes offer, and which of them this node may ask now (no I/O).
 
 A node *offers* the ready tasks of a *kind* (a queue and a handler) for which its workers have no room. To ask for
 some is to send a *wish*. Nodes are named by the number of their *session* in the *ledger* (the cluster's replicated

@@ -1,4 +1,4 @@
-"""How urgent the tasks must be that a node asks another one to lend (pure).
+"""How urgent the tasks must be that a node asks another one to lend (no I/O).
 
 Nodes *offer* the tasks for which they have no room, and each offer says how urgent its first task is. That task
 may have left since. If its owner then lent the next one, that could pass more urgent tasks of a third node. So a

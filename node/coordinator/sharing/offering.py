@@ -1,4 +1,4 @@
-"""Decides which ready tasks this node offers to the others, and when they must hear of it (pure).
+"""Decides which ready tasks this node offers to the others, and when they must hear of it (no I/O).
 
 An *offer* names a *kind* of tasks (a queue and a handler) that is *crowded*: this node's workers have no room for
 them. Another node may then ask for a *loan* of some. A *lane* is one pool of this node's workers, with the tasks

@@ -1,5 +1,5 @@
 """Asks the *ledger* (the cluster's replicated record of tasks) for permits, for the first tasks of the lines that
-may go on (value_lines.py; pure).
+may go on (value_lines.py; no I/O).
 
 A *line* has the waiting tasks of one value of ``per``, such as one account. A task may start only with a *permit*
 for its value, and is *admitted* when it has one. The handler's *rule* says how many permits a value has. With

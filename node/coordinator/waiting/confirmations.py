@@ -1,5 +1,5 @@
 """Keeps tasks until this node's replica of the *ledger* (the cluster's replicated record of tasks) is up to date
-(pure).
+(no I/O).
 
 The replica may lag. It may show a task as dead, for example, although a person has retried it since. A *Confirm* is
 a request that is answered when the replica has all that the ledger decided before the request. So a *piece* (some

@@ -1,4 +1,4 @@
-"""Says from a task's message or delay whether it waits in memory or in the store, and when it is due (pure).
+"""Says from a task's message or delay whether it waits in memory or in the store, and when it is due (no I/O).
 
 The *store* is a table of waiting tasks beside the log, in which they have *rows*. To *hand on* a task is to let it
 wait there. Then its partition's *position*, the offset at which the next owner would begin to read, may pass it. A

@@ -1,4 +1,4 @@
-"""Takes waiting tasks back from the log's store when they are due (pure).
+"""Takes waiting tasks back from the log's store when they are due (no I/O).
 
 A *piece* is a ``TaskSlice``: some tasks in memory that are in the same state. The *store* is a table beside the
 log. It has a *row* for some neighbouring tasks, with their ``due_ms``. To *load* is to read rows, to *fetch* is to

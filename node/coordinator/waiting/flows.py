@@ -1,4 +1,4 @@
-"""Keeps the dependents of flows while their flows are walked, and remembers what the walks have found (pure).
+"""Keeps the dependents of flows while their flows are walked, and remembers what the walks have found (no I/O).
 
 A *flow* is a task with all that it has submitted, and that those have submitted in turn. Its *dependents* wait
 until all of these have ended. A *walk* follows these links through the log, to find a task that has not ended. It

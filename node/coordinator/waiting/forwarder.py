@@ -1,4 +1,4 @@
-"""Moves tasks of queues that this node does not serve to the nodes that serve them (pure).
+"""Moves tasks of queues that this node does not serve to the nodes that serve them (no I/O).
 
 In all logs but Kafka, a partition has tasks of all queues, and only its owner reads it. So a node that serves only
 some queues also reads tasks of others. It appends such a task to a partition whose owner serves the queue, and only

@@ -1,4 +1,4 @@
-"""Decides when a node looks for the lines of a partition that are only in the store (pure).
+"""Decides when a node looks for the lines of a partition that are only in the store (no I/O).
 
 A *line* has the waiting tasks of one value of ``per``, such as one customer. The *store*, a table of waiting tasks
 beside the log, finds its rows by a short hash of the value. The hashes of one handler, or of handlers whose tasks

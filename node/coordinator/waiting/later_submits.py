@@ -1,4 +1,4 @@
-"""Keeps a later submit of an id from running in place of the first (pure).
+"""Keeps a later submit of an id from running in place of the first (no I/O).
 
 A task's id is a *number*, or 16 bytes (``is_keyed``): the hash of its idempotency *key*, or random. Most logs
 refuse a second submit of a key, but some (Kafka) store each one. Until a task is first *claimed*, which is when a

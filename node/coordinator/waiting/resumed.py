@@ -1,4 +1,4 @@
-"""Scans the log's store for waiting tasks that have no due time, such as those of a queue that was resumed (pure).
+"""Scans the log's store for waiting tasks that have no due time, such as those of a resumed queue (no I/O).
 
 The store is a table beside the log, sorted by due time. The rows of a paused queue have no real due time, but a
 very large number that stands for the queue (``when_resumed`` in oncekeeper/log/delay_port.py), so the rows of one

@@ -1,4 +1,4 @@
-"""Asks the log's store whether somebody has rescheduled tasks that this node has read from the log (pure).
+"""Asks the log's store whether somebody has rescheduled tasks that this node has read from the log (no I/O).
 
 The *store* is a table of waiting tasks beside the log. A person may *reschedule* a task. That gives it a *row* in
 the store, and leaves its message in the log as it is. So a task that has spent its delay in memory (up to

@@ -1,4 +1,4 @@
-"""Skips the second copy of a waiting task, for logs that cannot refuse it when it is submitted (pure).
+"""Skips the second copy of a waiting task, for logs that cannot refuse it when it is submitted (no I/O).
 
 On Kafka every submit of an idempotency *key* is a record, a *copy* of the task. The *ledger* (the cluster's
 replicated record of tasks) lets the id run only once, but each copy would wait by its own options: a copy without a

@@ -1,4 +1,4 @@
-"""Writes the rows of tasks that shall wait in the log's store (pure). delays.py takes them back.
+"""Writes the rows of tasks that shall wait in the log's store (no I/O). delays.py takes them back.
 
 A *piece* is a ``TaskSlice``: some tasks in memory that are in the same state. The *store* is a table beside the
 log. It has a *row* for some neighbouring tasks, with their ``due_ms``. To *hand on* a piece is to write its row

@@ -1,4 +1,4 @@
-"""Lists for each value the ordered tasks that wait for a permit, in all partitions (strays.py; pure).
+"""Lists for each value the ordered tasks that wait for a permit, in all partitions (strays.py; no I/O).
 
 A *value* is what ``per`` names, such as one customer, and its *key* is a hash of it. A task needs a *permit* for
 its value from the *ledger* (the cluster's replicated record of tasks) to run; that is its *turn*. The value's
@@ -51,7 +51,7 @@ class _Neighbours(msgspec.Struct, frozen=True, gc=False):
     each task the time at which the log stored it."""
     ids: Ids
     strayed_from: str
-    """If they are strays: the name of their order, which several handlers may share (``ordered="name"``). Else ""."""
+    """For strays: the name of their order, which handlers may share (``ordered="name"``). Else ""."""
     dependent: TaskBatch | None
     """Their message without the arguments, if they may be waiting for other tasks. Else None."""
     due_ms: int  # by the wall clock; 0: they wait for no time

@@ -1,4 +1,4 @@
-"""Fills the index of ordered tasks by searches, and knows for which tasks it can be used (strays.py; pure).
+"""Fills the index of ordered tasks by searches, and knows for which tasks it can be used (strays.py; no I/O).
 
 An *order* is a rule under which the tasks of a *value*, such as one customer, start as they were submitted. A
 *stray* is a task whose submitter lacked that rule, so it may stand in any partition. The *index* (stray_index.py)

@@ -1,4 +1,4 @@
-"""Knows which orders may have strays, and tells the other nodes (strays.py; pure).
+"""Knows which orders may have strays, and tells the other nodes (strays.py; no I/O).
 
 An *order* is a rule under which the tasks of one customer, for example, start as they were submitted. Here it is
 given by its name, or for a debounce by its handler's. A submitter that knows the rule puts a customer's tasks into

@@ -1,4 +1,4 @@
-"""Has the due times that matter to a line read again after a reschedule (strays.py; pure).
+"""Has the due times that matter to a line read again after a reschedule (strays.py; no I/O).
 
 The tasks of a *value*, such as one customer, may have to start in order although they stand in several partitions.
 Those of one partition are a *line*, and the first is its *head*. The *index* (stray_index.py) lists them all, with

@@ -1,4 +1,4 @@
-"""Keeps the order of a value whose tasks stand in several partitions (pure).
+"""Keeps the order of a value whose tasks stand in several partitions (no I/O).
 
 With ``per="customer"``, each customer is a *value*, named by a hash, its *key*. An *order* is a rule of ``per``
 with ``ordered`` or ``debounce``, under which a value's tasks start as they were submitted; several handlers may

@@ -1,4 +1,4 @@
-"""A hierarchical timing wheel (pure). It tells to the millisecond what is due, at a constant cost for each timer.
+"""A hierarchical timing wheel (no I/O). It tells to the millisecond what is due, at a constant cost for each timer.
 
 Source: Varghese and Lauck, "Hashed and Hierarchical Timing Wheels", SOSP 1987, scheme 7. Level ``n`` has 64 slots
 of ``64**n`` milliseconds. Each level stands for a group of six bits of a time. A timer rests in the level of the

@@ -1,4 +1,4 @@
-"""Goes through the permits of a node's partitions at intervals, and mends what would keep a value waiting (pure).
+"""Goes through the permits of a node's partitions at intervals, and mends what would keep a value waiting (no I/O).
 
 With ``per``, a task may start only with a *permit* for its *value*, such as one customer. The *ledger* (the
 cluster's replicated record of tasks) has all permits. A task that has one is its *holder*. The permit carries the

@@ -1,4 +1,4 @@
-"""The tasks of one value that wait for a permit. This file alone decides which of them is next (pure).
+"""The tasks of one value that wait for a permit. This file alone decides which of them is next (no I/O).
 
 With ``per="customer"``, each customer is a *value*. A task may start only with a *permit* for its value, for which
 the node *asks* the *ledger* (the cluster's replicated record of tasks). The tasks of a value that have no permit

@@ -1,4 +1,4 @@
-"""Keeps the tasks that wait for their turn under a rule of ``per``, for all partitions of this node (pure).
+"""Keeps the tasks that wait for their turn under a rule of ``per``, for all partitions of this node (no I/O).
 
 With ``per="customer"``, each customer is a *value*, and a task may start only with a *permit* for its value, which
 the *ledger* (the cluster's replicated record of tasks) gives (raft/ledger/values.py). The handler's *rule* says how

@@ -1,4 +1,4 @@
-"""Loads the lines of values (value_lines.py) from the store, and sweeps for those that are only there (pure).
+"""Loads the lines of values (value_lines.py) from the store, and sweeps for those that are only there (no I/O).
 
 With ``per="customer"``, a handler's limits or order hold for each customer, a *value*. A *line* lists the waiting
 tasks of one value by their offsets in the log. Each needs a *permit* to run, which the *ledger* (the cluster's

@@ -1,4 +1,4 @@
-"""Moves the overflows of long lines (value_line.py) to the store, in the background (pure).
+"""Moves the overflows of long lines (value_line.py) to the store, in the background (no I/O).
 
 A *line* has the waiting tasks of one value of ``per``, such as one customer. If very many of them come, they fill
 whole batches. These wait in the line as they were read, as its *overflow*, so the node soon reaches the other

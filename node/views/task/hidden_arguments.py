@@ -1,4 +1,4 @@
-"""Takes a task's arguments out of the text of its error (pure).
+"""Takes a task's arguments out of the text of its error (no I/O).
 
 An error seldom has an argument as it was submitted: it may be cut, escaped, or have other spaces. So we do not look
 for whole texts. Each word of the error goes that has a piece in common with a text of the arguments.

@@ -1,4 +1,4 @@
-"""Sets of task ids in which a run of a million numbers is one entry (pure)."""
+"""Sets of task ids in which a run of a million numbers is one entry (no I/O)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Says which limits hold for a task, and which of them let no task start now (pure)."""
+"""Says which limits hold for a task, and which of them let no task start now (no I/O)."""
 
 from __future__ import annotations
 

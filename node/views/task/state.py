@@ -1,4 +1,4 @@
-"""Says in which state a task is, and why it waits (pure). Every view takes its answer from ``statuses``.
+"""Says in which state a task is, and why it waits (no I/O). Every view takes its answer from ``statuses``.
 
 The ledger alone knows whether a task runs, is in doubt or has ended. Whether any other task could start also
 depends on its message, its row in the store and the tasks before it. A view collects these ``Circumstances``: for

@@ -1,4 +1,4 @@
-"""The short answer to "why?" about a task, in at most four lines (pure).
+"""The short answer to "why?" about a task, in at most four lines (no I/O).
 
 The first line names the state. The next ones give the cause, and the last one says what a person can do. The lines
 use no words of the protocol: those are in the story (node/views/task/why.py).

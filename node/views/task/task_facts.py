@@ -1,4 +1,4 @@
-"""What is known of one task (pure).
+"""What is known of one task (no I/O).
 
 node/views/task/lookup.py collects the facts. The story (why.py), the summary (summary.py) and the answers of the
 HTTP API are made from them.

@@ -1,4 +1,4 @@
-"""Says which value a task has (``per``), what it waits for there, and whether it holds back other tasks (pure).
+"""Says which value a task has (``per``), what it waits for there, and whether it holds back other tasks (no I/O).
 
 It asks the ledger only about this one value, so it is quick for any number of values and tasks.
 """

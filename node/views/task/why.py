@@ -1,4 +1,4 @@
-"""Tells the story of one task in sentences, from the facts that the nodes have collected (pure).
+"""Tells the story of one task in sentences, from the facts that the nodes have collected (no I/O).
 
 The facts come from four sources that may disagree for a moment: the log (where the task is), the ledger (its state
 now), each node's work history (what ran there) and each node's list of the ledger's decisions. The sentences are in

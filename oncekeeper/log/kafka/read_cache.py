@@ -1,4 +1,4 @@
-"""Keeps decoded tasks for a second read, because to fetch and decode them again takes long (pure).
+"""Keeps decoded tasks for a second read, because to fetch and decode them again takes long (no I/O).
 
 A node leaves the tasks of a long backlog in the log, and reads them again when it has room for them
 (node/coordinator/backlog.py). It needs the oldest ones first. So a first read is kept until the position has passed

@@ -1,4 +1,4 @@
-"""Rules for topics (pure): the settings with which we create them, and checks of existing ones."""
+"""Rules for topics (no I/O): the settings with which we create them, and checks of existing ones."""
 
 from __future__ import annotations
 
