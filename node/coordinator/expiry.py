@@ -22,6 +22,7 @@ def expires_ms_of(state: CoordinatorState, piece: TaskSlice) -> int:
 
 
 def has_expired(state: CoordinatorState, piece: TaskSlice) -> bool:
+    """Whether any task of the piece has expired."""
     if not (expires_ms := expires_ms_of(state, piece)):
         return False
     before_ms = state.wall_ms - expires_ms
@@ -31,20 +32,17 @@ def has_expired(state: CoordinatorState, piece: TaskSlice) -> bool:
     # A task that tells the application of a dead letter counts from that failure, which may be later still.
     if tells_of_recent_death(piece.batch, state.ledger, expires_ms):
         return False
-    # If a newer task was merged into this one, this one must still run, unless the newer one has expired, too.
-    # A task into which others were merged is alone in its piece, so the first id is enough.
-    return not state.ledger.values.stands_for_newer(next(iter(piece.ids)), before_ms)
+    # A task into which a newer one was merged must still run, unless the newer one has expired, too. After a deploy
+    # has removed the rule, such a task may share its piece with others. ``Expire`` then cancels only those.
+    return not all(state.ledger.values.stands_for_newer(each, before_ms) for each in piece.ids)
 
 
 def expiry_command(state: CoordinatorState, pieces: list[TaskSlice]) -> Expire | Cancel:
-    """Returns the command that cancels expired tasks. If a newer task was just merged into one of them, our
-    replica may not show it yet. So ``Expire`` lets the ledger check that."""
+    """Returns the command that cancels the expired tasks of these pieces, which must all have the same ``expires``.
+
+    ``Expire`` lets the ledger spare a task that stands for a newer one. Our replica may not show that merge yet.
+    The handler's rule proves nothing either, because a deploy may have changed it since the merge."""
     ids = gather_ids(pieces)
-    if state.ledger.version < SUBMITS_SINCE or not any(_merges(state, piece) for piece in pieces):
+    if state.ledger.version < SUBMITS_SINCE:
         return Cancel(ids, EXPIRED)
     return Expire(ids, state.wall_ms - expires_ms_of(state, pieces[0]))
-
-
-def _merges(state: CoordinatorState, piece: TaskSlice) -> bool:
-    rule = state.lanes.rule_of(piece)
-    return rule is not None and rule.merges

@@ -7,6 +7,7 @@ from msgspec.structs import replace
 
 from oncekeeper.dedup.ids import ids_of
 from oncekeeper.dedup.value_rules import ValueRule
+from oncekeeper.node.coordinator import claimer
 from oncekeeper.raft.ledger import last_runs
 from oncekeeper.raft.ledger.commands import AllocateIds, Cancel, Expire, PutQueue, Revive
 from oncekeeper.raft.ledger.value_table import EXPIRED
@@ -92,6 +93,46 @@ def test_an_expiry_that_was_decided_before_a_merge_cancels_neither_task(monkeypa
     world.work(5)
     world.propose((Expire(ids_of([old, alone]), world.wall_ms - 1_000),))
     assert states(world, old, fresh, alone) == ["new", "merged", "cancelled"]
+
+
+def remove_rule(world):
+    world.handlers["app.sync"] = replace(world.handlers["app.sync"], per="")
+    world.start("n1")
+
+
+@pytest.mark.parametrize("lead", [0, 1])
+def test_after_its_rule_was_removed_only_the_task_that_stands_for_a_newer_one_runs(monkeypatch, lead):
+    never_fails(monkeypatch)
+    world = world_of(WAITING, expires_ms=1_000)
+    with monkeypatch.context() as busy:  # no worker is free, so the tasks wait in the log, as one batch
+        busy.setattr(claimer.Claimer, "_gather_claims", lambda self: ([], []))
+        old = world.put("app.sync", [0, 1], per="")
+        world.work(7)
+        fresh = put(world, lead)
+        world.work(5)
+    world.slots = {"cpu": 64}  # so many that the node takes both tasks at once
+    remove_rule(world)
+    world.check_end()
+    assert states(world, old[lead], fresh, old[1 - lead]) == ["executed", "executed", "cancelled"]
+
+
+def test_after_its_rule_was_removed_a_merge_that_the_replica_lacks_still_stops_an_expiry(monkeypatch):
+    never_fails(monkeypatch)
+    world = world_of(WAITING, expires_ms=1_000)
+    pause(world)
+    old = put(world, per="")
+    world.work(7)
+    fresh = put(world)
+    world.work(5)
+    remove_rule(world)
+    lagging = [True]
+    has_expired = claimer.has_expired
+    monkeypatch.setattr(
+        claimer, "has_expired", lambda *given: lagging.pop() if lagging else has_expired(*given)
+    )
+    pause(world, False)
+    world.check_end()
+    assert states(world, old, fresh) == ["executed", "executed"]
 
 
 @pytest.mark.parametrize(("delay_ms", "runs"), [(600, "old"), (30_000, "fresh")])

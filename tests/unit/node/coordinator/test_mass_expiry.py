@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from oncekeeper.node.coordinator import claimer
 from oncekeeper.node.coordinator.base import messages as m
-from oncekeeper.raft.ledger.commands import Cancel, Claim, Command, PutQueue
+from oncekeeper.raft.ledger.commands import Cancel, Claim, Command, Expire, PutQueue
 from tests.support.coordinated import World, handler
 
 
@@ -37,7 +37,9 @@ def test_a_backlog_expires_in_small_proposals_and_holds_up_no_other_pool(
     monkeypatch.setattr(world, "propose", lambda commands: proposals.append(commands) or propose(commands))
     node.feed(m.Tick())
     node.answer_all()
-    sizes = [len(each.ids) for commands in proposals for each in commands if isinstance(each, Cancel)]
+    sizes = [
+        len(each.ids) for commands in proposals for each in commands if isinstance(each, Cancel | Expire)
+    ]
     assert sum(sizes) == 400
     assert max(sizes) < 40
     assert Claim in map(type, proposals[0])
