@@ -89,6 +89,11 @@ class ValueRule(msgspec.Struct, frozen=True, array_like=True, cache_hash=True, d
         return kinds[0] == kinds[1]
 
     @property
+    def grouping(self) -> str:
+        """Names which tasks are in one order: ``per``, and the order's name."""
+        return f"{self.per} {self.ordered}"
+
+    @property
     def problem(self) -> str:
         """What is wrong with the rule; "" if nothing is."""
         if not _NAMES.fullmatch(self.per):

@@ -124,6 +124,7 @@ class Intake:
         waiting = self._lanes.know(event.handlers)
         self._gate.declare(event.handlers)
         self._state.strays.know(event.handlers, self._state.wall_ms)
+        self._lines.former.know(event.handlers)
         self._other_apps.forget_unfit()
         self._suspects.handlers = self._lanes.handlers
         for piece in waiting:

@@ -39,6 +39,7 @@ from oncekeeper.node.coordinator.waiting.confirmations import Confirmations
 from oncekeeper.node.coordinator.waiting.delays import Delays
 from oncekeeper.node.coordinator.waiting.dependents import Dependents
 from oncekeeper.node.coordinator.waiting.due_queue import DueQueue, DueSettings
+from oncekeeper.node.coordinator.waiting.former_turns import FormerTurns
 from oncekeeper.node.coordinator.waiting.forwarder import Forwarder
 from oncekeeper.node.coordinator.waiting.later_submits import LaterSubmits
 from oncekeeper.node.coordinator.waiting.row_look_ups import RowLookUps
@@ -141,6 +142,7 @@ class CoordinatorState:
             self.store_writer,
             self.lanes.rule_of,
             self.strays,
+            FormerTurns(ledger),
         )
         """The tasks that wait for a permit. A value has a line in each partition that has such tasks of it. These
         are the lines of this node's partitions."""

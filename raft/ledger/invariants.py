@@ -206,6 +206,7 @@ def _check_permits(state: LedgerState) -> None:
     unclaimed = {each.id for each in values.permits.values() if not each.was_claimed}
     _require(values.unclaimed_queues.keys() <= unclaimed, "the queue of a task is kept after its claim")
     _require(values.submits.keys() <= values.permits.keys(), "the submit of a task without a permit is kept")
+    _require(values.rules == built.rules, "the permits of the rules are counted wrongly")
     _require(values.leads == built.leads, "the merges are listed wrongly")
     _require(values.starts.total == built.starts.total, "the starts of values are counted wrongly")
 

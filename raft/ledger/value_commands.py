@@ -82,6 +82,9 @@ class NoteStrays(msgspec.Struct, frozen=True, array_like=True, tag="NS"):
     order: str
     """The name of the order (``ValueRule.ordered``); for a debounce without one, the handler's name."""
     ms: int
+    rules: tuple[tuple[str, str], ...] = ()
+    """Each handler of this order in the sender's code, with ``ValueRule.grouping`` of its rule. Which tasks are
+    strays depends on that, so nodes with other code must not rely on this report."""
 
 
 class NoteLostMerges(msgspec.Struct, frozen=True, array_like=True, tag="LM"):

@@ -146,8 +146,8 @@ class ValuesRow(msgspec.Struct, frozen=True, array_like=True):
     """The fields of ``ValueTable`` that a snapshot has from version 6 on. See there for each.
 
     A snapshot also has ``AddedRow``, and ``queues`` in a field of its own (``queues_of_permits`` in
-    raft/ledger/snapshot.py). ``add`` rebuilds ``_values``, ``unclaimed`` and ``leads`` from the permits. ``freed``
-    is empty between two Raft entries."""
+    raft/ledger/snapshot.py). ``add`` rebuilds ``_values``, ``rules``, ``unclaimed`` and ``leads`` from the permits.
+    ``freed`` is empty between two Raft entries."""
 
     permits: tuple[Permit, ...] = ()
     starts: tuple[StartGroup, ...] = ()
@@ -164,6 +164,7 @@ class AddedRow(msgspec.Struct, frozen=True, array_like=True):
     lost_leads: LostLeadsRow = LostLeadsRow()
     strays_until_ms: tuple[tuple[str, int], ...] = ()
     unclaimed_queues: tuple[tuple[TaskId, str], ...] = ()
+    noted_rules: tuple[tuple[str, str], ...] = ()
 
 
 class ValueTable:
@@ -172,6 +173,9 @@ class ValueTable:
         """All permits, by task."""
         self._values: dict[bytes, _Value] = {}
         """The same permits, by the key of their value."""
+        self.rules: dict[tuple[str, ValueRule], int] = {}
+        """How many permits there are, by handler and rule. By this a node sees that some are from before a deploy
+        (node/coordinator/waiting/former_turns.py)."""
         self.unclaimed: dict[tuple[int, str, str], int] = {}
         """How many permits wait for their first claim (``was_claimed`` is False), by (partition, handler, queue).
         Nodes bound each of these numbers, so a paused queue does not use up the room of another. The queue is "" if
@@ -202,6 +206,9 @@ class ValueTable:
         is slow. This says until when (ledger time), by the name of the order (``ValueRule.ordered``), which several
         handlers may share, or for a debounce by the handler's name. A node that knows of a stray keeps moving that
         time on. No entry: no search was reported yet, so nodes must search (node/coordinator/waiting/strays.py)."""
+        self.noted_rules = dict(added.noted_rules)
+        """For each ordered or debounced handler: ``NoteStrays.rules`` of the last report. It has proved nothing for
+        a node whose code has another rule, so that node must search."""
         self.merges_given = row.merges_given
         """The highest ``Permit.merge`` so far."""
         self.spared = Counter(dict(row.spared))
@@ -235,6 +242,7 @@ class ValueTable:
             self.lost_leads.row(),
             tuple(self.strays_until_ms.items()),
             tuple(self.unclaimed_queues.items()),
+            tuple(self.noted_rules.items()),
         )
 
     # --- questions --------------------------------------------------------------------------------------------
@@ -365,6 +373,7 @@ class ValueTable:
         unclaimed = []
         for permit in permits:
             by_id[permit.id] = permit
+            self._count_rule(permit, 1)
             if (value := values.get(permit.key)) is None:
                 value = values[permit.key] = _Value({permit.id: permit})
             else:
@@ -393,12 +402,23 @@ class ValueTable:
             if not permit.was_claimed:
                 self._count_unclaimed([permit], -1)
             del by_id[permit.id]
+            self._count_rule(permit, -1)
             self.submits.pop(permit.id, None)
             freed.append(key := permit.key)
             if len((value := values.pop(key)).permits) > 1:
                 del value.permits[permit.id]
                 value.running -= permit.is_running
                 values[key] = value
+
+    def set_rule(self, permit: Permit, rule: ValueRule) -> None:
+        self._count_rule(permit, -1)
+        permit.rule = rule
+        self._count_rule(permit, 1)
+
+    def _count_rule(self, permit: Permit, sign: int) -> None:
+        name = permit.handler, permit.rule
+        if count := self.rules.pop(name, 0) + sign:
+            self.rules[name] = count
 
     def close(self, permit: Permit) -> None:
         """No further task is merged into this one."""

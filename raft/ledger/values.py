@@ -132,7 +132,7 @@ def change_rule(state: LedgerState, command: ChangeRule) -> Done:
     rule = _checked(command.rule)
     for permit in list(state.values.of(command.ids)):
         if rule.is_like(permit.rule) and not permit.is_running:
-            permit.rule = rule
+            state.values.set_rule(permit, rule)
             state.values.freed.append(permit.key)  # so that nodes look at its waiting tasks again
             if rule.ordered and rule.if_dead == "run" and isinstance(state.states.get(permit.id), Dead):
                 state.values.remove([permit])
@@ -186,6 +186,14 @@ def note_strays(state: LedgerState, command: NoteStrays) -> Done:
     until_ms = state.values.strays_until_ms
     if command.order not in until_ms and len(until_ms) >= state.settings.classes_max:
         reject(f"order: {len(until_ms)} orders are known, as many as classes_max allows")
+    for handler, rule in command.rules:
+        check_name("rules", handler)
+        check_text("rules", rule)
+    noted = state.values.noted_rules
+    noted.update(command.rules)
+    # Handlers come and go with deploys. If one is forgotten that still exists, that only costs a search.
+    for handler in [*noted][: max(0, len(noted) - state.settings.classes_max)]:
+        del noted[handler]
     until_ms[command.order] = max(until_ms.get(command.order, 0), state.begin_wait(command.ms))
     return Done()
 

@@ -130,7 +130,7 @@ commands: st.SearchStrategy[Command] = st.one_of(
     st.builds(ForgetLeads, ids),
     st.builds(words.Expire, ids, numbers),
     st.builds(words.NoteLostMerges, st.tuples(st.builds(LostMerge, keys, ids, ids))),
-    st.builds(words.NoteStrays, texts, numbers),
+    st.builds(words.NoteStrays, texts, numbers, st.lists(st.tuples(texts, texts), max_size=2).map(tuple)),
     st.builds(words.DoubtRuns, numbers),
     st.builds(words.TrustRuns),
     st.builds(ChangeRule, few_ids, rules),

@@ -209,7 +209,8 @@ def test_kafka_is_asked_for_its_end_after_a_load_has_found_rows_that_were_not_re
 def test_a_stored_task_whose_key_is_missing_holds_back_only_its_value(monkeypatch, locked_at):
     never_fails(monkeypatch)
     world = ValueWorld(1, {"app.book": ORDERED}, nodes=1, values=TIGHT)
-    world.propose((NoteStrays("account", 0),))  # a search for strays would wait for the key
+    # A search for strays would wait for the key.
+    world.propose((NoteStrays("account", 0, (("app.book", ORDERED.grouping),)),))
     world.nodes["n1"].kill()
     store = world.log.delays
     told = []

@@ -18,10 +18,11 @@ import msgspec
 from msgspec.structs import replace
 
 from oncekeeper.dedup.value_rules import ValueRule, parse_rule, rule_in_force
-from oncekeeper.log.delay_port import LogPosition, WaitRow
+from oncekeeper.log.delay_port import LogPosition, WaitRow, WaitsFor, when_admitted
 from oncekeeper.log.pages import Entry, PageCursor, PartitionCursor, StoredPartitionCursor
 from oncekeeper.log.port import PAGE_BYTES, Fetched, TaskLog
 from oncekeeper.message.envelope import TaskBatch
+from oncekeeper.message.value_keys import value_keys
 
 PAGE_TASKS = 1_024
 """Tasks in one page. Few, because the event loop decodes the arguments of each."""
@@ -53,6 +54,17 @@ class DeclaredOrder(NamedTuple):
         carried = parse_rule(batch.per)
         return carried is None or not carried.is_like(self.rule_of(batch))
 
+    def has_strayed(self, entry: Entry) -> bool:
+        """Whether the tasks are strays, or a node with another rule has put them into the store. Their row then has
+        another hash than their value has now, so that a load of the value's waiting tasks misses them."""
+        batch = entry.item.batch
+        if self.is_stray(batch):
+            return True
+        if entry.row is None or entry.row.reason is not WaitsFor.VALUE:
+            return False
+        (key,) = value_keys(self.rule_of(batch), batch.handler, batch.bodies[:1])  # a row has one value
+        return entry.row.line != when_admitted(key)
+
 
 class StraySearch(msgspec.Struct, frozen=True):
     """One step of a search, which the coordinator asks its node to perform: call ``step``, and give the coordinator
@@ -67,7 +79,8 @@ class StraySearch(msgspec.Struct, frozen=True):
     """Whether the store is read, too. The caller asks for that if strays may wait there, and it lacks an earlier
     search of the store. A search that meets the first stray sets it itself."""
     reports_tasks: bool
-    """Whether this search, or an earlier one that it continues, has met a stray. Only then are tasks reported."""
+    """Whether this search, or an earlier one that it continues, has met a stray, or the caller expects some. Only
+    then are tasks reported."""
     cursors: tuple[PageCursor[list[Entry]], ...] | None = None
     """What is left to read; None before the first step."""
     look_ups: tuple[LogPosition, ...] = ()
@@ -90,7 +103,7 @@ class StraySearch(msgspec.Struct, frozen=True):
             wanted = (each for each in entries if each.item.batch.handler in self.orders)
             if self.reports_tasks:
                 found = [Entry(part, row) for item, row in wanted for part in _timed(item, log)]
-            elif any(self.orders[item.batch.handler].is_stray(item.batch) for item, _ in wanted):
+            elif any(self.orders[each.item.batch.handler].has_strayed(each) for each in wanted):
                 return StraySearch(self.orders, {}, with_store=True, reports_tasks=True).step(log)
         cursors = self.cursors[1:] if cursor is None else (cursor, *self.cursors[1:])
         return StraysSearched(replace(self, cursors=cursors), tuple(found))

@@ -2,7 +2,7 @@
 
 An *order* is a rule under which the tasks of a *value*, such as one customer, start as they were submitted. A
 *stray* is a task whose submitter lacked that rule, so it may stand in any partition. The *index* (stray_index.py)
-lists the waiting tasks of all partitions by value. It stays empty until a search meets a stray.
+lists the waiting tasks of all partitions by value. It stays empty until a search meets or expects a stray.
 
 A *search* (node/coordinator/base/stray_search.py) reads, in several *steps*, what the partitions have gained since
 the last one. It may also read the *store*, a table of waiting tasks beside the log. The search that meets the first
@@ -42,7 +42,7 @@ class StrayIndexer:
     Without an entry, the next search begins at the *committed offset*, where a new owner would begin to read. All
     waiting tasks below it are in the store."""
     _has_store = False  # whether a search for this index has also read the store
-    _has_met_stray = False  # whether a search for this index has met a stray, so that searches fill it
+    _has_met_stray = False  # whether a search for this index has met or expected a stray, and so fills it
     _covered: dict[int, int] = field(factory=dict, init=False)
     """For each partition of this node: the tasks below this offset were in the log before the last finished search
     began, so it has covered them. Later tasks need another search, and so do all tasks of a partition without an
@@ -95,8 +95,14 @@ class StrayIndexer:
         """Asks for a search that covers the partition's tasks below ``end``."""
         self._wanted[partition] = max(end, self._wanted.get(partition, 0))
 
-    def begin(self, needs_store: bool, look_ups: Mapping[LogPosition, bytes]) -> None:
-        """Begins a search. No other may be under way."""
+    def begin(self, needs_store: bool, expects_strays: bool, look_ups: Mapping[LogPosition, bytes]) -> None:
+        """Begins a search. No other may be under way.
+
+        ``expects_strays``: fill the index even if the search meets no stray. Just after a deploy, a task whose
+        message has the present rule may be on its way to the store or to a permit under the former one."""
+        if expects_strays and not self._has_met_stray:
+            self.drop()  # the index is empty, and all must be read again
+            self._has_met_stray = True
         self.index = self.index or StrayIndex(self._ledger, self._flows)
         self._covering = {
             at: max(self._partitions.read_to(at), self._wanted.get(at, 0))
@@ -144,7 +150,7 @@ class StrayIndexer:
         if order is None or self.index is None or batch.then == ENQUEUE:
             return
         keys = value_keys(order.rule_of(batch), batch.handler, batch.bodies)
-        self.index.add(entry, keys, order.name if order.is_stray(batch) else "", self._read_after)
+        self.index.add(entry, keys, order.name if order.has_strayed(entry) else "", self._read_after)
 
     def drop(self) -> None:
         """Forgets the index, so that the next search reads everything. No search may be under way."""

@@ -8,16 +8,23 @@ strays, every node must *search* all partitions for its tasks.
 That costs time, so the *ledger* (the cluster's replicated record of tasks) has a *note* for each order: until when
 it may have strays, by the ledger's own clock. A node that knows of a stray keeps moving that time on. So a stray
 may wait for as long as it needs.
+
+A deploy that changes an order's name or ``per`` makes strays of all its waiting tasks, and no node need meet one:
+they may be in the store, or with a node that still has the old code. So a note also says which rules the sender's
+handlers have. A node that finds other rules there than its own acts as if it had met a stray. While nodes differ
+in their code, they thus keep each other searching.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 
 from attrs import define, field
 
+from oncekeeper.dedup.value_rules import parse_rule
 from oncekeeper.node.coordinator.base.messages import LedgerReads
 from oncekeeper.node.coordinator.base.slices import Mailbox
+from oncekeeper.node.coordinator.base.stray_search import DeclaredOrder
 from oncekeeper.raft.ledger.commands import NoteStrays
 
 NOTED_MS = 120_000
@@ -40,6 +47,31 @@ class StrayNotes:
     clock). The node keeps renewing the notes of these orders."""
     _note_ms = 0
     """When ``commands`` are next made (monotonic clock); 0: at the next ``poll``."""
+    _rules: dict[str, dict[str, str]] = field(factory=dict, init=False)
+    """For each order: its handlers in this node's code, each with ``ValueRule.grouping`` of its rule."""
+
+    def know(self, orders: Mapping[str, DeclaredOrder]) -> None:
+        """``orders``: what each ordered or debounced handler declares."""
+        self._rules = {}
+        for handler, order in orders.items():
+            if (rule := parse_rule(order.rule)) is not None:
+                self._rules.setdefault(order.name, {})[handler] = rule.grouping
+        self.hurry()
+
+    def _has_our_rules(self, order: str) -> bool:
+        """Whether the ledger has a note of the order, and of each of its handlers with the rule of our code."""
+        values = self._ledger.values
+        ours = self._rules.get(order, {})
+        return order in values.strays_until_ms and ours.items() <= values.noted_rules.items()
+
+    def meet_changes(self, now_ms: int) -> None:
+        """Counts it as meeting a stray if the ledger has another rule for a handler than our code."""
+        noted = self._ledger.values.noted_rules
+        for order, ours in self._rules.items():
+            if ours.items() <= noted.items():
+                continue  # the usual case, which must be quick
+            if any(noted.get(handler, rule) != rule for handler, rule in ours.items()):
+                self.meet(order, now_ms)
 
     def meet(self, order: str, now_ms: int) -> None:
         """This node has read a stray of the order in one of its own partitions."""
@@ -59,11 +91,13 @@ class StrayNotes:
         """Whether the ledger says that the order may have strays now."""
         return self._ledger.values.strays_until_ms.get(order, 0) > self._ledger.now_ms
 
+    def expects_strays(self, order: str) -> bool:
+        """Whether the order's note has not expired, or this node has lately met one of its strays."""
+        return self.is_noted(order) or order in self._met_ms
+
     def may_have_strays(self, order: str) -> bool:
-        """Whether the order's note has not expired, or this node has lately met one of its strays. Also True if the
-        ledger has no note of the order, because then no search has been reported yet."""
-        until_ms = self._ledger.values.strays_until_ms.get(order)
-        return until_ms is None or until_ms > self._ledger.now_ms or order in self._met_ms
+        """Whether strays are expected, or no search has been reported yet under the rules of our code."""
+        return self.expects_strays(order) or not self._has_our_rules(order)
 
     def poll(self, now_ms: int, found: Iterable[str], searched: Iterable[str]) -> None:
         """Makes the commands, if it is time. ``found``: the orders of which searches have found strays that still
@@ -75,7 +109,11 @@ class StrayNotes:
         self._met_ms = {name: ms for name, ms in self._met_ms.items() if ms + NOTED_MS // 2 > now_ms}
         until_ms = self._ledger.values.strays_until_ms
         soon_ms = self._ledger.now_ms + NOTED_MS // 2
-        # For an order of which the ledger has no note yet, 0 says "searched, and no stray found".
-        notes = {name: 0 for name in searched if name not in until_ms}
-        notes |= {name: NOTED_MS for name in (*self._met_ms, *found) if until_ms.get(name, 0) < soon_ms}
-        self.commands[:] = [NoteStrays(name, ms) for name, ms in notes.items()]
+        # For an order of which the ledger has no note with our rules yet, 0 says "searched, and no stray found".
+        notes = {name: 0 for name in searched if not self._has_our_rules(name)}
+        for name in (*self._met_ms, *found):
+            if until_ms.get(name, 0) < soon_ms or not self._has_our_rules(name):
+                notes[name] = NOTED_MS
+        self.commands[:] = [
+            NoteStrays(name, ms, tuple(self._rules.get(name, {}).items())) for name, ms in notes.items()
+        ]

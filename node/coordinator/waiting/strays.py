@@ -157,6 +157,7 @@ class Strays:
             if (rule := parse_rule(info.per)) is not None and rule.keeps_order
         }
         self._indexer.know(orders)
+        self._noted.know(orders)
         self._started_ms = self._started_ms or wall_ms
 
     def meet(self, batch: TaskBatch) -> None:
@@ -289,7 +290,10 @@ class Strays:
                 self._drop_index()
             needs_store = any(map(self._may_have_strays, self._orders.values()))
             self._search_began_ms = self._now_ms
-            self._indexer.begin(needs_store, {} if self._index is None else self._times.look_ups(self._index))
+            self._noted.meet_changes(self._now_ms)
+            expects_strays = any(self._noted.expects_strays(order.name) for order in self._orders.values())
+            look_ups = {} if self._index is None else self._times.look_ups(self._index)
+            self._indexer.begin(needs_store, expects_strays, look_ups)
         yield from self._indexer.steps()
 
     def searched(self, event: StraysSearched, wake: _Wake) -> None:
@@ -326,6 +330,8 @@ class Strays:
     def poll(self, now_ms: int, wall_ms: int, wake: _Wake) -> None:
         self._now_ms = now_ms
         self._wall_ms = wall_ms
+        if self._orders:
+            self._noted.meet_changes(now_ms)
         if self._orders and not self._indexer.is_searching and not self._indexer.is_complete:
             self._search_if_noted()
         if self._index is None and not self._noted.has_met_any and not self._awaiting_task:

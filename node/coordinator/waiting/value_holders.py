@@ -95,10 +95,10 @@ class ValueHolders:
         a partition, because its owner serves the holder's queue."""
         key = permit.key
         owned = self._lines.owned.values()
+        # Lines with other keys may wait for it, too, if a deploy has changed the rule.
+        partitions = {permit.partition, *(partition for partition, _ in self._lines.former.held.get(key, ()))}
         return [
-            each
-            for each in owned
-            if each.partition == permit.partition or key in each.lines or key in each.blocked
+            each for each in owned if each.partition in partitions or key in each.lines or key in each.blocked
         ]
 
     def _new_rule(self, permit: Permit) -> ValueRule | None:
@@ -133,15 +133,15 @@ class ValueHolders:
                 self._find(owned, permit)
 
     def _find(self, owned: OwnedLines, permit: Permit) -> None:
-        line = owned.lines.get(permit.key)
-        if line and (
-            tasks := [(at, each) for at, each in line.present() if each.piece.id_at(at) == permit.id]
-        ):
-            self.found += slices_of(self._lines.take(line, tasks))
-            self._lines.wake(line)
-        elif owned.partition != permit.partition or not self._store.is_in_hand(
-            permit.partition, permit.offset
-        ):
+        # If a deploy has changed the rule, the holder is in a line with another key, which waits for its permit.
+        held = self._lines.former.held.get(permit.key, ())
+        keys = [permit.key, *(key for partition, key in held if partition == owned.partition)]
+        for line in filter(None, map(owned.lines.get, keys)):
+            if tasks := [(at, each) for at, each in line.present() if each.piece.id_at(at) == permit.id]:
+                self.found += slices_of(self._lines.take(line, tasks))
+                self._lines.wake(line)
+                return
+        if owned.partition != permit.partition or not self._store.is_in_hand(permit.partition, permit.offset):
             # The next loads from the store look for ``missing_holders``, each with the latest due time to accept.
             # The holder's row may have a due time. With ``unique`` or ``debounce``, a node is taken to have set it.
             # It may be wrong, so fetch the row whatever it says (ALL). But a person may have rescheduled a retry or

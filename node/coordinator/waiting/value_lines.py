@@ -48,6 +48,7 @@ from oncekeeper.node.coordinator.base.settings import ValueSettings
 from oncekeeper.node.coordinator.base.slices import SliceState, TaskSlice, is_keyed, share_out
 from oncekeeper.node.coordinator.base.store_requests import ALL
 from oncekeeper.node.coordinator.waiting.dependents import Dependents
+from oncekeeper.node.coordinator.waiting.former_turns import FormerTurns
 from oncekeeper.node.coordinator.waiting.hash_range import HashRange
 from oncekeeper.node.coordinator.waiting.store_writer import StoreWriter
 from oncekeeper.node.coordinator.waiting.strays import Strays
@@ -146,6 +147,8 @@ class ValueLines:
     """Returns the rule for the value of a piece's tasks, if they have one."""
     strays: Strays
     """Holds a line back if an earlier task of its value stands in another partition."""
+    former: FormerTurns
+    """Holds a line back while an earlier task of its value has a permit under the rule from before a deploy."""
 
     has_met_rules = False
     """Most applications have no handler with ``per``. So the coordinator skips most work on lines until this node
@@ -406,7 +409,7 @@ class ValueLines:
                 yield owned, key
 
     def waits_for(self, keys: Collection[bytes]) -> bool:
-        return any(self._blocked(keys))
+        return any(self._blocked(keys)) or any(map(self.former.held.__contains__, keys))
 
     def freed(self, keys: Collection[bytes] | None) -> None:
         """These values may have a free permit now; None: any value."""
@@ -414,6 +417,8 @@ class ValueLines:
             self.wake_all(self.owned)
         for owned, key in self._blocked(keys or ()):
             self.open(owned, key)
+        for partition, key in self.former.release(keys):
+            self.wake_value(partition, key)
 
     def wake_all(self, partitions: Iterable[int]) -> None:
         """Wakes the lines of these partitions that are in memory, and asks for sweeps to find the others."""
@@ -441,14 +446,16 @@ class ValueLines:
 
     def free(self, line: ValueLine, head: InLine) -> int:
         """Returns how many permits are free for the line, whose first task is ``head``. With ``unique`` or
-        ``debounce`` it is at most 1, and then any number of tasks may ask. It is 0 while ``strays`` holds the line
-        back."""
+        ``debounce`` it is at most 1, and then any number of tasks may ask. It is 0 while ``former`` or ``strays``
+        holds the line back."""
         values = self._ledger.values
         # Usually the line may count on the permits that this proposal frees (``ending``). Not if it would overtake
         # a task that waits for a time or for other tasks (``line.passed``): that one may wait for the very task
         # that ends now, and would then be first.
         free = values.free(line.key, head.rule, 0 if line.passed else self.ending.get(line.key, 0))
         offset = next(iter(line.tasks))
+        if free and head.rule.ordered and self.former.hold_back(line.key, head.piece, offset):
+            return 0
         if free and self.strays.hold_back(line.key, head.piece, offset, self.wall_ms):
             return 0
         # Even if no permit is free, the head may have one: a former owner of the partition may have asked for it

@@ -43,6 +43,7 @@ from oncekeeper.node.coordinator.base.partition_view import PartitionView
 from oncekeeper.node.coordinator.base.settings import CoordinatorSettings
 from oncekeeper.node.coordinator.base.slices import SliceState, TaskSlice
 from oncekeeper.node.coordinator.coordinator import Coordinator
+from oncekeeper.node.coordinator.waiting.former_turns import former_holder
 from oncekeeper.node.coordinator.waiting.value_line import slices_of
 from oncekeeper.node.pools.events import AtWork, Frozen
 from oncekeeper.node.telemetry.node_counts import NodeCounts
@@ -335,6 +336,8 @@ class StallWatch:
         rule = self._coordinator.lanes.rule_of(piece)
         if rule is None or values.unclaimed_in(piece.partition, handler, piece.batch.queue):
             return False
+        if former_holder(values, self._coordinator.lanes.handlers, handler, piece.bodies[0]) is not None:
+            return False  # a task has the value's turn under the rule from before a deploy
         (key,) = value_keys(rule, handler, piece.bodies[:1])
         return key not in self._paused_values and bool(values.free(key, rule))
 

@@ -244,7 +244,7 @@ async def basic_facts(
         queue_paused=ledger.paused(batch.queue),
         limit=limit_in_the_way(ledger, batch.queue, batch.handler),
         limits=limits_of(ledger, batch.queue, batch.handler) if is_waiting else (),
-        value=value_of(ledger, batch, info, is_waiting and before is None, now_ms, paused),
+        value=value_of(ledger, batch, handlers, is_waiting and before is None, now_ms, paused),
     )
 
 

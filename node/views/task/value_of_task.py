@@ -6,7 +6,7 @@ It asks the ledger only about this one value, so it is quick for any number of v
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from functools import partial
 from itertools import islice, takewhile
 from typing import Annotated, NamedTuple
@@ -19,6 +19,7 @@ from oncekeeper.dedup.ids import TaskId, id_text
 from oncekeeper.dedup.value_rules import ALL_ARGUMENTS, ValueRule, parse_rule, rule_in_force
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.message.value_keys import value_keys, values_of
+from oncekeeper.node.coordinator.waiting.former_turns import former_holder
 from oncekeeper.node.views.task.state import PENDING, debounced_until, ledger_state
 from oncekeeper.raft.ledger.ledger import Ledger, TaskState
 from oncekeeper.raft.ledger.value_table import VALUES_SINCE, Permit
@@ -113,7 +114,7 @@ def _shown(tagged: object) -> str:
 def value_of(
     ledger: Ledger,
     batch: TaskBatch,
-    info: HandlerInfo | None,
+    handlers: Mapping[str, HandlerInfo],
     is_ready: bool,
     wall_ms: int,
     paused: PausedTask | None,
@@ -122,6 +123,7 @@ def value_of(
     earlier task. ``paused``: a task without a permit that stands before it in its line."""
     (task_id,) = batch.ids
     permit = ledger.values.permits.get(task_id)
+    info = handlers.get(batch.handler)
     declared = "" if info is None else info.per
     rule = permit.rule if permit is not None else parse_rule(rule_in_force(declared, batch.per))
     if rule is None:
@@ -140,6 +142,9 @@ def value_of(
         finish = "It waits until the cluster's upgrade is finished: oncekeeper cluster upgrade --finish"
         return shown(waits=finish)
     key = permit.key if permit is not None else value_keys(rule, batch.handler, batch.bodies)[0]
+    if permit is None and (former := former_holder(ledger.values, handlers, batch.handler, batch.bodies[0])):
+        # A deploy has changed the rule, and a task still has the value's turn under the former one.
+        return shown((id_text(former.id),), _behind_turn(ledger, former, text, wall_ms), holds)
     if paused := paused or _paused_holder(ledger, rule, key, batch.queue):
         first = id_text(paused.id)
         cause = f"It waits behind task {first} for {text}, whose queue {paused.queue} is paused."
@@ -171,11 +176,7 @@ def _in_the_way(
     if not is_held:
         return [], ""
     if behind and (rule.ordered or rule.debounce_ms):
-        first = behind[0]
-        now = ledger.describe(first.id)
-        does = doing(now, ledger.time_at(wall_ms))
-        sentence = f"It waits behind task {id_text(first.id)} for {text}, which {does}."
-        return behind, f"{sentence} {_remedy(first.id, now)}".strip()
+        return behind, _behind_turn(ledger, behind[0], text, wall_ms)
     if rule.starts and values.starts.of(key) >= rule.starts:
         wait_ms = _next_start_in_ms(ledger, rule, key)
         until = f"allows the next start in about {span_text(wait_ms)}" if wait_ms else "is used up"
@@ -184,6 +185,14 @@ def _in_the_way(
         return [], "It waits because the ledger has no room for more values."
     limit = f"may have {counted(rule.at_once, 'running task')}" if rule.at_once else "has earlier tasks"
     return behind, f"It waits behind task {id_text(behind[0].id)}, because {text} {limit}."
+
+
+def _behind_turn(ledger: Ledger, first: Permit, text: str, wall_ms: int) -> str:
+    """Says that a task waits behind the one that has the turn of the value ``text``, and what a person can do."""
+    now = ledger.describe(first.id)
+    does = doing(now, ledger.time_at(wall_ms))
+    sentence = f"It waits behind task {id_text(first.id)} for {text}, which {does}."
+    return f"{sentence} {_remedy(first.id, now)}".strip()
 
 
 def _next_start_in_ms(ledger: Ledger, rule: ValueRule, key: bytes) -> int:

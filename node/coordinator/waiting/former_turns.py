@@ -1,0 +1,92 @@
+"""Lets ordered tasks wait for a task that got its turn before a deploy changed their rule (pure).
+
+With ``per="customer", ordered=True``, each customer is a *value*. A task has its *turn* while it has the value's
+*permit* from the *ledger* (the cluster's replicated record of tasks), also as a retry, in doubt or as a dead
+letter. The ledger finds a permit by the value's *key*, a hash of the value and of the order's name. So if a deploy
+changes that name or ``per``, the same customer gets another key, and the ledger would give a second task its turn.
+
+A permit is *former* if its rule makes other keys than the ordered rule that its handler has in this node's code.
+Before the first task of a *line* (the waiting tasks of one value) asks for a permit, the node computes the key that
+this task would have under each such rule. If a former permit has that key, the line waits. Other values go on.
+During a rolling deploy the nodes with the old code do the same for the permits of the new rule.
+
+Earlier tasks that have no permit yet are found by node/coordinator/waiting/strays.py.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Mapping
+
+from attrs import define, field
+from msgspec.structs import replace
+
+from oncekeeper.dedup.value_rules import ValueRule, parse_rule
+from oncekeeper.message.value_keys import value_keys, values_of
+from oncekeeper.node.coordinator.base.messages import LedgerReads
+from oncekeeper.node.coordinator.base.slices import TaskSlice
+from oncekeeper.raft.ledger.value_table import Permit, ValueTable
+from oncekeeper.worker.messages import HandlerInfo
+
+
+def former_holder(
+    values: ValueTable, handlers: Mapping[str, HandlerInfo], handler: str, body: bytes
+) -> Permit | None:
+    """Returns a former permit for which a task without a permit must wait. ``body``: the task's arguments."""
+    rule = _declared(handlers, handler)
+    if rule is None or not rule.ordered:
+        return None
+    for other, former in values.rules:
+        present = _declared(handlers, other)
+        if present is None or present.ordered != rule.ordered or present.is_like(former):
+            continue
+        # If ``per`` has changed, read the task's value as the former rule did. But the task may lack those
+        # arguments, as after a parameter was renamed. All such tasks would then wait for one permit.
+        has_former_value = former.per != present.per and any(
+            each is not None for each in values_of(former, body)
+        )
+        reading = former if has_former_value else replace(rule, ordered=former.ordered)
+        (key,) = value_keys(reading, other, [body])
+        for permit in values.holders(key):
+            if permit.handler == other and permit.rule == former:
+                return permit
+    return None
+
+
+def _declared(handlers: Mapping[str, HandlerInfo], handler: str) -> ValueRule | None:
+    info = handlers.get(handler)
+    return None if info is None else parse_rule(info.per)
+
+
+@define(eq=False, slots=False)
+class FormerTurns:
+    _ledger: LedgerReads
+
+    _handlers: Mapping[str, HandlerInfo] = field(factory=dict, init=False)  # those of this node's code
+    _present: set[tuple[str, ValueRule | None]] = field(factory=set, init=False)
+    """Each of these handlers with its rule. Usually no permit has another, and then no key is computed."""
+    held: dict[bytes, dict[tuple[int, bytes], None]] = field(factory=dict, init=False)
+    """By the key of a former permit: the lines that wait for it, as an ordered set of (partition, the line's own
+    key). A line stays listed while it is out of memory, because nothing else would bring it back soon."""
+
+    def know(self, handlers: Mapping[str, HandlerInfo]) -> None:
+        self._handlers = dict(handlers)
+        self._present = {(name, parse_rule(info.per)) for name, info in handlers.items()}
+
+    def hold_back(self, key: bytes, piece: TaskSlice, offset: int) -> bool:
+        """Whether the first task of the line with this key must wait for a former permit. The task is in ``piece``,
+        and ``offset`` is its offset in the partition."""
+        values = self._ledger.values
+        if self._present.issuperset(values.rules) or piece.id_at(offset) in values.permits:
+            return False
+        body = piece.bodies[offset - piece.offset]
+        permit = former_holder(values, self._handlers, piece.batch.handler, body)
+        if permit is not None:
+            self.held.setdefault(permit.key, {})[piece.partition, key] = None
+        return permit is not None
+
+    def release(self, keys: Collection[bytes] | None) -> Iterator[tuple[int, bytes]]:
+        """Forgets and yields the lines that wait for permits with these keys; None: with any key."""
+        if not self.held:
+            return
+        for key in [*self.held] if keys is None else keys:
+            yield from self.held.pop(key, ())
