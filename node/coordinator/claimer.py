@@ -123,13 +123,13 @@ class Claimer:
             return True
         if self._borrower.has_business:
             return True
-        # If this node has met a rule of ``per``: lines may want permits, and the ledger may have to hear of
-        # *strays*. These are ordered or debounced tasks whose submitter lacked the handler's rule, so they may be
-        # in another partition of the log than the rest of their value. The note makes all nodes search for them
-        # (node/coordinator/waiting/strays.py).
-        if self._state.lines.has_met_rules and (
-            self._state.admissions.has_business or self._state.strays.notes
-        ):
+        # If this node has met a rule of ``per``, lines may want permits.
+        if self._state.lines.has_met_rules and self._state.admissions.has_business:
+            return True
+        # The ledger may have to hear of *strays*. These are ordered or debounced tasks whose submitter lacked the
+        # handler's present rule, so they may be in another partition of the log than the rest of their value. The
+        # note makes all nodes search for them (node/coordinator/waiting/strays.py).
+        if self._state.strays.notes:
             return True
         return self._gate.has_business or self._suspects.has_rulings or self._dependents.has_cancels
 

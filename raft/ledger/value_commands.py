@@ -84,7 +84,8 @@ class NoteStrays(msgspec.Struct, frozen=True, array_like=True, tag="NS"):
     ms: int
     rules: tuple[tuple[str, str], ...] = ()
     """Each handler of this order in the sender's code, with ``ValueRule.grouping`` of its rule. Which tasks are
-    strays depends on that, so nodes with other code must not rely on this report."""
+    strays depends on that, so nodes with other code must not rely on this report. The rule "" says that the
+    handler has no order any more."""
 
 
 class NoteLostMerges(msgspec.Struct, frozen=True, array_like=True, tag="LM"):

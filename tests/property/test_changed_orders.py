@@ -15,7 +15,7 @@ from oncekeeper.node.coordinator.base.messages import HandlersKnown
 from oncekeeper.node.coordinator.base.stray_search import StraySearch
 from oncekeeper.node.coordinator.waiting.stray_notes import NOTED_MS
 from oncekeeper.node.views.task.value_of_task import value_of
-from oncekeeper.raft.ledger.commands import Admit, Close, PutQueue
+from oncekeeper.raft.ledger.commands import Admit, Close, NoteStrays, PutQueue
 from tests.property.test_strays import restart
 from tests.property.test_value_lines import TIGHT, ValueWorld, never_fails
 from tests.support.searches import tries
@@ -28,8 +28,9 @@ CHANGES = [RENAMED, REFINED, REFINED_WITH_NAME]
 
 
 def deploy(world, rule, nodes=None):
-    """Gives all handlers this rule, on these running nodes or on all. Later submits carry it."""
-    world.handlers = {name: replace(info, per=rule.text) for name, info in world.handlers.items()}
+    """Gives all handlers this rule, or none, on these running nodes or on all. Later submits carry it."""
+    text = "" if rule is None else rule.text
+    world.handlers = {name: replace(info, per=text) for name, info in world.handlers.items()}
     for name in nodes or world.nodes:
         if world.nodes[name].alive:
             world.nodes[name].feed(HandlersKnown(world.handlers, world.slots))
@@ -82,6 +83,44 @@ def test_a_rollback_keeps_the_order_of_tasks_that_wait_in_the_store(monkeypatch,
     ids += put(world, [7] * 3)
     world.check_end()
     assert world.starts_of(7) == ids
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+def test_an_order_that_comes_back_has_the_tasks_that_were_stored_without_it(monkeypatch, restarts):
+    never_fails(monkeypatch)
+    world = ValueWorld(1, {"app.book": OLD}, values=TIGHT)
+    put(world, [1])
+    world.work(5)
+    world.propose((PutQueue("slow", True),))
+    deploy(world, None)
+    if restarts:
+        restart(world)
+    ids = [task_id for _ in range(8) for task_id in put(world, [7], queue="slow")]
+    world.work(30)
+    assert world.log.committed() == world.log.ends()  # so they are only in the store
+    deploy(world, OLD)
+    if restarts:
+        restart(world)
+    ids += put(world, [7] * 3)
+    world.work(20)
+    world.propose((PutQueue("slow", False),))
+    world.check_end()
+    assert world.starts_of(7) == ids
+
+
+def test_nodes_tell_each_other_of_a_changed_order_before_they_have_read_any_task(monkeypatch):
+    never_fails(monkeypatch)
+    world = ValueWorld(1, {"app.book": OLD})
+    put(world, [1])
+    world.work(5)
+    for rule, noted in ((RENAMED, RENAMED.grouping), (None, "")):
+        deploy(world, rule)
+        restart(world)
+        world.work(5)
+        assert world.ledger.values.noted_rules == {"app.book": noted}
+    with patch.object(world, "propose", wraps=world.propose) as propose:
+        world.work(30)
+    assert [each for call in propose.mock_calls for each in call.args[0] if type(each) is NoteStrays] == []
 
 
 @pytest.mark.parametrize("seed", range(tries(24)))

@@ -12,7 +12,8 @@ may wait for as long as it needs.
 A deploy that changes an order's name or ``per`` makes strays of all its waiting tasks, and no node need meet one:
 they may be in the store, or with a node that still has the old code. So a note also says which rules the sender's
 handlers have. A node that finds other rules there than its own acts as if it had met a stray. While nodes differ
-in their code, they thus keep each other searching.
+in their code, they thus keep each other searching. If a deploy removes an order, the nodes note that, too: the
+tasks that are submitted then are strays when the order comes back.
 """
 
 from __future__ import annotations
@@ -49,9 +50,11 @@ class StrayNotes:
     """When ``commands`` are next made (monotonic clock); 0: at the next ``poll``."""
     _rules: dict[str, dict[str, str]] = field(factory=dict, init=False)
     """For each order: its handlers in this node's code, each with ``ValueRule.grouping`` of its rule."""
+    _unordered: set[str] = field(factory=set, init=False)  # the other handlers of this node's code
 
-    def know(self, orders: Mapping[str, DeclaredOrder]) -> None:
-        """``orders``: what each ordered or debounced handler declares."""
+    def know(self, handlers: Iterable[str], orders: Mapping[str, DeclaredOrder]) -> None:
+        """``orders``: what those of the ``handlers`` declare that are ordered or debounced."""
+        self._unordered = {handler for handler in handlers if handler not in orders}
         self._rules = {}
         for handler, order in orders.items():
             if (rule := parse_rule(order.rule)) is not None:
@@ -117,3 +120,7 @@ class StrayNotes:
         self.commands[:] = [
             NoteStrays(name, ms, tuple(self._rules.get(name, {}).items())) for name, ms in notes.items()
         ]
+        # A handler that has lost its order gets the rule "". Its own name stands in for that of an order.
+        for handler, rule in self._ledger.values.noted_rules.items():
+            if rule and handler in self._unordered:
+                self.commands.append(NoteStrays(handler, 0, ((handler, ""),)))

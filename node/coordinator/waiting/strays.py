@@ -157,7 +157,7 @@ class Strays:
             if (rule := parse_rule(info.per)) is not None and rule.keeps_order
         }
         self._indexer.know(orders)
-        self._noted.know(orders)
+        self._noted.know(handlers, orders)
         self._started_ms = self._started_ms or wall_ms
 
     def meet(self, batch: TaskBatch) -> None:
@@ -334,10 +334,10 @@ class Strays:
             self._noted.meet_changes(now_ms)
         if self._orders and not self._indexer.is_searching and not self._indexer.is_complete:
             self._search_if_noted()
-        if self._index is None and not self._noted.has_met_any and not self._awaiting_task:
-            return
         searched = self._orders.values() if self._indexer.is_complete else ()
         self._noted.poll(now_ms, self._orders_to_note(), (order.name for order in searched))
+        if self._index is None and not self._noted.has_met_any and not self._awaiting_task:
+            return
         if now_ms < self._look_ms:
             return
         self._look_ms = now_ms + LOOK_MS
