@@ -427,6 +427,10 @@ class Coordinator:
         """Whether the line waits until all partitions were searched for earlier tasks of its value."""
         return line.key in self._state.strays.awaiting_search(line.partition)
 
+    def awaits_former_turn(self, key: bytes) -> bool:
+        """Whether a line waits for a permit with this key, which was given before a deploy changed the rule."""
+        return key in self._state.lines.former.held
+
     def absent_from_lines(self) -> Iterator[tuple[int, int]]:
         """A line cannot go on while one of its tasks is elsewhere in this node. Yields each partition that has such
         a task, with the lowest such offset, so that the caller can report a task that the node has lost."""

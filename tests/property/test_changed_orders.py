@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from unittest.mock import patch
 
 import pytest
@@ -14,10 +15,17 @@ from oncekeeper.message.value_keys import value_keys
 from oncekeeper.node.coordinator.base.messages import HandlersKnown
 from oncekeeper.node.coordinator.base.stray_search import StraySearch
 from oncekeeper.node.coordinator.waiting.stray_notes import NOTED_MS
+from oncekeeper.node.pools.events import AtWork
+from oncekeeper.node.telemetry.node_counts import NodeCounts
+from oncekeeper.node.views.attention.held_values import LONG_STALLS
+from oncekeeper.node.views.attention.stalls import StallWatch
 from oncekeeper.node.views.task.value_of_task import value_of
 from oncekeeper.raft.ledger.commands import Admit, Close, NoteStrays, PutQueue
+from oncekeeper.worker.messages import Ended
 from tests.property.test_strays import restart
 from tests.property.test_value_lines import TIGHT, ValueWorld, never_fails
+from tests.property.test_value_lines_in_pauses import as_node
+from tests.support.coordinated import FakeNode
 from tests.support.searches import tries
 
 OLD = ValueRule("account", ordered="account")
@@ -25,6 +33,7 @@ RENAMED = ValueRule("account", ordered="books")
 REFINED = ValueRule("account,region", ordered="account,region")
 REFINED_WITH_NAME = ValueRule("account,region", ordered="account")
 CHANGES = [RENAMED, REFINED, REFINED_WITH_NAME]
+STALL_MS = 300
 
 
 def deploy(world, rule, nodes=None):
@@ -237,3 +246,25 @@ def test_nodes_stop_searching_when_the_tasks_of_the_former_rule_have_run(monkeyp
         ids += put(world, [7])
         world.work(2)
     assert (step.called, world.starts_of(7)) == (False, ids)
+
+
+@pytest.mark.parametrize(("value", "causes"), [(7, ["long_first"]), (8, [])])
+def test_attention_names_a_long_retry_of_the_former_rule_if_tasks_wait_behind_it(monkeypatch, value, causes):
+    def run(node, work, task_id):
+        return Ended.RAISED if task_id == 1 else Ended.DONE
+
+    monkeypatch.setattr(FakeNode, "_run", run)
+    world = ValueWorld(1, {"app.book": OLD}, nodes=1, values=TIGHT)
+    hour = {"retry_delay_ms": 3_600_000, "retry_delay_ms_max": 3_600_000}
+    world.handlers["app.book"] = replace(world.handlers["app.book"], **hour)
+    restart(world)
+    put(world, [7])
+    world.work(5)
+    deploy(world, RENAMED)
+    put(world, [value] * 3)
+    coordinator = world.nodes["n1"].coordinator
+    watch = StallWatch(as_node(world), coordinator, NodeCounts(), lambda: AtWork(frozenset()), STALL_MS)
+    for _ in range(LONG_STALLS + 5):
+        world.work(STALL_MS // 100)
+        asyncio.run(watch.scan(world.now_ms, world.wall_ms))
+    assert [(stall.cause, stall.task) for stall in watch.stalls] == [(cause, "1") for cause in causes]

@@ -41,6 +41,8 @@ class HeldValues:
     _stall_ms: int
     _shows_values: Callable[[], bool]
     """False if arguments are encrypted, because the console stores these texts and sends them to other services."""
+    _is_former_turn: Callable[[bytes], bool] = lambda key: False
+    """As ``Coordinator.awaits_former_turn``. The store has such followers under another hash than the permit's."""
 
     _is_awaited: dict[TaskId, bool] = field(factory=dict, init=False)
     """For the old permits: whether tasks wait behind them. The one that was asked about longest ago comes first."""
@@ -58,15 +60,23 @@ class HeldValues:
         """Raises LogUnusable."""
         ledger = self._node.ledger
         found: dict[str, list[Permit]] = {"dead_first": [], "doubt_first": [], "long_first": []}
+        former: list[Permit] = []  # old permits from before a deploy, for which tasks of the new rule wait
         permits = list(ledger.values.permits.values())
         for at in range(0, len(permits), PERMITS_AT_ONCE):
             old_ms = ledger.now_ms - LONG_STALLS * self._stall_ms
             counts = ledger.counts()
             for permit in permits[at : at + PERMITS_AT_ONCE]:
-                if cause := _cause(ledger, permit, old_ms, counts.dead + counts.held):
+                cause = _cause(ledger, permit, old_ms, counts.dead + counts.held)
+                if (
+                    cause in ("", "long_first")
+                    and permit.since_ms < old_ms
+                    and self._is_former_turn(permit.key)
+                ):
+                    former.append(permit)
+                elif cause:
                     found[cause].append(permit)
             await asyncio.sleep(0)
-        found["long_first"] = await self._awaited(found["long_first"])
+        found["long_first"] = former + await self._awaited(found["long_first"])
         before = self._examples
         self._examples = {}
         self._found = found

@@ -135,7 +135,9 @@ class StallWatch:
     """While no task is known to wait, so many scans in a row are left out. That saves queries."""
 
     def __attrs_post_init__(self) -> None:
-        self._held = HeldValues(self._node, self._stall_ms, self._shows_values)
+        self._held = HeldValues(
+            self._node, self._stall_ms, self._shows_values, self._coordinator.awaits_former_turn
+        )
         self._missing = MissingTasks(self._node, self._stall_ms // SCANS)
 
     @property
