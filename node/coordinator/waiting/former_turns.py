@@ -1,4 +1,4 @@
-"""Lets ordered tasks wait for a task that got its turn before a deploy changed their rule (pure).
+"""Lets ordered tasks wait for a task that got its turn before a deploy changed their rule (no I/O).
 
 With ``per="customer", ordered=True``, each customer is a *value*. A task has its *turn* while it has the value's
 *permit* from the *ledger* (the cluster's replicated record of tasks), also as a retry, in doubt or as a dead
