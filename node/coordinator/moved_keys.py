@@ -93,11 +93,10 @@ class MovedKeys:
         if any(rule and rule.merges for rule in map(parse_rule, (piece.batch.per, info.per))):
             return []
         others = [queue for queue in declared if queue != own]
+        # ``piece.keys`` has one text for each task, or is empty if no task has a key.
         twins = [
             list(self._before(task_id, key, others, fence))
-            for task_id, key in zip(
-                piece.ids, piece.keys, strict=False
-            )  # tasks without keys may have no entry
+            for task_id, key in zip(piece.ids, piece.keys, strict=False)
         ]
         if not any(twins):
             return []
@@ -112,6 +111,8 @@ class MovedKeys:
         for queue in queues:
             twin = keyed_id(queue, key)
             known = self._ledger.describe(twin)
+            # ``attempt`` is 1 for an unknown id and until the first attempt is over, and 0 for a task that was
+            # executed, cancelled or merged. A dead letter keeps the number of its last attempt.
             if known.attempt != 1 or known.state == "dead":
                 yield Twin(twin, queue)  # it has ended, or has had an attempt
             elif known.state in ("claimed", "suspect") and (known.fence, twin) < (fence, task_id):

@@ -1,7 +1,8 @@
 """Changes the state of tasks in the ledger, for the recovery of a cluster (node/recovery/task_recovery.py).
 
 The ledger puts a task in doubt, or ends it, only if somebody has claimed it. So the recovery claims the tasks, in a
-session of its own that ends at once. Nothing runs under these claims.
+session of its own that ends at once. Nothing runs under these claims. A *session* is a node's registration in the
+ledger, and a *fence* is the number of a claim, which the report of its end must name.
 """
 
 from __future__ import annotations
@@ -30,17 +31,19 @@ from oncekeeper.raft.ledger.limits import ANY_REVISION
 
 SESSION_MS = 60_000  # the timeout of the sessions in which the recovery claims tasks
 CLAIM_IDS = 16_000
-"""The most ids of one command. So many keyed ids fit into one Raft entry three times.
-A larger entry would be refused every time."""
+"""The most ids of one command. A Raft entry may have them in three commands: the claim, and two before it. A larger
+entry would be refused every time. ``doubt`` divides its ids; callers of the other methods must stay within it."""
 
 
 @dataclass(frozen=True, slots=True)
 class RecoveryClaims:
     config: NodeConfig
-    ledger: Ledger
+    ledger: Ledger  # this node's replica; it tells the newest version of the rules that this program knows
     proposer: Proposer
     incarnation: int
-    """The incarnation for the claims of the recovery. This node does nothing else under it."""
+    """The number of one start of this node. The ledger asks a node what has become of the claims of each start.
+    The recovery has a number of its own, which no record of started tasks has. So no node says "never started"
+    of a task that the recovery has put in doubt."""
 
     async def doubt(self, found: Iterable[Ids]) -> None:
         """Claims the tasks in a session that ends at once, so that they are in doubt. Tasks that have ended in
@@ -56,7 +59,8 @@ class RecoveryClaims:
 
     async def _claim(self, ids: Ids, *before: Command) -> tuple[int, int]:
         """Returns the session and the fence. Also claims tasks that wait for a retry, or for the time of a
-        reschedule. The ledger keeps the latter time."""
+        reschedule. ``Hold(ids, 0)`` ends those waits for this claim. The ledger keeps a reschedule's time apart, so
+        a task that turns out not to have run still waits for it."""
         config = self.config
         join = Join(config.node_id, self.incarnation, SESSION_MS, False, str(config.http), self.ledger.speaks)
         (joined,) = (await self.proposer.propose((join,))).answers
@@ -68,7 +72,9 @@ class RecoveryClaims:
         if not isinstance(answer, Answered):
             raise TypeError(f"a Claim was answered by {answer!r}")
         if any(span.outcome is Outcome.LAPSED for span in answer.spans):
-            return await self._claim(ids, *before)  # a node on another machine has begun to recover, too
+            # LAPSED: our session is over already. A node on another machine has begun to recover, too, and the
+            # begin of a recovery ends all sessions.
+            return await self._claim(ids, *before)
         granted = (span.fence for span in answer.spans if span.outcome is Outcome.GRANTED)
         return joined.session, next(granted, 0)
 

@@ -4,6 +4,7 @@ With ``per="customer", ordered=True``, each customer is a *value*. A task has it
 *permit* from the *ledger* (the cluster's replicated record of tasks), also as a retry, in doubt or as a dead
 letter. The ledger finds a permit by the value's *key*, a hash of the value and of the order's name. So if a deploy
 changes that name or ``per``, the same customer gets another key, and the ledger would give a second task its turn.
+The name is the text of ``ordered="name"``; with ``ordered=True`` it is made from ``per``.
 
 A permit is *former* if its rule makes other keys than the ordered rule that its handler has in this node's code.
 Before the first task of a *line* (the waiting tasks of one value) asks for a permit, the node computes the key that
@@ -66,7 +67,8 @@ class FormerTurns:
     """Each of these handlers with its rule. Usually no permit has another, and then no key is computed."""
     held: dict[bytes, dict[tuple[int, bytes], None]] = field(factory=dict, init=False)
     """By the key of a former permit: the lines that wait for it, as an ordered set of (partition, the line's own
-    key). A line stays listed while it is out of memory, because nothing else would bring it back soon."""
+    key). To save memory, a node may leave a line's tasks in the task log only. The line stays listed here even
+    then, so that ``release`` names it, and the caller loads it at once."""
 
     def know(self, handlers: Mapping[str, HandlerInfo]) -> None:
         self._handlers = dict(handlers)

@@ -10,10 +10,11 @@ it may have strays, by the ledger's own clock. A node that knows of a stray keep
 may wait for as long as it needs.
 
 A deploy that changes an order's name or ``per`` makes strays of all its waiting tasks, and no node need meet one:
-they may be in the store, or with a node that still has the old code. So a note also says which rules the sender's
-handlers have. A node that finds other rules there than its own acts as if it had met a stray. While nodes differ
-in their code, they thus keep each other searching. If a deploy removes an order, the nodes note that, too: the
-tasks that are submitted then are strays when the order comes back.
+they may be in the *store* (a table of waiting tasks, which a node reads only when their wait may be over), or with
+a node that still has the old code. So a note also says which rules the sender's handlers have. A node that finds
+other rules there than its own acts as if it had met a stray. While nodes differ in their code, they thus keep each
+other searching. If a deploy removes an order, the nodes note that, too: the tasks that are submitted then are
+strays when the order comes back.
 """
 
 from __future__ import annotations
@@ -49,7 +50,8 @@ class StrayNotes:
     _note_ms = 0
     """When ``commands`` are next made (monotonic clock); 0: at the next ``poll``."""
     _rules: dict[str, dict[str, str]] = field(factory=dict, init=False)
-    """For each order: its handlers in this node's code, each with ``ValueRule.grouping`` of its rule."""
+    """For each order: its handlers in this node's code, each with a text of its ``per`` and the order's name. Other
+    parts of a rule, such as limits, make no strays."""
     _unordered: set[str] = field(factory=set, init=False)  # the other handlers of this node's code
 
     def know(self, handlers: Iterable[str], orders: Mapping[str, DeclaredOrder]) -> None:
@@ -113,6 +115,7 @@ class StrayNotes:
         until_ms = self._ledger.values.strays_until_ms
         soon_ms = self._ledger.now_ms + NOTED_MS // 2
         # For an order of which the ledger has no note with our rules yet, 0 says "searched, and no stray found".
+        # That ends no note of another node, because the ledger keeps the later time.
         notes = {name: 0 for name in searched if not self._has_our_rules(name)}
         for name in (*self._met_ms, *found):
             if until_ms.get(name, 0) < soon_ms or not self._has_our_rules(name):
