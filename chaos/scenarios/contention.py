@@ -30,9 +30,6 @@ SLOW = Kind("chaos.fenced", "check", (b'{"ms": 1500}',))
 CONTENDED = (Outcome.HELD, Outcome.SUSPECT, Outcome.EARLY, Outcome.FENCED)
 PATIENT = 16
 """The number of tasks that fail once and then wait. There are so many that each node has some of them."""
-RUNNING = 12
-"""The number of tasks that run until they are released. There are so many that the partitions of each node have
-some."""
 RULE_S = 20.0
 ASK_S = 0.002
 """A timeout that is so short that a client rarely gets the answer to its submit."""
@@ -71,7 +68,8 @@ def owners_change(stage: Stage) -> None:
 
 
 def _running(stage: Stage) -> list[TaskId]:
-    tasks = [stage.trap("write", "before", "wait") for _ in range(RUNNING)]
+    """Starts a task in each partition, which runs until it is released."""
+    tasks = stage.trap_in_each_partition("write", "before", "wait")
     for task_id in tasks:
         stage.taken(task_id)
     return tasks

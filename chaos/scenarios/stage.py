@@ -8,6 +8,7 @@ be made longer for slow machines.
 
 from __future__ import annotations
 
+import itertools
 import random
 import time
 from collections.abc import Callable, Iterable, Iterator
@@ -22,7 +23,8 @@ from oncekeeper.chaos.strike_and_heal import Fault, now_ns
 from oncekeeper.chaos.workload.load import Kind, Load
 from oncekeeper.chaos.workload.sink import RECORD
 from oncekeeper.chaos.workload.traps import set_trap
-from oncekeeper.dedup.ids import Ids, TaskId, id_text
+from oncekeeper.dedup.ids import Ids, TaskId, id_text, keyed_id
+from oncekeeper.log.partitioning import partition_of_key
 from oncekeeper.raft.ledger.answers import Outcome
 
 MS = 1_000_000
@@ -92,6 +94,22 @@ class Stage:
         self._traps[number] = handler, moment, deed
         self.load.submit(self.kind(handler), ids=Ids(((number, 1),)))
         return number
+
+    def trap_in_each_partition(self, handler: str, moment: str, deed: str) -> list[TaskId]:
+        """Like ``trap``, with one task for each partition. Single tasks take the partitions in turn with those of
+        the load, and may miss some. These are one batch, in which the key decides."""
+        partitions = len(eventually("the partitions are read", self.nodes.positions, WAIT_S))
+        keys: dict[int, str] = {}
+        candidates = (f"trap-{len(self._traps)}-{number}" for number in itertools.count())
+        while len(keys) < partitions:
+            key = next(candidates)
+            keys[partition_of_key(keyed_id("default", key), partitions)] = key
+        tasks: list[TaskId] = [keyed_id("default", key) for key in keys.values()]
+        for task_id in tasks:
+            set_trap(self.nodes.home, id_text(task_id), moment, deed)
+            self._traps[task_id] = handler, moment, deed
+        self.load.submit(self.kind(handler), partitions, keys=list(keys.values()))
+        return tasks
 
     def taken(self, task_id: TaskId, seconds: float = PROGRESS_S) -> TaskId:
         """Waits until the task's fault has happened, and returns the task that had it.
