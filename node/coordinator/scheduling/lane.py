@@ -22,12 +22,12 @@ Handlers with ``on_doubt="rerun"`` get a longer horizon, because their tasks in 
 need find out whether they took effect.
 
 A handler's tasks count as *short* or *long* by their measured times (learned_classes.py). Long tasks are claimed
-only for a slot that no other long task has, and not for the *last slots* of a pool, a tenth of all. These are kept
-for short tasks, so that they need not wait behind long ones. A pool of one slot keeps none. Nor does the I/O pool
-if the application or the node's settings limit it to fewer than 16 threads, nor the isolated pool if
-``App(processes=...)`` sets its size. A handler also counts as long while one of its tasks is *stuck*: it has been
-at the workers for STUCK_MS (node/coordinator/working.py), and later tasks of the handler have come back before it,
-or none has come back in that time.
+only for a slot that no other long task has, and not for the *last slots* of a pool, a tenth of all, but at least
+one. These are kept for short tasks, so that they need not wait behind long ones. A pool of one slot keeps none. Nor
+does the I/O pool if the application or the node's settings limit it to fewer than 16 threads, nor the isolated pool
+if ``App(processes=...)`` sets its size. A handler also counts as long while one of its tasks is *stuck*: it has
+been at the workers for STUCK_MS (node/coordinator/working.py), and later tasks of the handler have come back before
+it, or none has come back in that time.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ from oncekeeper.worker.messages import (
 
 RATE_MS = 50.0  # time constant of the exponentially weighted rate, unless a round trip is longer
 GROWTH = 2.0  # a node claims this many times the tasks that it has finished in the last horizon
-RUN_US_UNKNOWN = 10_000.0  # a first guess of a task's running time, until a worker has reported one
+RUN_US_UNKNOWN = 10_000.0  # a first guess of a task's running time; this exact value means "not measured"
 AHEAD_US = 1_000_000
 """A task in a slot that runs nothing (``Lane._ahead``) waits for a running one to end. So no long task gets such a
 slot if its handler, or one that has tasks in the pool, runs longer than this on average, or is not measured yet."""
@@ -97,10 +97,10 @@ class LaneHandlerStats:
         self.stuck = False  # whether some of its tasks are stuck
         self._finished = 0.0
         """How many of its tasks were finished or given back, here or by remote workers, as of ``_finished_ms``.
-        Each counts for less as it gets older."""
+        Each counts for less as it gets older (see RATE_MS)."""
         self._finished_ms = 0
-        """When one was last finished (monotonic clock)."""
-        self.round_trip_ms = 0  # how long the ledger usually took to answer a claim, at that time
+        """When one of its tasks was last finished or given back (monotonic clock); 0: never."""
+        self.round_trip_ms = 0  # how long the ledger usually took to answer a claim, as of ``_finished_ms``
 
     def measured(self, count: int, busy_us: int) -> None:
         """Handlers took ``busy_us`` in all for ``count`` tasks."""
@@ -136,8 +136,8 @@ class Lane:
     """How many of the slots run nothing, and only hold a task that is claimed ahead, so that it is ready when a
     process becomes free. Only the lane for I/O handlers that turned out to compute has such slots."""
     number: int = 0
-    """Identifies the lane in the ledger. If a limit of rate or concurrency refuses a claim, each lane waits for its
-    own turn there."""
+    """Identifies the lane in the ledger. The ledger keeps a queue of those whose claims a limit of rate or
+    concurrency has refused, and each lane has its own place in that queue."""
 
     name: str = field(default="", kw_only=True)
     """The kind of the pool, such as "io" or "cpu". The lane of a pulled handler is named after that handler."""
@@ -163,7 +163,8 @@ class Lane:
         return stats
 
     def length(self, name: str) -> str:
-        """Returns how tasks of the handler are claimed now: as SHORT, LONG or UNKNOWN (nearly like LONG)."""
+        """Returns how tasks of the handler are claimed now: as SHORT, LONG or UNKNOWN. UNKNOWN is like LONG, except
+        that one task may try one of the last slots."""
         stats = self.handler(name)
         if stats.length is None:
             stats.length = LONG if stats.stuck else self._learned.length(name)
@@ -286,8 +287,8 @@ class Lane:
         """How many isolated tasks one Work holds. A process runs them one after the other, so they must be known to
         be quick. If one is slow after all, the node takes the others back (node/pools/slot.py)."""
         # A handler's bound of memory is checked for a whole Work, so it needs a Work for each task. So does a
-        # worker in another language (it tells no types in ``takes``), which may report a task only when the later
-        # ones have ended.
+        # worker in another language, which may report a task only when the later ones have ended. Such a worker
+        # leaves ``takes``, the digest of the handler's parameter types, empty.
         if info.memory_bytes or not info.takes or self.length(info.name) != SHORT:
             return 1
         return max(1, min(ISOLATED_TASKS_MAX, int(ISOLATED_WORK_US / self.handler(info.name).run_us)))
@@ -299,8 +300,8 @@ class Lane:
         return sum(count for count in others if count > 0)
 
     def claimed(self, queue: str, handler: str, count: int) -> None:
-        """Adds ``count`` tasks to ``outstanding``. It is negative if they have left the workers, or will not reach
-        them, as after a refused claim."""
+        """Adds ``count`` tasks to ``outstanding``. ``count`` is negative if they have left the workers, or will not
+        reach them, as after a refused claim."""
         stats = self.handler(handler)
         stats.outstanding += count
         for by_queue in (stats.by_queue, self.by_queue):

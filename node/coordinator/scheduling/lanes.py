@@ -88,7 +88,8 @@ class Lanes:
         """Gives each lane a number. If a limit refuses a claim, the ledger notes who waits for that limit by node
         and lane number, so that each lane gets its own turn."""
         self._lanes = {UNKNOWN_KIND: self._lane(UNKNOWN_KIND, UNKNOWN_SLOTS)}
-        """The lanes, by name."""
+        """The lanes, by name. That is usually the kind of the pool, such as "io". Each pulled handler has a lane
+        that is named after it."""
         self.cancelled = CancelledSearch(self.take_out)
         """Takes cancelled tasks out of the lanes."""
 
@@ -102,8 +103,9 @@ class Lanes:
         )
 
     def size(self, slots: Mapping[str, int], without_spare: Container[str] = ()) -> None:
-        """Sets how many slots these lanes have. Each keeps its last slots for short tasks, unless it is in
-        ``without_spare``. If a lane was pausing its claims because its workers were busy, that pause ends."""
+        """Sets how many slots these lanes have. Each keeps about a tenth of them for short tasks, unless it is in
+        ``without_spare``. If a lane was pausing its claims because its workers had given back tasks, that pause
+        ends."""
         for kind, count in slots.items():
             if kind not in self._lanes:
                 self._lanes[kind] = self._lane(kind, count, COMPUTING_AHEAD if kind == COMPUTING else 0)
@@ -146,7 +148,7 @@ class Lanes:
     def rule_of(self, piece: TaskSlice) -> ValueRule | None:
         """Returns the tasks' rule of ``per``, which limits or orders the tasks of each customer or other value;
         None if they have none. The handler's rule counts, unless the message carries a stricter one. An order is
-        the strictest, then a debounce, then any limit."""
+        the strictest, then a debounce, then any other rule."""
         info = self.handlers.get(piece.batch.handler)
         carried = piece.batch.per
         text = "" if info is None else info.per
@@ -183,7 +185,8 @@ class Lanes:
         return piece.batch.handler if piece.batch.handler in self._ever else UNKNOWN_KIND
 
     def is_slow(self, handler: str) -> bool:
-        """Whether the handler's tasks are known to be long, are ``stuck``, or wait for programs to pull them."""
+        """Whether the handler's tasks are known to be long, count as long because one does not end (``stuck``), or
+        wait for programs to pull them."""
         info = self.handlers.get(handler)
         return info is not None and (
             info.kind == "pulled" or self.of_handler(handler).length(handler) == LONG
@@ -206,9 +209,9 @@ class Lanes:
         return lane.handler(handler).outstanding + lane.waiting.tasks(but=paused)
 
     def push(self, piece: TaskSlice, now_ms: int, since_ms: int | None = None) -> None:
-        """Lets the piece wait in its lane. ``since_ms`` is given only under a limit: since when the tasks could run
-        (monotonic clock). A piece that has no place in the order yet (``sort_key``) then queues as of that time,
-        and not as of now."""
+        """Lets the piece wait in its lane. ``since_ms`` is given only under a limit of rate or concurrency: since
+        when the tasks could run (monotonic clock). A piece that has no place in the order yet (``sort_key``) then
+        queues as of that time, and not as of now."""
         priority = piece.batch.priority
         if priority is None:
             info = self.info(piece)
@@ -272,8 +275,8 @@ class Lanes:
         self._count(piece, -piece.count)
 
     def learn(self, ledger: LedgerReads, now_ms: int) -> list[PutClass]:
-        """Reads the handlers' classes from the ledger, at intervals. Returns the commands that correct those which
-        this node has measured otherwise."""
+        """Reads the handlers' classes from the ledger, at intervals. Returns the commands that correct the classes
+        there, where this node's measurements disagree with them."""
         if now_ms < self._learned_look_ms:
             return []
         self._learned_look_ms = now_ms + LEARNED_LOOK_MS

@@ -4,8 +4,8 @@
 *last slots*, for short tasks, so that these need not wait for long ones. lane.py says which pools keep none.
 A handler is long if its last tasks took more than LONG_US on average, and short if they took less than SHORT_US. A
 handler that was declared ``length="long"`` is long, whatever is measured. Any other is UNKNOWN until some node has
-measured SURE_TASKS of its tasks: it counts as long, but while the pool has none of its tasks, one may take one of
-the last slots, if another stays free of long tasks.
+measured SURE_TASKS of its tasks. It counts as long, with one exception, because it may be short: while the pool has
+none of its tasks, one task may take a last slot, if that leaves at least one slot without a long task.
 
 **I/O or CPU.** A handler on threads is a CPU handler if its tasks need more than CPU_US of processor time on
 average (unless it was declared ``kind="io"``). If the node has processes for such handlers, its tasks then run
@@ -49,7 +49,7 @@ CPU = "cpu"
 
 
 class Average:
-    """The average time that the last tasks of a handler took, by the workers' reports to this node."""
+    """The average run time or processor time of a handler's last tasks, by the workers' reports to this node."""
 
     __slots__ = ("changed_ms", "tasks", "us")
 
@@ -232,6 +232,7 @@ class LearnedClasses:
 
 def is_learned(info: HandlerInfo) -> bool:
     """Whether measurements decide if the handler is an I/O or a CPU handler. Not if it was declared with a
-    ``kind`` or ``isolate``. Without these, ``info.kind`` is IO, so only ``stays`` shows a declared ``kind="io"``.
-    Nor for coroutines: they share one thread, so how long each of them computes is not known."""
+    ``kind`` or ``isolate``. Without these, ``info.kind`` is IO, too, so only ``info.stays`` tells that
+    ``kind="io"`` was declared. Nor for coroutines: they share one thread, so how long each of them computes is not
+    known."""
     return info.kind == IO and not info.is_async and not info.stays

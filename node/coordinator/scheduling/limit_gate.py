@@ -34,7 +34,7 @@ from oncekeeper.raft.ledger.limits import (
 from oncekeeper.worker.messages import HandlerInfo
 
 LIMITED_SINCE = 2
-"""The version of the ledger that brought limits."""
+"""The first version of the ledger that knows limits. While the cluster runs an older one, none is proposed."""
 LOOK_MS_MIN = 20
 LOOK_MS_MAX = 500
 """With LOOK_MS_MIN: the bounds of the wait for the next look, after a limit has held tasks back. Within them, the
@@ -52,7 +52,8 @@ its client's clock, counts as at most this far in the future."""
 
 def declared_limits(handlers: Mapping[str, HandlerInfo]) -> dict[str, Limit]:
     """Returns the limits that the application declares, by scope. A rate allows ``starts`` tasks in each
-    ``window_ms``. A queue's limit also has its weight and its reserved slots."""
+    ``window_ms``. A queue's limit also has its weight and its reserved slots. ``owner="code"`` tells these limits
+    from those that a person has set, and ``by`` names the application."""
     found: dict[str, Limit] = {}
     for name, info in handlers.items():
         if info.starts or info.concurrency:
@@ -214,7 +215,8 @@ class LimitGate:
         """How many tasks of the handler and queue may be claimed now. ``lane``: the number of their lane.
         ``sort_key``: that of the first task. The result is NO_LIMIT if they have no limit. It is 1 although nothing
         is free if the lane needs a ticket: it has none, or one that ends within half of TICKET_MS, or one with a
-        higher sort key. But it is 0 while a claim of the lane for the same limits awaits its answer."""
+        higher sort key. The lane asks for no ticket while one of its claims for the same limits awaits its answer.
+        The result is always 0 while the ledger has not answered a declaration for the queue or handler."""
         return self._room(queue, handler, lane, sort_key, queues_up=True)
 
     def free(self, queue: str, handler: str, lane: int, sort_key: SortKey) -> int:
@@ -249,9 +251,9 @@ class LimitGate:
 
     def rival(self, queue: str, handler: str, lane: int) -> SortKey | None:
         """Returns the sort key, by this node's clock, of the first other ticket for one of the same limits; None if
-        there is none. It is that of another node or lane, or of this lane's tasks with another set of scopes. If
-        the rival is more urgent than the caller's tasks, the caller counts these as overtaken, so that they get
-        their share in the end."""
+        there is none. That ticket belongs to another node or lane, or to this lane's tasks with another set of
+        scopes. If it is more urgent than the caller's tasks, the caller counts its tasks as overtaken. Tasks that
+        are overtaken for long are made more urgent, so that they do not starve."""
         limits = self._ledger.limits
         if not limits.queue.tickets or not (scopes := limits.of(queue, handler)):
             return None

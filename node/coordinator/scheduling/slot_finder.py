@@ -54,12 +54,13 @@ class SlotFinder:
         """The remote workers."""
         self.ready: dict[str, int] = {}
         """For each lane: how many of its slots are in processes that have started. The coordinator fills it only on
-        a node without a disk, which claims for no other slots, except for handlers with ``on_doubt="rerun"``
-        (``_own_room``). A lane without an entry claims for all its slots.
+        a node without a disk. Such a node claims only for these slots, except for handlers with
+        ``on_doubt="rerun"`` (``_own_room`` says why). A lane without an entry claims for all its slots.
 
-        Such a node keeps the ledger in PostgreSQL. All counts are 0 while that refuses new logins: the node could
-        not replace a lost connection, so it might fail to record how tasks end, and leave them in doubt. Handlers
-        with ``on_doubt="rerun"`` go on, because their tasks would simply run again."""
+        A node without a disk keeps the ledger in PostgreSQL. All counts are 0 while that refuses new logins: the
+        node could not replace a lost connection, so it might fail to record how tasks end, and leave them *in
+        doubt*, so that nobody knows whether they took effect. Handlers with ``on_doubt="rerun"`` go on, because
+        their tasks would simply run again."""
         self.lack_workers: dict[str, None] = {}
         """An ordered set of the lanes that would claim more if they had more ``ready`` slots. The coordinator takes
         each out, and has a process started for it."""
@@ -129,7 +130,9 @@ class SlotFinder:
         remote: RemoteSlots = RemoteSlots.SHARE,
     ) -> tuple[Seat | None, int]:
         """Returns who runs ``first`` and the tasks behind it (None: this node's own pool), and how many of them may
-        be claimed. If it finds no slot, it notes that in ``crowded`` and tells the fleet, as far as these apply."""
+        be claimed. If it finds no slot, and the tasks may be offered to other nodes, it notes them in ``crowded``.
+        If it has searched the remote workers in vain, it tells ``_fleet``, so that this node gets a share of
+        them."""
         assert first.sort_key is not None
         queue = first.batch.queue
         is_guest = first.epoch == GUEST
@@ -175,7 +178,7 @@ class SlotFinder:
     def seat_guest(self, piece: TaskSlice, gate: LimitGate, now_ms: int) -> TaskSlice | None:
         """The same for tasks that this node has borrowed. It had room for them when it asked, but its share of a
         remote worker may have moved to another node since. Then they take a free slot all the same, because that
-        node cannot see them, and would give the slot to a less urgent task."""
+        other node does not know of these tasks, and would give the slot to a less urgent one."""
         return self._seated(piece, gate, now_ms, RemoteSlots.FREE)
 
     def _seated(
@@ -216,8 +219,8 @@ class SlotFinder:
 
     def takes_now(self, pieces: list[TaskSlice], gate: LimitGate, now_ms: int) -> bool:
         """Whether this node's own pool has room for all these tasks of one handler, and no other task waits for
-        that pool. Always False if there are remote workers, or a queue has reserved slots: then ``claims``
-        decides."""
+        that pool. Always False if there are remote workers, or a queue has reserved slots: then ``claims`` decides.
+        The caller must check that no limit holds for the tasks."""
         first = pieces[0]
         handler = pieces[0].batch.handler
         lane = self._lanes.of_handler(handler)

@@ -9,9 +9,9 @@ make the level, and the first one that differs decides:
 3. whether it goes ahead of its queue, as a delayed task does when it is due. So may a task that has waited on
    disk for a pause to end, or for room in memory.
 
-Within a level, the task that has been ready for longest is next. The key is a pair: the time at which it became
-ready (monotonic clock), less LEVEL_MS for each level, and a number that breaks ties. So plain comparison of keys
-respects the levels. Where nodes queue up for a limit of rate or concurrency (raft/ledger/limit_queue.py), they
+Within a level, the task that has been ready for longest is next. The key is a pair: the time at which the task
+became ready (monotonic clock), less LEVEL_MS for each level, and a number that breaks ties. So plain comparison of
+keys respects the levels. Where nodes queue up for a limit of rate or concurrency (raft/ledger/limit_queue.py), they
 first convert their keys to the wall clock.
 
 Levels alone would let a steady stream of urgent tasks starve all others. So tasks that are passed again and again
@@ -37,11 +37,13 @@ would always be first."""
 RANKS: Final = 64
 """How many ranks of queues there are. In a longer order, the last queues share the last rank."""
 PATIENCE_MS: Final = 10_000
-"""How long more urgent tasks may pass a task before it earns credit towards a turn. This time counts once for each
-step of priority between the two, and once if the others differ only in that they go ahead of the queue."""
+"""How long more urgent tasks may pass a task before it earns credit towards a *turn*, which raises it to their
+level. This time counts once for each step of priority between the two, and once if the others differ only in that
+they go ahead of the queue."""
 RANK_STEPS: Final = 10
-"""If only the rank of the queues differs, the patience is that for so many steps of priority. Two neighbouring
-priorities of Celery are as many steps apart, unless its queue has an ``x-max-priority`` above 10."""
+"""If only the rank of the queues differs, the patience is that for so many steps of priority. Celery's priorities
+are scaled up to ours, so that two neighbouring ones are as many steps apart, unless the queue has an
+``x-max-priority`` above 10."""
 PASSES: Final = 9
 """Once the patience is over, the urgent tasks get this many times as much slot time as the tasks that they pass."""
 

@@ -14,11 +14,11 @@ reports its result, and stores it if it becomes a dead letter. A retry is left t
 which nobody knows whether it took effect (node/coordinator/lender.py).
 
 A free slot goes to the node's own tasks, unless another node's are more urgent. Within a queue, those need a higher
-level, or the same level and a wait that is OLDER_MS longer. Between queues, it must be their queue's turn, and they
-must have waited OLDER_MS. If Celery's workers let levels count between queues, a higher priority or an earlier
-queue in their order decides first, without that wait. While a wish waits for its answer, the slots for it count as
-taken. Slots that become free meanwhile are kept for the same offer, and after the answer one wish asks for all of
-them.
+level, or the same level and a wait that is OLDER_MS longer. Queues take turns at a pool, by their weights. So to go
+ahead of another queue, it must be their queue's turn, and they must have waited OLDER_MS. If Celery's workers let
+levels count between queues, a higher priority or an earlier queue in their order decides first, without that wait.
+While a wish waits for its answer, the slots for it count as taken. Slots that become free meanwhile are kept for
+the same offer, and after the answer one wish asks for all of them.
 """
 
 from __future__ import annotations
@@ -68,7 +68,7 @@ class _Asking:
     session: int
     """This node's session when it asked. If that has changed by the answer, the loan is dropped."""
     asked_ms: int
-    """When it asked (monotonic clock). A loan that comes ASK_MS later is dropped."""
+    """When it asked (monotonic clock). A loan that comes ASK_MS or more after that is dropped."""
     slots: list[TaskSlice]
     """Made-up pieces that count as claimed, and so keep slots free for the wanted tasks. If the answer is late
     (``_late_ms``), they are given up, and the list is empty."""
@@ -104,8 +104,8 @@ class Borrower:
         return self.heard.has_any or bool(self._guests)
 
     def next_look_ms(self) -> int | None:
-        """Returns when the slots of a wish must be freed, because its answer is late by then; None if no wish keeps
-        slots."""
+        """Returns when (monotonic clock) the slots of a wish must be freed, because its answer is late by then;
+        None if no wish keeps slots."""
         return next((self._late_ms(each) for each in self._asking.values() if each.slots), None)
 
     def _late_ms(self, asking: _Asking) -> int:
@@ -271,7 +271,8 @@ def _guest(lent: LentTasks, now_ms: int) -> TaskSlice:
 
 
 def _unasked(offer: Offer, asking: _Asking | None) -> int:
-    """Returns for how many more of the offered tasks slots may be kept; 0 while the answer to a wish is late."""
+    """Returns for how many more of the offered tasks slots may be kept. ``asking``: the unanswered wish for this
+    offer, if any. The result is 0 while its answer is late."""
     count = min(offer.count, LOAN_TASKS_MAX)
     if asking is None:
         return count

@@ -16,8 +16,8 @@ from oncekeeper.node.coordinator.base.messages import LedgerReads
 WAVE_MS: Final = 20
 """All idle nodes hear of a new offer at the same moment, and must not all ask for it. So all nodes but the offering
 one line up by their sessions, in an order that rotates with each message of offers. If the offer has n tasks, the
-first n nodes may ask at once, the first 2n after WAVE_MS, the first 4n after twice that, and so on. Repeating an
-offer does not put off a node's turn."""
+first n nodes may ask at once, the first 2n after WAVE_MS, the first 4n after twice that, the first 8n after three
+times that, and so on. Repeating an offer does not put off a node's turn."""
 REST_MS: Final = 250
 """How long a node is not asked after an unanswered wish. Each further one in a row doubles it, up to
 REST_MS_MAX."""
@@ -29,8 +29,8 @@ class _Owner:
     """What is known of one other node that offers tasks."""
 
     number: int = 0
-    """The number of its newest ``Offers`` (all that it offers) that this node has got. Older ones may arrive later,
-    and are ignored."""
+    """The number of its newest ``Offers`` (all that it offers) that this node has got; 0: none yet. Older ones may
+    arrive later, and are ignored."""
     offers: dict[Kind, tuple[Offer, int]] = field(default_factory=dict)
     """Its offers, each with the time from which this node may ask for it (see WAVE_MS)."""
     failures: int = 0
@@ -44,7 +44,8 @@ class HeardOffers:
         self._ledger = ledger
         self._owners: dict[int, _Owner] = {}  # by session
         self._rotation = 0
-        """Grows with each answer, so that the next wish goes to another one of equally urgent offers."""
+        """Counts the answers to this node's wishes. It rotates the order of equally urgent offers, so that the
+        wishes do not all go to one node."""
         self.has_any = False
         """Whether any node offers anything."""
         self.look_ms: int | None = None

@@ -8,7 +8,8 @@ with what it offers now.
 
 A higher level is more urgent. It comes from the priority, then from the order of queues in Celery's workers. Its
 lowest bit says that the task goes ahead of its own queue, as a delayed one does when it is due. An offer's
-``waited_ms`` is how long its first task has waited, plus far more than any wait for each level.
+``waited_ms`` is how long its first task has waited, plus a fixed amount for each level. That amount is far above
+any real wait.
 """
 
 from __future__ import annotations
@@ -28,8 +29,8 @@ class OfferedLevels:
         self._in_queue: defaultdict[str, list[int]] = defaultdict(list)
         """The level of each offer, by queue, in rising order."""
         self._in_all: list[int] = []
-        """The same for all queues together, without the lowest bit, which counts only within a queue. Empty unless
-        levels count between queues."""
+        """The same for all queues together, with the lowest bit cleared, because it counts only within a queue.
+        Empty unless levels count between queues."""
         for offer in sorted(offers, key=lambda each: each.waited_ms):
             level = _level_of(offer)
             self._in_queue[offer.queue].append(level)

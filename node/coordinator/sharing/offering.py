@@ -37,7 +37,7 @@ SHORT_WAIT_ROUND_TRIPS: Final = 4
 its workers have room. So the wait before short tasks are offered is at least so many of these round trips."""
 LENT_US_MIN: Final = 100
 """Short tasks that run for less than this cost as much to lend as to run. So they are offered only if this node has
-claimed none of them for SHORT_WAIT_MS."""
+claimed none of them for at least SHORT_WAIT_MS, however large their backlog is."""
 OFFERS_MAX: Final = 64  # in a heartbeat or a loan
 LESS_URGENT_MS: Final = 5 * OLDER_MS
 """If the first waiting task is less urgent by this much than the last heartbeat has said, the offer is outdated:
