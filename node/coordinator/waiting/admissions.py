@@ -3,8 +3,9 @@ may go on (value_lines.py; no I/O).
 
 A *line* has the waiting tasks of one value of ``per``, such as one account. A task may start only with a *permit*
 for its value, and is *admitted* when it has one. The handler's *rule* says how many permits a value has. With
-``unique`` or ``debounce`` it *merges* tasks, so that one runs in place of several. The lines of a *group* take
-turns to ask. Their first tasks agree in partition, handler, queue, and whether they need a new permit (``adds``).
+``unique`` or ``debounce`` it *merges* tasks, so that one runs in place of several: the first with ``unique``, and
+the newest, after a wait, with ``debounce``. The lines of a *group* take turns to ask. Their first tasks agree in
+partition, handler, queue, and whether they need a new permit (``adds``).
 
 A *proposal* is the commands that the node sends to the ledger together. A *settlement* tells the ledger how a task
 has ended, which may free its permit; a *closing* is one that waits to be proposed. After a success, the request for
@@ -43,10 +44,11 @@ from oncekeeper.raft.ledger.value_table import PERMITS_MAX, SUBMITS_SINCE, VALUE
 TASKS_MAX = 4_096  # how many tasks ask for a permit in one proposal
 COMMANDS_MAX = 500  # once a proposal has so many Admit commands, no further group adds any
 PAUSED_PERMITS_MAX = PERMITS_MAX // 2
-"""While the ledger has so many permits, paused queues get no more. Each queue and handler has its own bound, so
-many paused ones could otherwise take all permits, and stop every handler with ``per``."""
+"""While the ledger has so many permits, paused queues get no more. The usual bound on unclaimed permits holds for
+each partition, handler and queue by itself. Without this one, a large number of paused queues could together take
+all permits of the ledger, and stop every handler with ``per``."""
 REST_MS = 100
-"""After a request was refused as a whole, the next one waits for so long."""
+"""After the ledger has refused a request for permits as a whole, the next one waits for so long."""
 
 
 class Admitting(msgspec.Struct):
@@ -56,8 +58,9 @@ class Admitting(msgspec.Struct):
     handler: str
     rule: ValueRule  # the rule that the tasks obey: their handler's, or a stricter one in their message
     queue: str
-    """The queue against whose bound on permits they count. With ``unique`` a line's tasks may differ in their
-    queue, and only the first takes a permit, so it is that task's queue."""
+    """The queue for which their permits count, since each queue has its own bound on unclaimed permits. With
+    ``unique`` a line's tasks may differ in their queue, and only the first takes a permit, so it is that task's
+    queue."""
     named_queue: str
     """The queue that the command names. With ``unique="waiting"`` it is each task's own, because the ledger does
     not merge a task of a queue that is not paused into one that waits in a paused queue. With other rules it is
@@ -77,8 +80,9 @@ class Admitting(msgspec.Struct):
     @property
     def goes_first(self) -> bool:
         """Whether this command stands before the claims of its proposal. It must if the proposal claims these
-        tasks. With ``unique`` it does so that these tasks can still be merged into one that the proposal claims.
-        With ``debounce`` it must not, or a due task could be replaced again and again, and never be claimed."""
+        tasks. With ``unique`` it stands first, too, so that these tasks can still be merged into one that the
+        proposal claims. With ``debounce`` it must stand after the claims, or a due task could be replaced again and
+        again, and never be claimed."""
         return self.is_claimed or bool(self.rule.unique)
 
     def unclaimed(self) -> list[TaskSlice]:
@@ -125,7 +129,9 @@ class Admitting(msgspec.Struct):
             )
 
 
-_Found = dict[object, Admitting]  # the requests of one proposal, by all that their tasks must have in common
+_Found = dict[object, Admitting]
+"""The requests of one proposal, by all that their tasks must have in common: (partition, handler, queue), the rule,
+``named_queue``, and whether their ids have 16 bytes or are numbers."""
 
 
 def _parents(pieces: Iterable[TaskSlice]) -> tuple[TaskId, ...]:
@@ -187,7 +193,7 @@ class Admissions:
                 break
         lines.ending = {}
         for admitting in found.values():
-            admitting.tasks.sort(key=itemgetter(0))  # neighbours are then claimed and run as one slice
+            admitting.tasks.sort(key=itemgetter(0))  # neighbours are then claimed and run as one piece
             admitting.pieces += slices_of(admitting.tasks)
         return list(found.values())
 

@@ -7,13 +7,16 @@ wait there. Then its partition's *position*, the offset at which the next owner 
 A person may *reschedule* a task. That writes or changes its row, and not its message in the log. So a node that
 reads the message again must not run the task by the time in it, even if that has come. Therefore the message, and
 not the clock, decides whether a task spends its delay in the store (``always_goes_to_store``), and each node that
-reads such a message hands it on. If the store has a row for it already, that row keeps its time. A task with
-``when_due="enqueue"``, which is appended to its queue again when it is due, also goes there if its handler keeps an
-order that its message does not name, however short its delay is (node/coordinator/intake.py).
+reads such a message hands it on. If the store has a row for it already, that row keeps its time.
 
 A task that is due within HAND_ON_MS of its submit waits in memory, unless it must keep an *order* with other tasks
 (``per`` with ``ordered`` or ``debounce``, as among one customer's tasks), or its message has no submit time. When
-its time has come, the node asks the store whether somebody has rescheduled it (row_look_ups.py).
+its time has come, the node asks the store whether somebody has rescheduled it (row_look_ups.py). A *debounce* is a
+wait in which a newer task may replace the waiting one.
+
+In one case the handler decides, and not the message (node/coordinator/intake.py). With ``when_due="enqueue"``, a
+task is appended to its queue again when it is due. If its handler keeps an order, such a task goes to the store
+however short its delay is, even if its message does not name that order.
 """
 
 from __future__ import annotations
@@ -35,8 +38,9 @@ position cannot pass it meanwhile.
 """
 DUE_LOOK_MS = 10_000
 """A task that waits in memory for its due time, or for a debounce or limit of ``per``, is looked at again after at
-most so long, because the wall clock may be set meanwhile. So is one that stays in memory although the ledger
-refuses it for more than RETRY_HAND_ON_MS. A reschedule has set that wait, and may also end it early."""
+most so long, because the wall clock may be set meanwhile. The same holds for a task that stays in memory although a
+reschedule has made the ledger refuse it for more than RETRY_HAND_ON_MS, because a reschedule may also end that wait
+early."""
 EARLY_LOOK_MS = 50
 """If the ledger says that it is too early for a task, such as a retry, the node's next look at it is rounded up to
 a multiple of this. So it handles many together. A task whose debounce is over also waits so long if newer tasks are

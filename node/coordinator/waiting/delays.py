@@ -134,8 +134,8 @@ class Delays:
     def until_needed(self, piece: TaskSlice, may_have_run: bool) -> None:
         """Lets a piece that may run wait in the store until its stream has room.
 
-        There is no ``due_ms`` for this wait. A piece without a row is stored as if its queue were paused. The queue
-        is not, so every owner of the partition finds the row due. A piece that has a row keeps it.
+        There is no ``due_ms`` for this wait. A piece without a row is stored as if its queue were paused. Since the
+        queue is not really paused, every owner of the partition finds the row due. A piece that has a row keeps it.
 
         ``may_have_run``: the tasks are so old that they may have run, and the cluster has forgotten it. A new row
         records this, because after the wait their age no longer tells.
@@ -149,14 +149,14 @@ class Delays:
                 self.left.leave(stream_name(piece.batch), row, self.was_wanted(piece))
 
     def was_wanted(self, piece: TaskSlice) -> bool:
-        """Whether the piece had been left in the store, and the last fetch has brought it because its turn has
-        come."""
+        """Whether the piece had been left in the store, and the last fetch has brought it because its stream has
+        room again."""
         return piece.row in self._arrived
 
     def fetch_left(self, wanted: Callable[[StreamName, int], int]) -> None:
-        """Fetches rows that were left in the store, if their streams have room again. ``wanted`` says how many
-        tasks a stream wants from a partition. It does not count tasks that are on their way, so nothing is fetched
-        until the rows of the last call have arrived."""
+        """Fetches rows that were left in the store, if their streams have room again. ``wanted(stream, partition)``
+        says how many tasks the stream wants from that partition. It does not count tasks that are on their way, so
+        nothing is fetched until the rows of the last call have arrived."""
         if self.left.tasks and not self._wanted:
             for row in self.left.take(wanted):
                 self._wanted.add(row)
@@ -236,7 +236,7 @@ class Delays:
         return self._scans.hash_ranges.take()
 
     def hurry(self, row: WaitRow) -> None:
-        """Makes a row due now whose wait may be over, without waiting until it is loaded in its turn."""
+        """Makes a row due now whose wait may be over, without waiting until a load reaches it."""
         self._due_queue.hurry(row)
 
     def is_in_hand(self, partition: int, offset: int) -> bool:

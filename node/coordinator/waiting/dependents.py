@@ -89,10 +89,10 @@ def look_before(ledger: LedgerReads, batch: TaskBatch) -> Before:
     there is none. With ``if_fails="cancel"``, nothing is awaited once a task has failed."""
     after = batch.after
     # A recovery from a backup may have lost the record that a task in ``after`` was merged into another one, which
-    # runs in its place. So each such possible *lead* is awaited, too. Not if all these dependents were claimed
-    # before (``fence``: the number of the last claim). Then a node has found them free to start, or the recovery
-    # has put them in doubt. It leaves them to a person if a lead has not ended, because that lead may be waiting
-    # for them (node/recovery/lost_merges.py).
+    # runs in its place. So each such possible *lead* is awaited, too. The leads are left out if all these
+    # dependents were claimed before (``fence``: the number of the last claim; 0: none). Then a node has found them
+    # free to start, or the recovery has put them in doubt. The recovery leaves them to a person if a lead has not
+    # ended, because that lead may be waiting for them (node/recovery/lost_merges.py).
     if ledger.values.lost_leads and not all(ledger.describe(each).fence for each in batch.ids):
         after = with_lost_leads(ledger, after)
     still = failed = -1
@@ -119,7 +119,7 @@ def failed_before(ledger: LedgerReads, batch: TaskBatch) -> Ids:
     for span in ledger.classify(batch.after):
         if span.outcome is not Outcome.EXECUTED:
             part = batch.after.part(at, span.count)
-            runs += part.runs  # the ledger never forgets that one of these was executed
+            runs += part.runs  # ids that are numbers, whose execution the ledger never forgets
             if span.outcome is not Outcome.NEW:  # a forgotten keyed task is NEW, and may have succeeded
                 keys += part.keys
         at += span.count
@@ -201,8 +201,8 @@ class Dependents:
         the node gets the partition anew. By it, the next ``assign`` sees which indexed rows are outdated."""
         self._chained = 0
         """How many pieces of ``_here`` wait only for the tasks just before them in their partition. This node will
-        probably run those, too. If all pieces are such, and ``_rows`` is empty, it need not hear quickly of what
-        ends on other nodes."""
+        probably run those, too. If all pieces are such, and ``_rows`` is empty, the node need not hear quickly of
+        what ends on other nodes."""
         self.tasks = 0
         """How many tasks ``_here`` has. Those in ``flows`` and ``_cancels`` do not count."""
 
@@ -295,7 +295,8 @@ class Dependents:
 
     def stored(self, row: WaitRow, piece: TaskSlice) -> None:
         """The dependent waits in this row of the store now. Indexes the row by its awaited task, as far as ROWS_MAX
-        allows. If it no longer waits for that task, which may have ended meanwhile, the row is due at once."""
+        allows. If the dependent no longer waits for the task that the row's ``due_ms`` names, as when that has
+        ended meanwhile, the row is due at once."""
         before = self._awaited_by(piece)
         if not before.awaited or when_executed(before.key, row.may_have_run) != row.due_ms:
             self.due.append(row)
@@ -370,8 +371,8 @@ class Dependents:
 
     def assign(self, epochs: Mapping[int, int]) -> None:
         """Forgets what belongs to partitions that are not ours any more, or that this node has got anew.
-        ``epochs``: ours, except the paused ones, whose rows are forgotten, too. Their pieces in memory stay. On
-        Kafka a partition has one queue, and is not read while that is paused."""
+        On Kafka a partition has one queue, and is not read while that queue is paused. ``epochs`` has our
+        partitions without such paused ones. So their rows are forgotten, too, but their pieces in memory stay."""
         pieces = self._here.items()
         for number in [number for number, (_, _, piece) in pieces if not self._partitions.is_ours(piece)]:
             self._take(number)

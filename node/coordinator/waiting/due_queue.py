@@ -9,9 +9,9 @@ consecutive tasks of one partition that have the same due time.
 An *epoch* is a number that changes whenever this node gets a partition anew. Some rows wait for a paused queue, for
 room in memory, for other tasks, or for their turn among the tasks of one *value*: what a handler's option ``per``
 names, such as one customer. They have a very large number in place of a time, never enter the wheel (see below),
-and are due when the caller says so. ``waits_for`` decodes that number; a wait for room has that of a paused queue.
-But if memory has no room for tasks whose row is due already, the row stays as it is, and the caller has it fetched
-``again`` later.
+and are due when the caller says so. ``waits_for`` decodes that number. A row that waits for room has the same
+number as if its queue were paused. But if memory has no room for tasks whose row is due already, the row stays as
+it is, and the caller has it fetched ``again`` later.
 
 The *wheel* is a timer. It holds rows, not messages: those that are due within ``horizon_ms``, and at most about
 twice ``rows_max`` for each partition. The rows of a partition are loaded in due order, a *page* with each LoadDue.
@@ -83,11 +83,11 @@ class _Loaded(msgspec.Struct):
     """Whether further rows may be due soon after the cursor, because the last page was full or none has come
     yet."""
     page: PageLoad = PageLoad.NONE
-    """Whether the next page is being loaded. OUTDATED: it is, but ``reload`` was called since, so it will be
-    ignored."""
+    """Whether the next page is being loaded (UNDER_WAY) or not (NONE). OUTDATED: it is, but ``reload`` was called
+    since, so it will be ignored."""
     load: LoadDue | None = None
-    """The last request for a page. The answer to any other is ignored: it is from another epoch, or from before a
-    pause that has dropped the loaded rows."""
+    """The last request for a page; None: none yet. The answer to any other is ignored: it is from another epoch, or
+    from before a pause that has dropped the loaded rows."""
     rows: set[WaitRow] = msgspec.field(default_factory=set)
     """The loaded rows that wait in the timing wheel."""
     late: list[WaitRow] = msgspec.field(default_factory=list)
@@ -178,7 +178,8 @@ class DueQueue:
         """The settled tasks. They stay busy until ``drops`` returns them, which saves needless fetches. A load may
         still find their rows before the store has deleted them; the ledger then prevents a second run."""
         self._drops: list[LogPosition] = []
-        """The places in the log from ``forget``, until ``drops`` returns them. They need not have rows."""
+        """The places in the log of the tasks that ``forget`` was given, until ``drops`` returns them. The store may
+        have no rows for them."""
 
     # --- partitions -----------------------------------------------------------------------------------------
 

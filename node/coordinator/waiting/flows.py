@@ -37,11 +37,15 @@ from oncekeeper.node.coordinator.base.slices import SliceState, TaskSlice
 from oncekeeper.raft.ledger.reads import LedgerReads
 
 FRESH_MS = 10_000
-"""A round stops when it has found STEP_IDS tasks that have not ended, and so may miss a failure. But it is *full*,
-and looks at all tasks, if it is the first or the last full one is this old. A dependent that is checked asks for a
-new round if the last of any kind is this old, unless the flow is over without a failure. This is less than the time
-between two checks of the dependents in the store of waiting tasks (RELOAD_MS in delays.py), so these checks find a
-failure even if nothing else causes a round."""
+"""A round stops when it has found STEP_IDS tasks that have not ended, and so may miss a failure. Only a *full*
+round is sure to look at all tasks. FRESH_MS has two uses:
+
+- A round is full if the flow's last full round is this old, or it has had none.
+- A dependent that is checked asks for a new round if the flow's last round, full or not, is this old. It does not
+  if the flow is over without a failure.
+
+Dependents in the store of waiting tasks are checked at longer intervals (RELOAD_MS in delays.py). So these checks
+find a failure even if nothing else causes a round."""
 KEPT_MS = 60_000
 """If a flow has had no round for so long, its state and its walk are forgotten at the next WalkFlows."""
 FLOWS_AT_ONCE = 256  # in one WalkFlows
@@ -60,8 +64,8 @@ class Flows:
         first."""
         self._to_walk: dict[Flow, list[TaskSlice]] = {}
         """The flows for the next WalkFlows, each with the pieces that wait for it. A list is empty if only
-        strays.py has asked. That file keeps ordered tasks in order across partitions, and lets one overtake an
-        earlier dependent only while that one's flow is not over."""
+        strays.py has asked for the round. That file keeps ordered tasks in order across partitions, and lets one
+        overtake an earlier dependent only while that one's flow is not over."""
         self._walking: dict[Flow, list[TaskSlice]] = {}
         """The same for the WalkFlows that is under way."""
 

@@ -32,7 +32,8 @@ from oncekeeper.worker.messages import HandlerInfo
 def former_holder(
     values: ValueTable, handlers: Mapping[str, HandlerInfo], handler: str, body: bytes
 ) -> Permit | None:
-    """Returns a former permit for which a task without a permit must wait. ``body``: the task's arguments."""
+    """Returns a former permit for which a task without a permit must wait; None if there is none. ``body``: the
+    task's arguments."""
     rule = _declared(handlers, handler)
     if rule is None or not rule.ordered:
         return None
@@ -41,7 +42,8 @@ def former_holder(
         if present is None or present.ordered != rule.ordered or present.is_like(former):
             continue
         # If ``per`` has changed, read the task's value as the former rule did. But the task may lack those
-        # arguments, as after a parameter was renamed. All such tasks would then wait for one permit.
+        # arguments, as after a parameter was renamed. All such tasks would then have one value, and wait for one
+        # permit. So their value is read by the present rule, and only the order's former name is used.
         has_former_value = former.per != present.per and any(
             each is not None for each in values_of(former, body)
         )
@@ -64,11 +66,12 @@ class FormerTurns:
 
     _handlers: Mapping[str, HandlerInfo] = field(factory=dict, init=False)  # those of this node's code
     _present: set[tuple[str, ValueRule | None]] = field(factory=set, init=False)
-    """Each of these handlers with its rule. Usually no permit has another, and then no key is computed."""
+    """The name of each of these handlers, with its rule (None: it has none). Usually all permits in the ledger have
+    one of these pairs, and then no key need be computed."""
     held: dict[bytes, dict[tuple[int, bytes], None]] = field(factory=dict, init=False)
     """By the key of a former permit: the lines that wait for it, as an ordered set of (partition, the line's own
-    key). To save memory, a node may leave a line's tasks in the task log only. The line stays listed here even
-    then, so that ``release`` names it, and the caller loads it at once."""
+    key). To save memory, a node may keep a line's tasks only in the *store*, a table of waiting tasks beside the
+    log. The line stays listed here even then, so that ``release`` names it, and the caller loads it at once."""
 
     def know(self, handlers: Mapping[str, HandlerInfo]) -> None:
         self._handlers = dict(handlers)

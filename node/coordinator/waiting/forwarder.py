@@ -38,11 +38,11 @@ class Forwarder:
         """Spreads the pieces over the partitions that may take them."""
         self._owners: Mapping[int, frozenset[str]] = {}
         """For each partition of the cluster, the queues that its owner serves; an empty set: all. It has no entries
-        on Kafka, where no task is forwarded."""
+        on Kafka, where no task is forwarded, nor while this node takes no tasks."""
         self._choices: set[frozenset[str]] = set()
-        """The sets that ``_owners`` has ever had, without the empty one, for ``may_receive``. They are all kept:
-        after a snapshot of the cluster's state was loaded, each node seems to serve all queues until its next
-        heartbeat."""
+        """The sets that ``_owners`` has ever had, without the empty one, for ``may_receive``. Old ones are kept,
+        because ``_owners`` may be wrong for a moment: after a snapshot of the cluster's state was loaded, each node
+        seems to serve all queues until its next heartbeat."""
         self._waiting: list[tuple[int, TaskSlice]] = []
         """The pieces for the next write, each with its new partition."""
         self._moving: dict[int, list[TaskSlice]] = {}

@@ -44,10 +44,12 @@ class HashRange(msgspec.Struct):
     lines: int = 0
     """How many hashes the running or last sweep has found."""
     crowded: dict[tuple[str, str], bool] = {}
-    """Each (handler, queue) whose lines have ever found no room in memory. The sweep slows down while one of them
-    has no room, because it would only load more of them. False: room depends only on how many lines and tasks wait.
-    True: the last such line came since the sweep's last step, and memory for its large arguments was short. Then a
-    single waiting line, or a permit that its task has not used yet, means that there is no room."""
+    """Each (handler, queue) whose lines have ever found no room in memory. The sweep slows down while one of these
+    pairs has no room, because it would only load more such lines. The flag chooses the test for room. False: only
+    the numbers of waiting lines and tasks count. True: the last line without room had large arguments, and memory
+    for those was short. Then there is no room while even one of their lines is queued to ask for a *permit* (the
+    cluster's leave to run a task of its value), or one of their tasks has an unused permit. Each step of the sweep
+    sets all flags to False."""
     long_hashes: dict[int, dict[bytes, None]] = {}
     """The hashes that have more rows than a sweep reads. Each has an ordered set of its values whose lines have
     left the memory since the last sweep, and may have tasks in the store. A value is named by its *key*, a longer
