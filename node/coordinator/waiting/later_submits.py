@@ -74,6 +74,9 @@ def fate_of(piece: TaskSlice, task_id: TaskId, likeness: Likeness) -> Fate:
 @define(eq=False, slots=False)
 class LaterSubmits:
     _ledger: m.LedgerReads
+    """This node's replica. Its ``firsts`` has the fingerprints of first submits: ``bound`` has them by id until the
+    task is executed, ``of_executed`` keeps the part for handler and arguments a while longer, and ``numbers`` has
+    all numbers that were ever bound."""
 
     are_stored = False
     """Whether the log stores every submit of an id (Kafka); set when partitions are assigned. Other producers may
@@ -87,7 +90,7 @@ class LaterSubmits:
     """The pieces of the search that is under way."""
 
     def is_compared(self, piece: TaskSlice) -> bool:
-        """Whether the log may have other submits of these ids, and the ledger is new enough to compare them. A
+        """Whether the log may have other submits of these ids, and the ledger's version keeps fingerprints. A
         piece without a handler stands for undecodable log entries, or for a refused submit. These get ids of their
         own, so they are not compared."""
         may_differ = self.are_stored or not is_keyed(piece)
@@ -119,7 +122,8 @@ class LaterSubmits:
             return None
         if not any(map(self.needs_fingerprints, pieces)):
             return ()
-        # If an id stands twice, its first task must bind it, or the second would take its place.
+        # If a number occurs twice in these pieces, all tasks name their fingerprints, needed or not. Otherwise the
+        # second task might bind the number, and take the place of the first.
         if is_keyed(pieces[0]) or repeats(gather_ids(pieces)):
             return tuple([each for piece in pieces for each in piece.fingerprints])
         return tuple([each for piece in pieces for each in self._needed_fingerprints(piece)])
@@ -163,7 +167,7 @@ class LaterSubmits:
                 yield Fate.GOES_ON
 
     def _is_executed(self, task_id: TaskId, outcome: Outcome) -> bool:
-        """The ledger may have moved on since its answer: the node that held the task may have settled it."""
+        """``outcome`` may be outdated: a node that was running the task may have reported its success since."""
         return outcome is Outcome.EXECUTED or self._ledger.describe(task_id).state == "executed"
 
     def _without_fingerprint(self, task: TaskSlice, number: int, wall_ms: int) -> Fate:
@@ -193,6 +197,7 @@ class LaterSubmits:
             stored_ms = task.batch.submitted_ms if has_waited else task.ready_ms
             is_later = wall_ms - stored_ms < self._ledger.now_ms - standing.since_ms
         elif standing.state in ("executed", "merged"):
+            # "merged": another task runs in its place (``unique``, ``debounce``).
             # If this very task had been claimed or merged, it would have left its fingerprint. So another task has
             # used the id, unless this one was ready by ``unknown_until_ms``. Until then claims may have lacked
             # their fingerprints: the ledger's version kept none, or a recovery from a backup made the claims.
@@ -232,6 +237,8 @@ class LaterSubmits:
 
 
 def _by_log(piece: TaskSlice, event: m.ArgumentsFound) -> Iterator[Fate]:
+    """``event.checksums``: for each number, the checksums of handler and arguments of the tasks in the log that may
+    have run under it."""
     for task_id, body in zip(piece.ids, piece.bodies, strict=True):
         if (firsts := event.checksums.get(task_id)) is None:
             yield Fate.INCOMPARABLE

@@ -118,6 +118,7 @@ class ResumedTasks:
         elif load.until_ms < _END_MS - 1:
             # The page has ended just before a paused queue, so skip that queue. Its rows have two numbers: an even
             # one, and the next for tasks that may have run so long ago that the cluster has forgotten the run.
+            # These are ``until_ms`` plus 1 and plus 2.
             scan.after = _before(load.partition, load.until_ms + 3)
         else:
             del self._scans[load.partition]

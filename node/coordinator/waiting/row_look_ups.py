@@ -23,7 +23,7 @@ from oncekeeper.node.coordinator.base import messages as m
 from oncekeeper.node.coordinator.base.partitions import Partitions
 from oncekeeper.node.coordinator.base.slices import SliceState, TaskSlice
 
-LOOK_UP_MAX = 256  # pieces of one LookUp: a few milliseconds of the node's event loop
+LOOK_UP_MAX = 256  # the most pieces in one LookUp, so that it takes the event loop only a few milliseconds
 
 
 @define(eq=False, slots=False)
@@ -49,7 +49,7 @@ class RowLookUps:
 
     def add(self, piece: TaskSlice) -> None:
         """Queues a look-up for a retry, or a task whose message names a due time that has come. STORING is its
-        state meanwhile. The piece is dropped if its partition has moved since it was read."""
+        state meanwhile. The piece is dropped if this node has lost its partition since reading it."""
         piece.enter(SliceState.STORING)
         if self._partitions.is_ours(piece):
             self.to_look.append(piece)
@@ -68,8 +68,8 @@ class RowLookUps:
     def looked_up(self, event: m.LookedUp) -> list[TaskSlice]:
         """Returns the pieces that are not in the store, and so were not rescheduled. The caller goes on with them.
 
-        The others wait in the store, durably, so the position may pass them. Pieces of a partition that has
-        moved are dropped, because its new owner reads them again.
+        The others wait in the store, durably, so the position may pass them. Pieces of a partition that this node
+        has lost are dropped, because its new owner reads them again.
         """
         rows: dict[int, list[WaitRow]] = {}
         for row in event.rows:

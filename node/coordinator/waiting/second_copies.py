@@ -64,8 +64,8 @@ class _Read:
     copy is found to be a repeat or a conflict. There is none if the id is a number that Oncekeeper has given
     out."""
     pieces: dict[StreamName, deque[tuple[int, Ids]]] = field(factory=dict)
-    """For each stream: the offset and the ids of each noted piece, in the order of the log. By these, ids are
-    forgotten again."""
+    """For each stream: the offset and the ids of each noted piece, in the order of the log. When the position
+    may pass a piece, its ids are removed from the two dictionaries above."""
     left: int = 0
     """About how many of the noted tasks still need their look-up in the store. These are the ones that were left in
     the log."""
@@ -107,8 +107,9 @@ class _Look:
 
 def may_have_copies(piece: TaskSlice) -> bool:
     """Whether the tasks may have a second copy that would wait differently. Two submits of a key may have any
-    options. Copies that Oncekeeper writes without a key are equal, so they differ only if they are delayed, and one
-    was rescheduled. A copy that was appended because its task is due (ENQUEUED) always counts as first."""
+    options. If Oncekeeper writes a task without a key twice, both copies have the same options. They can wait
+    differently only if the task is delayed, and a person has changed the due time of one. A copy that was appended
+    because its task is due (ENQUEUED) always counts as first."""
     return bool(piece.batch.keys or piece.batch.due_ms) and piece.batch.then != ENQUEUED
 
 
@@ -166,7 +167,7 @@ class SecondCopies:
 
     def _forget_passed(self, number: int, read: _Read) -> None:
         """Forgets the ids of tasks that the position may pass. This goes stream by stream, and not by the position
-        itself, because one slow stream may hold that for a day."""
+        itself, because one slow stream may hold the position back for a day."""
         for stream, pieces in list(read.pieces.items()):
             while pieces:
                 offset, ids = pieces[0]
@@ -176,9 +177,9 @@ class SecondCopies:
             if not pieces:
                 del read.pieces[stream]
         if not read.pieces:
-            # The count may be a little off, so correct it here. A task with a random id is counted only if its
-            # batch has a key or a due time. Batches are formed at each read, so a second read, which counts down,
-            # may give it other neighbours than the first, which counted up.
+            # No task is noted, but ``left`` may not be 0. A task with a random id is added at its first read, and
+            # subtracted at its look-up, each time only if its batch has a key or a due time. If it was read again
+            # in between, it may be in another batch by then, because each read forms the batches anew.
             read.left = 0
 
     def look_up(self, pieces: list[TaskSlice]) -> m.LookUp:
@@ -264,7 +265,8 @@ class SecondCopies:
 
     def confirmed(self, piece: TaskSlice) -> Iterable[tuple[TaskSlice, Fate]]:
         """Call it after a Confirm. Divides a piece by what becomes of its tasks: those that are no second copies go
-        on. If an earlier submit was found, the piece is marked ``may_be_repeat``, also where it goes on."""
+        on. If an earlier submit was found, the piece is marked ``may_be_repeat``, also where it goes on: the task
+        may have started before this copy was submitted, so the copy's time does not tell the task's age."""
         if (firsts := self._unconfirmed.pop(piece, None)) is None:
             return ((piece, Fate.GOES_ON),)
         piece.may_be_repeat = True
@@ -282,7 +284,7 @@ class SecondCopies:
         return divided(piece, in_spans(fates))
 
     def _is_untouched(self, task_id: TaskId) -> bool:
-        # The ledger *binds* an id to a fingerprint when a node asks to run the task, or for a permit of ``per``.
+        # ``bound`` has an id once a node has asked to run the task, or has asked for its turn under ``per``.
         if task_id in self._ledger.firsts.bound:
             return False
         standing = self._ledger.describe(task_id)

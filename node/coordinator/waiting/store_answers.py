@@ -37,6 +37,7 @@ def answer_of_store(
         case m.Defer(ticket, tasks):
             store.defer(tasks)
             return m.Deferred(ticket)
+        # Give rows the due time ``due_ms``, but only those that still have ``was_ms``.
         case m.MoveDelayed(ticket, moves):
             for places, due_ms, was_ms in moves:
                 store.move(places, due_ms, was_ms)
@@ -48,19 +49,21 @@ def answer_of_store(
             return m.DueEnqueued(effect, partitions, tuple(store.fetch(rows)))
         case m.LoadDue(partition, _, until_ms, after, limit):
             return m.DueLoaded(effect, tuple(store.due((partition,), until_ms, after, limit)))
-        # The answer names the ``count`` rows that were read until PAGE_BYTES, and gives the others back unread.
+        # Read the messages of due rows, until they fill one page (PAGE_BYTES). The answer names the ``count`` rows
+        # that were read, and gives the others back unread.
         case m.FetchDue(rows):
             found, count = fetch_page(store, rows)
             return m.DueFetched(FetchDue(rows[:count]), tuple(found), rows[count:])
         case m.LoadLines():
             return load_lines(store, effect)
-        # Do these ids have rows at any place? Also name all rows from the first task's offset to the last's: they
-        # may hold other tasks (see ``_standing``), and ours then need new offsets to be stored.
+        # Do these ids have rows at any place? Also name all rows from the first task's offset to the last's
+        # (``store.standing`` returns the rows at some places). Those rows may hold other tasks (see ``_standing``).
+        # The store keeps one task for each place, so ours must then be appended again before they can be stored.
         case m.LookUp(ticket, read, by_id=True):
             whole = LogPosition(read[0].partition, read[0].base, read[-1].end - read[0].base)
             stored = store.having_rows([task_id for tasks in read for task_id in tasks.batch.ids])
             return m.LookedUp(ticket, tuple(store.standing(whole)), fingerprints_in(store, stored))
-        # Do these tasks have rows at their own places? A reschedule makes a row, and leaves the log as it is.
+        # Do these tasks have rows at their own places? Changing a due time writes a row, and not the log.
         case m.LookUp(ticket, read):
             return m.LookedUp(ticket, tuple(row for tasks in read for row in _standing(store, tasks)))
 

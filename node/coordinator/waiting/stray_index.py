@@ -56,14 +56,15 @@ class _Neighbours(msgspec.Struct, frozen=True, gc=False):
     """Their message without the arguments, if they may be waiting for other tasks. Else None."""
     due_ms: int  # by the wall clock; 0: they wait for no time
     read_after: int | None
-    """``StrayIndex.reschedules`` before ``due_ms`` was read. None: they had no delay, so nobody can move them."""
+    """The count ``StrayIndex.reschedules`` when the search began that has read ``due_ms``. None: they had no delay,
+    so nobody can move them."""
 
     @property
     def place(self) -> LogPosition:
         return LogPosition(self.partition, self.offset, len(self.ids))
 
     def is_unsure(self, reschedules: int) -> bool:
-        """Whether one of the index's first ``reschedules`` may have made ``due_ms`` wrong."""
+        """Whether ``due_ms`` was read before the index had counted so many reschedules, and so may be wrong."""
         return self.read_after is not None and self.read_after < reschedules
 
     def __lt__(self, other: _Neighbours) -> bool:
@@ -150,7 +151,7 @@ class StrayIndex:
         """How often the node has heard, since this index was begun, that any tasks may have been rescheduled. The
         caller counts them. A due time that was read before the last of them is *unsure*."""
         self._values: OrderedDict[bytes, _Value] = OrderedDict()
-        """The tasks of each value, by its key. ``tidy`` goes on with the first."""
+        """The tasks of each value, by its key. ``tidy`` takes values from the front, and moves them to the end."""
         self._strayed: OrderedDict[bytes, None] = OrderedDict()
         """The keys of those values that have had a stray. ``tidy`` looks at them first, because the index
         is needed until all strays are forgotten."""
@@ -262,13 +263,15 @@ class StrayIndex:
         ]
 
     def unsure_before(self, key: bytes, head: FirstOfValue, reschedules: int) -> list[LogPosition]:
-        """Returns the places of the earlier tasks that ``head`` would overtake or wait for, and whose times one of
-        the first ``reschedules`` may have changed. ``head``: the first task of a line."""
+        """Returns the places of the earlier tasks that ``head`` would overtake or wait for, and whose due times
+        were read before the index had counted so many ``reschedules``. ``head``: the first task of a line."""
         if not reschedules or (value := self._values.get(key)) is None:
             return []
         firsts = [heap[0] for heap in value.ready.values() if heap]
-        # If the submitters' clocks differ, a later task may stand before one for which the head waits. Once that
-        # later task is due, it waits for the head. With its old time, the lines would wait for each other.
+        # For each partition: the offset of the task for which the head waits. If the submitters' clocks differ, a
+        # delayed task with a later submit time than the head's may stand before that one. If it was moved to the
+        # present, it is first in its line, and waits for the head. So its time must be read again, too, or the
+        # two lines would wait for each other.
         awaited = {each.partition: each.offset for each in firsts if each.submitted_ms <= head.submitted_ms}
         return [
             tasks.place

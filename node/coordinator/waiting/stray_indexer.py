@@ -33,7 +33,7 @@ class StrayIndexer:
     _partitions: Partitions  # the partitions that this node owns, and how far it has read each
     _flows: Flows  # tells the index whether a listed task still waits for another task and its descendants
 
-    orders: Mapping[str, DeclaredOrder] = field(factory=dict, init=False)  # by handler
+    orders: Mapping[str, DeclaredOrder] = field(factory=dict, init=False)  # by the handler's name
     index: StrayIndex | None = None
     """The waiting tasks of all partitions, by value; empty unless ``_has_met_stray``. None before the first
     search, and after the index was dropped because it is outdated or no longer needed."""
@@ -98,8 +98,9 @@ class StrayIndexer:
     def begin(self, needs_store: bool, expects_strays: bool, look_ups: Mapping[LogPosition, bytes]) -> None:
         """Begins a search. No other may be under way.
 
-        ``expects_strays``: fill the index even if the search meets no stray. Just after a deploy, a task whose
-        message has the present rule may be on its way to the store or to a permit under the former one."""
+        ``expects_strays``: fill the index even if the search meets no stray. Just after a deploy, a node with the
+        old code may be about to store or start a task under the old rule. If that task's message has the new rule,
+        the search would not recognize it as a stray."""
         if expects_strays and not self._has_met_stray:
             self.drop()  # the index is empty, and all must be read again
             self._has_met_stray = True
@@ -123,8 +124,9 @@ class StrayIndexer:
             yield step
 
     def searched(self, event: StraysSearched) -> None:
-        """Takes the answer to a step. ``event.rest`` is the next step; without ``cursors``, the search is over.
-        Its ``reports_tasks`` says that a stray was met. ``event.rows`` has the store's rows at ``_look_ups``."""
+        """Takes the answer to a step. ``event.rest`` is the next step. If its ``cursors`` (what is left to read)
+        are empty, the search is over. Its ``reports_tasks`` says that a stray was met or is expected, so that
+        ``event.found`` has the tasks that were read. ``event.rows`` has the store's rows at ``_look_ups``."""
         if event.rest.reports_tasks and not self._has_met_stray:  # the first stray: the search starts over
             self._has_met_stray = True
             self._has_store = False

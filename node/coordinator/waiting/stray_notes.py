@@ -1,9 +1,10 @@
 """Knows which orders may have strays, and tells the other nodes (strays.py; no I/O).
 
-An *order* is a rule under which the tasks of one customer, for example, start as they were submitted. Here it is
-given by its name, or for a debounce by its handler's. A submitter that knows the rule puts a customer's tasks into
-one partition. A *stray* is a task whose submitter lacked the rule, so it may stand in any. While an order has
-strays, every node must *search* all partitions for its tasks.
+An *order* is a rule under which the tasks of one customer, for example, start as they were submitted. The option
+``per`` names the argument that has the customer. In this file an order is identified by its name. A *debounce* (a
+newer task replaces a waiting one) is an order, too, with the name of its handler. A submitter that knows the rule
+puts a customer's tasks into one partition. A *stray* is a task whose submitter lacked the rule, so it may stand in
+any. While an order has strays, every node must *search* all partitions for its tasks.
 
 That costs time, so the *ledger* (the cluster's replicated record of tasks) has a *note* for each order: until when
 it may have strays, by the ledger's own clock. A node that knows of a stray keeps moving that time on. So a stray
@@ -106,8 +107,8 @@ class StrayNotes:
 
     def poll(self, now_ms: int, found: Iterable[str], searched: Iterable[str]) -> None:
         """Makes the commands, if it is time. ``found``: the orders of which searches have found strays that still
-        wait, and the noted ones while a slow search runs, which could outlast their notes. ``searched``: the orders
-        of which searches have read all waiting tasks."""
+        wait. While a slow search runs, it also has all orders with an unexpired note, so that none expires before
+        the search has ended. ``searched``: the orders of which searches have read all waiting tasks."""
         if now_ms < self._note_ms:
             return
         self._note_ms = now_ms + NOTE_AGAIN_MS

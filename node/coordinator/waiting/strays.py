@@ -61,8 +61,9 @@ LOOK_MS = 50
 that need no permit any more."""
 LOOK_VALUES = 256  # lines in one check, or values in one tidying; the event loop does nothing else meanwhile
 
-# The bounds of ``Strays._renew_ms``. After such a wait the awaited task's entry in the index may be outdated, for
-# example because the task was appended to another partition, whose owner serves its queue.
+# The bounds of ``Strays._renew_ms``. If a line waits so long for an earlier task, the index is made anew, because
+# its entry for that task may be outdated. For example, a node that does not run the task's queue may have appended
+# the task to a partition of a node that does.
 RENEW_MS_MIN = 10_000
 RENEW_MS_MAX = 600_000
 KEEP_MS_PER_TASK = 1
@@ -79,7 +80,7 @@ class _HeldLine(NamedTuple):
     awaited: TaskId  # the earlier task for which it waits
     since_ms: int
     """When this wait began, or the line's value was last seen *in use*: with a permit, or a start that still counts
-    for its rate (monotonic clock)."""
+    for its limit of starts in a window of time (monotonic clock)."""
 
 
 @define(eq=False, slots=False)
@@ -94,7 +95,7 @@ class Strays:
     _noted: StrayNotes = field(init=False)  # knows which orders may have strays
     _indexer: StrayIndexer = field(
         init=False
-    )  # has the index, and knows which tasks the searches have covered
+    )  # has the index, and knows whether a search that began after a task was read has ended (*covered* it)
     _started_ms = 0
     """When this node first knew its handlers (wall clock); 0: not yet. Older tasks may be strays that no node has
     read and noted, so they need one search."""
@@ -217,7 +218,7 @@ class Strays:
         partition = piece.partition
         index = self._indexer.index_for(partition, offset, needs_store)
         if index is not None and not (index.tasks or self._awaiting_task):
-            return False  # the usual end of a search: it has met no stray, and thousands of lines ask at once
+            return False  # a shortcut: usually a search meets no stray, and then wakes thousands of lines at once
         task_id = piece.id_at(offset)
         if not needs_permit(self._ledger, task_id):
             return False
@@ -228,8 +229,8 @@ class Strays:
         firsts = index.firsts(key, wall_ms)
         submitted_ms = piece.batch.submitted_ms or index.stored_ms(key, partition, offset)
         head = FirstOfValue(submitted_ms, serial_of(task_id), partition, offset, task_id)
-        # Find out first which flows are over. Until then the index takes their dependents for waiting, so two lines
-        # of the value might compare different tasks.
+        # Find out first which flows are over. Until then the index assumes that the tasks which wait for them still
+        # do, so two lines of the value might disagree on which task is first.
         if flows := index.unknown_flows(key):
             for flow in flows:
                 self._flows.ask_for(flow)
@@ -363,7 +364,8 @@ class Strays:
             self._renew_ms = RENEW_MS_MIN
 
     def _orders_to_note(self) -> Iterator[str]:
-        """Yields the orders whose strays still wait, or may: an unfinished search proves nothing."""
+        """Yields the orders of which the index has strays. During a slow search it also yields all that have an
+        unexpired note, because the search may yet find their strays."""
         yield from self._indexer.with_strays()
         if self._indexer.is_searching and self._now_ms >= self._search_began_ms + SLOW_SEARCH_MS:
             yield from filter(self._noted.is_noted, (order.name for order in self._orders.values()))
@@ -412,9 +414,9 @@ def _earlier(head: FirstOfValue, firsts: Mapping[int, FirstOfValue], has_waited:
         # The search has covered the head's offset, and yet the index lacks it. So no search has met a stray, or the
         # head was submitted to another queue than its handler's, which no search reads.
         return None
-    # The index still takes the head for waiting, and so do other nodes. They see the next task of this partition as
-    # its first, and may be waiting for that one. So the head also goes on if that next task is the earliest.
-    # Otherwise the lines would wait for each other.
+    # By the index, the head still waits for its time or for other tasks, and other nodes may believe the same. They
+    # then see the next task of this partition as its first, and may be waiting for that one. So the head also goes
+    # on if that next task is the earliest. Otherwise the lines would wait for each other.
     earliest = min([head, *firsts.values()])
     return None if earliest.partition == head.partition else earliest.id
 
