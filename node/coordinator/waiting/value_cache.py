@@ -62,7 +62,8 @@ LEAVING_MAX = 1_024  # the most idle lines that are evicted at once, without giv
 class ValueCache:
     _settings: ValueSettings
     """Has the bounds on what stays in memory: ``tasks_max`` for the tasks of all lines, ``line_tasks`` for those of
-    one line, ``ready_max`` for the lines of one group that wait to ask, and ``idle_ms``."""
+    one line, ``ready_max`` for the lines of one group that wait to ask, and ``idle_ms``. One step of a sweep reads
+    ``sweep_rows`` rows, and ``sweep_ms`` is the least pause between periodic sweeps."""
     _ledger: LedgerReads
     _bodies: BodyRoom
     """Counts the bytes of the heavy tasks in memory (``total``). ``free`` is what is left of their bound, so
@@ -181,8 +182,8 @@ class ValueCache:
             lines.pop(line.key, None)
         if line.known_to != ALL:
             hash_range = self.hash_range(line.partition, line.short_hash)
-            # If the value has a permit, or a start that still counts for its rate, the ledger reports when that
-            # ends. The report brings back the lines in ``blocked``.
+            # If the value has a permit, or a start that still counts for its limit of starts in a window of time,
+            # the ledger reports when that ends. The node then loads the line again, if its key is in ``blocked``.
             if self._ledger.values.is_in_use(line.key):
                 owned.blocked.add(line.key)
             # Ask for the sweep only now that the line is in the store. An earlier one could have missed it.
@@ -217,8 +218,8 @@ class ValueCache:
         lines = self._lines
         idle_ms = self._settings.idle_ms
         for waiting in filter(None, lines.ready.values()):
-            # If memory for heavy tasks is short, evict their lines as soon as blocked ones. They may take the room
-            # for which tasks that have a permit already are waiting in the store.
+            # If memory for heavy tasks is short, evict their lines as soon as blocked ones. Tasks that already have
+            # a permit may be waiting in the store for the memory that these lines take.
             since_ms = lines.now_ms - (1 if self._lacks_bytes(_first(waiting[0])) else READY_IDLE) * idle_ms
             while waiting and waiting[0].active_ms < since_ms:
                 yield waiting.popleft(), True

@@ -2,9 +2,9 @@
 
 With ``per``, a task may start only with a *permit* for its *value*, such as one customer. The *ledger* (the
 cluster's replicated record of tasks) has all permits. A task that has one is its *holder*. The permit carries the
-*rule* of ``per``, such as a limit or a debounce. If the handler's code has changed the rule's numbers or
-``if_dead`` (whether a task that has failed for good holds up its value), a permit whose task does not run gets the
-new rule.
+*rule* of ``per``, such as a limit or a *debounce* (a wait in which a newer task may replace the holder). If the
+handler's code has changed the rule's numbers or ``if_dead`` (whether a task that has failed for good holds up its
+value), a permit whose task does not run gets the new rule.
 
 A holder that could start is usually on its way to a worker, or the first of its *line* (the waiting tasks of its
 value). But it can be stuck, and then its value would wait for ever or too long. The partition's former owner may
@@ -95,14 +95,16 @@ class ValueHolders:
         a partition, because its owner serves the holder's queue."""
         key = permit.key
         owned = self._lines.owned.values()
-        # Lines with other keys may wait for it, too, if a deploy has changed the rule.
+        # A value's *key* is a hash of it. If a deploy has changed the rule, the same value has a new key, and its
+        # line waits for this permit. ``former.held`` has such lines as (partition, key), by the permit's key.
         partitions = {permit.partition, *(partition for partition, _ in self._lines.former.held.get(key, ()))}
         return [
             each for each in owned if each.partition in partitions or key in each.lines or key in each.blocked
         ]
 
     def _new_rule(self, permit: Permit) -> ValueRule | None:
-        """Returns the handler's rule if the permit must get it. Ledgers before IN_TURNS_SINCE cannot change one."""
+        """Returns the handler's rule if the permit must get it. Before its version IN_TURNS_SINCE, the ledger
+        cannot change a permit's rule."""
         info = self._lanes.handlers.get(permit.handler)
         if info is None or permit.is_running or self._ledger.version < IN_TURNS_SINCE:
             return None
@@ -111,8 +113,8 @@ class ValueHolders:
 
     def _could_go_on(self, permit: Permit, wall_ms: int) -> bool:
         """Whether the holder has had its permit for ``idle_ms``, and waits neither for a debounce nor for a limit.
-        A task that was *claimed* (granted to a node to run) under this permit counts even if a limit holds it back.
-        It may be running."""
+        A task that was *claimed* (granted to a node to run) under this permit counts even if the limit has no room,
+        because its own run may be what fills the limit."""
         now_ms = self._ledger.now_ms
         if permit.since_ms >= now_ms - self._settings.idle_ms or permit.debounce_left_ms(wall_ms, now_ms):
             return False
@@ -142,12 +144,12 @@ class ValueHolders:
                 self._lines.wake(line)
                 return
         if owned.partition != permit.partition or not self._store.is_in_hand(permit.partition, permit.offset):
-            # The next loads from the store look for ``missing_holders``, each with the latest due time to accept.
-            # The holder's row may have a due time. With ``unique`` or ``debounce``, a node is taken to have set it.
-            # It may be wrong, so fetch the row whatever it says (ALL). But a person may have rescheduled a retry or
-            # an ordinary task. So such a row is fetched only if its time is not after the end of the permit's
+            # The next loads from the store look for ``missing_holders`` by id. A row with a due time is fetched
+            # only if it is due by the time that is set here. With ``unique`` or ``debounce`` (``merges``), a node
+            # has chosen the row's time, perhaps wrongly, so any time will do (ALL). But a person may have chosen
+            # the time of a retry, or of a task with another rule. There the limit is the end of the permit's
             # debounce (``permit.due_ms``), plus the step to which rows' times are rounded up. Without a debounce
             # that end is 0, and the row is left to wait.
             is_our_time = permit.rule.merges and self._ledger.describe(permit.id).why != "retry"
             owned.missing_holders[permit.id] = ALL if is_our_time else permit.due_ms + MOVE_STEP_MS
-            self._lines.has_met_rules = True
+            self._lines.has_met_rules = True  # without it, the node makes no such loads

@@ -88,8 +88,8 @@ class OwnedLines(msgspec.Struct, eq=False):
     """The lines in memory, by the key of their value."""
     blocked: set[bytes] = set()
     """The keys of the lines that were moved to the store while their value had a permit, or a start that still
-    counted for its rate. When the ledger says that such a value may have a free permit, its line is loaded again
-    at once. A key is removed when its line is back in memory."""
+    counted for its limit of starts in a window of time. When the ledger says that such a value may have a free
+    permit, its line is loaded again at once. A key is removed when its line is back in memory."""
     hash_ranges: dict[int, HashRange] = {}
     """The ranges in which the store may have lines that are not in memory, by their first hash. Sweeps go through
     these."""
@@ -101,9 +101,9 @@ class OwnedLines(msgspec.Struct, eq=False):
     loading: dict[int, ValueLine] | None = None
     """The lines of the load that is under way, by their short hash. None: no load is under way."""
     missed: dict[bytes, int] = {}
-    """By key: the offset from which a line must not trust the load that is under way. It is the lowest of the tasks
-    that went to the store during the load, which may have missed them, or that the load has found beyond what this
-    node has read of the log. Emptied when the load's answer has been handled."""
+    """By key: the offset from which a line must not trust the load that is under way. It is the lowest offset among
+    two kinds of tasks. Some went to the store during the load, so the load may have missed them. Others were found
+    by the load, but lie beyond what this node has read of the log. Emptied once the load's answer is handled."""
     writing: dict[TaskSlice, bytes] = {}
     """The pieces that are on their way to the store, each with the key of its value."""
     incomplete: dict[bytes, ValueLine] = {}
@@ -463,8 +463,9 @@ class ValueLines:
         return free or head.piece.id_at(offset) in values.permits
 
     def may_replace(self, permit: Permit) -> bool:
-        """With ``debounce``, a newer task replaces the one that has the permit. Whether it still may
-        (``is_open``, and ``debounce_max`` is not over), and the line may have newer tasks, also in the store."""
+        """With ``debounce``, a newer task replaces the one that has the permit. Returns whether that may happen
+        soon: the permit's task can still be replaced (``is_open``), the longest wait (``debounce_max_ms``) is not
+        over, and the value's line may have further tasks, in memory or in the store."""
         left_ms = permit.first_ms + permit.rule.debounce_max_ms - self.wall_ms
         if not (permit.is_open and 0 < left_ms <= permit.rule.debounce_max_ms):
             return False
@@ -477,8 +478,9 @@ class ValueLines:
         values = self._ledger.values
         batch = head.piece.batch
         permit = values.open_permit(line.key) if head.rule.merges else None
-        # A debounced task takes over the permit of the task that it replaces. Each queue has a bound on permits
-        # without a claim (``merging_max``). If this one counts for another queue, the task needs room in its own.
+        # ``permit`` is that of the task with which the head would be merged. A debounced head takes it over. But
+        # each queue has a bound on permits whose tasks have not started (``merging_max``). So if the permit counts
+        # for another queue, the head needs room in its own, as for a new permit.
         adds = permit is None or (
             head.rule.debounce_ms > 0 and values.unclaimed_queues.get(permit.id, batch.queue) != batch.queue
         )

@@ -125,8 +125,8 @@ class ValueLoads:
 
     @property
     def is_behind(self) -> bool:
-        """Whether reading the log must pause, because too many new lines wait for their first load. Such a line
-        takes memory until then: it cannot go to the store before it knows what waits there."""
+        """Whether reading the log must pause, because too many new lines wait for their first load. Only that load
+        tells whether such a line can go on, so it usually stays in memory until then."""
         most = self._settings.ready_max
         wanted = [owned.wanted for owned in self._running()]
         if sum(map(len, wanted)) <= most:
@@ -198,8 +198,9 @@ class ValueLoads:
         for first, hash_range in owned.hash_ranges.items():
             if not hash_range.wants_sweep(now_ms):
                 continue
-            # ``crowded`` has each (handler, queue) whose lines have ever lacked room. ``heavy``: since the last
-            # step, memory for large arguments was short. True asks about lines that need a permit of their own.
+            # ``crowded`` has each (handler, queue) whose lines have ever lacked room in memory. ``heavy``: the last
+            # such line came since the last step, and memory for its large arguments was short. The True in the
+            # tuple selects the lines whose next task needs a permit of its own, and does not share another task's.
             if not all(
                 has_room((owned.partition, *names, True), heavy)
                 for names, heavy in hash_range.crowded.items()
@@ -244,7 +245,8 @@ class ValueLoads:
             if line.short_hash in event.swept:
                 line.is_swept = True
                 ends[line] = event.swept[line.short_hash]
-        # By hash: the first row whose encryption key is missing. A line that is stuck there leaves the memory.
+        # By hash: the offset of the first row whose encryption key is missing. A line that is stuck there leaves
+        # the memory.
         locked = {row.line: row.offset for row in event.locked}
         for line, end in ends.items():
             self._list_reservations(
@@ -253,8 +255,8 @@ class ValueLoads:
             lines.changed[line] = None
             if line.known_to == locked.get(line.short_hash) and line.needs_load():
                 self._cache.evict(line, needs_sweep=False)
-        # Sweep for a locked hash again soon, because its encryption key may come. Not if the row was wanted only by
-        # its id, because its task has a permit.
+        # Sweep for a locked hash again soon, because its encryption key may come. Leave out a row that the load
+        # has only looked up by id (HOLDERS_MAX): its task has a permit, and so is in no line.
         for short_hash in locked.keys() & (event.ends | event.swept):
             hash_range = self._cache.hash_range(owned.partition, short_hash)
             hash_range.next_sweep_ms = min(hash_range.next_sweep_ms, lines.now_ms + self._settings.sweep_ms)
@@ -317,5 +319,6 @@ class ValueLoads:
 
         Two values may have the same hash, and a sweep reads only a hash's first tasks. If the value of those tasks
         is stuck, the other value would never be found. So this opens a line with that hash which belongs to no
-        value. Releasing offset 0 makes it load all rows, and each task goes to its own line."""
+        value. ``release`` tells it that the store may have its tasks from offset 0 on. So it loads all rows, and
+        each task goes to its own line."""
         self._lines.release(self._lines.open(owned, key_of_no_value(owned.to_read_whole[0])), [0])

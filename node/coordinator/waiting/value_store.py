@@ -5,7 +5,7 @@ A *line* has the waiting tasks of one value of ``per``, such as one customer. Th
 sorted by due time. In place of a due time, the rows of a line have a short hash of its value (``when_admitted`` in
 oncekeeper/log/delay_port.py, and ``WaitRow.line``). So the store returns them by their offsets, which is the order
 of the line. That hash is even. The odd number after it marks tasks that may have run so long ago that the cluster
-has forgotten it, so that they are put in doubt instead of being run as new.
+has forgotten it, so that they are treated as possibly run, and not as new.
 
 A *sweep* goes through a range of hashes, and reads the first tasks of each, to find lines that are not in memory.
 A *reservation* keeps the place of an ordered task in its line, while it waits for a time or for other tasks.
@@ -35,7 +35,7 @@ def load_lines(store: WaitReads, load: LoadLines) -> LinesLoaded:
 
     An offset that says how far a line was read is exclusive. ALL means that the line has no further row."""
     firsts, swept, sweep_from = _sweep(store, load, *load.sweep) if load.sweep else ([], {}, None)
-    ends = {each.short_hash: ALL for each in load.lines}
+    ends = {each.short_hash: ALL for each in load.lines}  # for each hash: how far its rows are read
     stored = store.lines(load.partition, [*(ends | swept)])
     rows: list[WaitRow] = []
     # For each hash: the offset up to which its reservations are read. 0: none is, as for a hash of the sweep alone.
@@ -80,7 +80,7 @@ def _sweep(
 ) -> tuple[FetchedRows, dict[int, int], int | None]:
     """Makes one step of a sweep over the hashes from ``first`` to ``last``. Returns the first tasks of each hash,
     for each hash the offset up to which these are all its tasks, and the hash with which to go on (None: the sweep
-    is over)."""
+    is over). Hashes are even, so the next one is 2 higher."""
     page = _rows(store, load.partition, (first, 0), last, load.rows_max + 1)
     # A full page may end within a line. Rows are sorted by their even or odd number first, so that line may have
     # rows with earlier offsets under its odd number. Therefore it counts as read only up to offset 0.
