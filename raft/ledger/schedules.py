@@ -23,7 +23,10 @@ schedule aside*, because the code that declares it may come back. If the next ``
 ``ASIDE_MS`` and has the former owner and times, the schedule goes on where it was, or after its last firing if it
 has fired meanwhile. Its option ``catch_up`` decides which of the missed times still fire.
 
-The answer ``Stale`` means that a command rests on an outdated view of the schedule, and has changed nothing.
+A schedule's last time (``last_ms``) is the later of ``fired_ms``, the last time that has fired or was left out, and
+``since_ms``, when it got its times, was resumed, or where it was moved. These times are by the wall clock. An
+*entry* is one batch of commands in Raft's log. The answer ``Stale`` means that a command rests on an outdated view
+of the schedule, and has changed nothing.
 """
 
 from __future__ import annotations
@@ -57,7 +60,8 @@ from oncekeeper.raft.ledger.records import Firing, Schedule, ScheduleClock, SetA
 from oncekeeper.raft.ledger.state import LedgerState
 
 CATCH_UPS: Final = ("none", "latest", "all")
-"""Which overdue times still fire if the first is *missed*: no leader has fired it within ``schedule_late_ms``."""
+"""The choices for the option ``catch_up``. A time is *missed* if it is overdue by more than the leader's setting
+``schedule_late_ms``. If the first overdue time is missed, the option says which of the overdue times still fire."""
 OWNERS: Final = ("code", "hand")
 """Who has made a schedule: the application's code, or a person. Neither may replace or delete the other's.
 Anybody may pause it."""
@@ -107,9 +111,9 @@ def _has_times_of(schedule: Schedule, timetable: Timetable) -> bool:
 
 
 def _begin_change(state: LedgerState, command: PutSchedule | DeleteSchedule) -> bool:
-    """Returns False if the command comes from a leader that has not seen an earlier entry's change of the
-    application's schedules. Otherwise notes this entry as the last change, and drops what was set aside too long
-    ago.
+    """A leader with an outdated view must not undo a newer change of the application's schedules. So this returns
+    False if the leader has not seen the last entry that changed them (``declared_index``). Otherwise it notes this
+    entry as that one, and drops what was set aside too long ago.
 
     ``seen_index`` is the last entry that the leader had applied; 0 in a person's command. For such a command,
     and before version 8, this only returns True."""
@@ -197,7 +201,8 @@ def pause_schedule(state: LedgerState, command: PauseSchedule) -> Done:
     known = _known(state, command.name)
     if known.paused != command.paused:
         since_ms = known.since_ms if command.paused else max(known.since_ms, command.now_ms)
-        state.set_aside.pop(command.name, None)  # its former timetable must not catch up on the pause
+        # Drop what was set aside. If that came back later, it would catch up on the times of the pause.
+        state.set_aside.pop(command.name, None)
         state.schedules[command.name] = replace(
             known, paused=command.paused, by=command.by, since_ms=since_ms
         )
@@ -243,8 +248,8 @@ def fire(state: LedgerState, command: Fire) -> Done | Stale:
 
 def launched(state: LedgerState, command: Launched) -> Done:
     check_name("name", command.name)
-    # The *era* counts how often the schedule has gone back in time, and is a part of its tasks' ids. A report from
-    # an earlier era is about another task, even if the time is the same.
+    # The era is a part of the task's id. So a report from an earlier era is about another task, even if the time is
+    # the same.
     if state.version < LEAPS_SINCE or command.era == clock_of(state, command.name).era:
         state.firings.pop((command.name, command.at_ms), None)
     return Done()

@@ -26,7 +26,7 @@ class Join(msgspec.Struct, frozen=True, array_like=True, tag="J"):
     node: str
     incarnation: int  # grows with each start of the node, and when it joins anew after losing its session
     timeout_ms: int  # the session lapses after so much ledger time without a heartbeat, or by ``Lapse``
-    consumes: bool = True  # whether the node takes part in the ownership of partitions
+    consumes: bool = True  # whether the node may own partitions of the task log, and so takes tasks
     http: str = ""  # the address of its HTTP API, for the other nodes
     speaks: int = 1
     """The highest version of the ledger's rules that the node's program knows. The Join is rejected if the ledger
@@ -39,7 +39,7 @@ class Heartbeat(msgspec.Struct, frozen=True, array_like=True, tag="H"):
 
     session: int
     speaks: int = 1
-    """As in Join. It is repeated here, because snapshots do not keep it."""
+    """As in Join. It is repeated here, because the ledger's snapshots do not keep it."""
     checked: int = 0  # the last Raft index that the node had applied when it computed ``checksum``; 0: none
     checksum: bytes = b""
     """A digest of its ledger, by which the nodes notice if their ledgers differ."""
@@ -80,7 +80,7 @@ class Enlist(msgspec.Struct, frozen=True, array_like=True, tag="EN"):
     """Whether the worker's program is able to go on under a lease that has become absent. The present program
     always says so. An older one has killed its tasks by then, so its absent lease is closed. Version 7."""
     handler_queues: tuple[tuple[str, str], ...] = ()
-    """Handlers, each with a queue that this worker or earlier code declares for it
+    """Pairs of (handler, queue): a queue that this worker or earlier code declares for the handler
     (raft/ledger/handler_queues.py). A renewal ignores them. Version 8."""
 
 
@@ -91,11 +91,13 @@ class Keep(msgspec.Struct, frozen=True, array_like=True, tag="KP"):
 
 
 class Lapse(msgspec.Struct, frozen=True, array_like=True, tag="Z"):
-    """By its own clock, the leader has seen no heartbeat for the session's ``timeout_ms``, less one step of ledger
-    time (``advance_ms_max``). The session becomes absent, or closes if none of its tasks may still run. Version 5.
+    """The leader reports a silent node. Its session becomes absent, or closes if none of its tasks may still run.
+    By its own clock, the leader has seen no heartbeat for the session's ``timeout_ms``, less the one step of ledger
+    time (``advance_ms_max``) that a node adds to its timeout because that clock is coarse. Version 5.
 
     ``expires_ms`` is the session's expiry (ledger time), as far as the leader knows. Each renewal changes it, and
-    so does a catch-up of ledger time after an outage. If the ledger has another value, the session goes on."""
+    so does a catch-up of ledger time after an outage. If the ledger has another value, the report is outdated, and
+    the session goes on."""
 
     session: int
     expires_ms: int

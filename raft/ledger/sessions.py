@@ -11,10 +11,12 @@ each time that it joins anew because it has lost its session.
 time has passed. One ``Advance`` adds a limited time at most. The first ``Advance`` of a new timekeeper adds
 nothing, because the time that it measured may overlap with time that its predecessor has added already. If ledger
 time ran too fast, a session could lapse before its node has stopped working. If it runs a little slow, a session
-only lapses later. Nodes without disks keep the ledger in a database, and so share that one's clock. Only there does
-ledger time catch up after a *standstill*, over five seconds without an ``Advance`` (from version 8 on).
-Otherwise retries and rate limits would not count that time. The jump has a limit (raft/ledger/standstills.py). The
-deadlines of the sessions move by at least as much, because their nodes may still run tasks.
+only lapses later.
+
+Nodes without disks keep the ledger in a database, and so share the database's clock. Only with such nodes does
+ledger time catch up after a *standstill*, over five seconds without an ``Advance`` (from version 8 on), so that
+retries and rate limits count that time. The jump has a limit (raft/ledger/standstills.py). The deadlines of the
+sessions move by at least as much, because their nodes may still run tasks.
 
 Ledger time moves in steps of up to a second, so it ends a session a step or two late, and later still if the leader
 has died. From version 5 on, the leader does not wait for that: it measures by itself how long a node has been
@@ -123,7 +125,8 @@ def heartbeat(state: LedgerState, command: Heartbeat) -> Renewed | Gone:
 
 
 def _unused(state: LedgerState, session: int | None, expires_ms: int) -> int:
-    """Returns ``expires_ms``, raised if needed so that it differs from that of the session's earlier renewals."""
+    """Returns ``expires_ms``, raised if needed so that it differs from that of the session's earlier renewals.
+    ``session`` None: the session is new."""
     if session is None or state.version < LAPSES_SINCE:
         return expires_ms
     return max(expires_ms, state.sessions[session].expires_ms + 1)
@@ -160,11 +163,11 @@ def advance(state: LedgerState, command: Advance) -> Advanced:
         takes_over = state.timekeeper != ""
         state.timekeeper = command.timekeeper
         if takes_over and state.now_ms == before:
-            # The clock stays as it is, but this counts as a step for the rate limits (at most N starts in a window
-            # of time), because the next step measures from here. A task's window begins only at the second step
-            # after the ledger has let it start: the timekeeper may have read its clock for the first step before
-            # that, and the second step adds the time since that reading. The same holds for ``values``, which has
-            # the rate limits for each value of a handler's option ``per``, such as for each customer.
+            # A rate limit allows N starts in a window of time. It counts a start's age only from the second step of
+            # the clock after the grant. The timekeeper may have read its clock for the first step before the grant,
+            # so the second step may still add time from before it. This Advance adds no time, but it counts as a
+            # step, because the next one measures from here. ``limits`` has the rates of queues and handlers, and
+            # ``values`` those for each value of a handler's option ``per``, such as for each customer.
             state.limits.tick(state.now_ms, state.sessions)
             state.values.tick(state.now_ms)
             return Advanced(state.now_ms)

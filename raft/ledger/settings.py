@@ -16,7 +16,7 @@ class LedgerSettings(msgspec.Struct, frozen=True, array_like=True):
     A new value, or a new field (at the end), comes with a new version: see raft/ledger/versions.py.
 
     When a limit is reached, commands that could add more are answered ``Rejected``. That includes a cancel, but not
-    the closing of a claim. Of nodes, proposers and remembered answers, the oldest are forgotten instead.
+    the report of an attempt's end. Of nodes, proposers and remembered answers, the oldest are forgotten instead.
     """
 
     command_ids_max: int = 1_048_576
@@ -25,7 +25,8 @@ class LedgerSettings(msgspec.Struct, frozen=True, array_like=True):
     session_claims_max: int = 4_194_304  # open claims of one session or lease, in ids
     entries_max: int = 8_388_608
     """How many entries the map of task states may have. A run of consecutive ids in the same state is one entry,
-    and so is each keyed id. From version 7 on, dead and cancelled tasks do not count. Executed ones never do."""
+    and so is each keyed id. From version 7 on, cancelled tasks and *dead* ones (that have failed for good) do not
+    count. Executed ones never do."""
     sessions_max: int = 1024
     """While so many sessions are live, no further node may join. Leases do not count, nor do the sessions of silent
     nodes that are only kept because their tasks may still run."""
@@ -37,10 +38,10 @@ class LedgerSettings(msgspec.Struct, frozen=True, array_like=True):
     queues_max: int = 4096
     """How many queues may ever have been paused or resumed."""
     classes_max: int = 65_536
-    """How many handlers may have a learned class (whether their tasks compute, and are long). The same bound holds,
-    separately, for the limits of queues and handlers, and for the orders (``ordered``, ``debounce``) that nodes
-    have searched for *strays*, even in vain. A stray is a task in a wrong partition of the task log, because its
-    submitter did not know the order."""
+    """How many handlers may have a learned class (whether their tasks compute, and are long). The same number
+    bounds two other tables, each by itself. One has the limits of queues and handlers. The other has the *orders*
+    (handlers' options ``ordered`` and ``debounce``) for which nodes have reported a search for *strays*: tasks in a
+    wrong partition of the task log, whose submitter did not know the order."""
     schedules_max: int = 10_000  # at the same time
     schedule_bytes_max: int = 65_536
     """The largest size of the arguments of a schedule's task."""
@@ -61,8 +62,8 @@ class LedgerSettings(msgspec.Struct, frozen=True, array_like=True):
     while another task waits for them (``after``), or if a dead one holds back later ones (``ordered``).
 
     The ledger keeps three more things for so long: the state of a waiting task that was never claimed (the task
-    still runs afterwards), the note that a lost attempt may still report, and a dismissed warning that a task may
-    have taken effect twice."""
+    still runs afterwards); an attempt that was declared "not executed", but whose silent node or worker may yet
+    report a success; and a warning that a task may have taken effect twice, once a person has dismissed it."""
     tokens_per_proposer: int = 256
     """A node that gets no answer sends its proposal again, and must then get the first answer. The ledger remembers
     the answers to so many of each proposer's last proposals."""

@@ -13,7 +13,7 @@ digests of older versions stay as they are.
 
 ``freeze`` runs on the event loop. It takes only shallow copies or views (which keep the old content of what changes
 later) of the six large tables in ``FrozenState``. Another thread makes their bytes piece by piece, while entries
-are applied. All other tables, also the permits, are encoded at once.
+are applied. ``freeze`` encodes all other tables at once, even ``value_permits``, which may be large, too.
 
     from version 7 on   tag | length | the row (``_Body``, as MessagePack) | failed tasks | executed set
     before              the row, with the failed tasks and the executed set in it
@@ -85,8 +85,8 @@ class _Body(msgspec.Struct, frozen=True, array_like=True):
     because the former node may have reported the same time already. The exception is a gap (``database_ms``)."""
     next_id: int
     """The first number of the next range of task ids. The ledger never gives out a lower one."""
-    last_session: int  # the number of the newest session
-    sessions: tuple[Session, ...]  # the registrations of the live nodes
+    last_session: int  # the number of the newest *session*, a node's registration; 0: none yet
+    sessions: tuple[Session, ...]  # those of the live nodes
     nodes: tuple[tuple[str, NodeSeen], ...]
     """By the node's name: its *incarnation* at its last join, and the ledger's time of that. A node raises this
     number at each start, and after it has lost its session. The ledger refuses a join with a lower one. Beyond the
@@ -125,7 +125,8 @@ class _Body(msgspec.Struct, frozen=True, array_like=True):
     """What a task's earlier attempts mean for its next: for example, how many were lost in crashes and so use up no
     retry. Few tasks have an entry. It stays until the task is executed or forgotten (dedup/pasts.py)."""
     limit_tickets: tuple[LimitTicket, ...] = ()
-    """The sessions that wait for a limit, in their order (``LedgerState.limits.queue.tickets``)."""
+    """The nodes' pools of workers that wait for room under ``limits``, in the order in which they get it
+    (``LedgerState.limits.queue.tickets``)."""
     leases: tuple[WorkerLease, ...] = ()  # the registrations of the live remote workers
     leases_given: int = 0  # how many leases there have ever been; the next one's number follows from it
     codes: tuple[tuple[bytes, WorkerCode], ...] = ()
@@ -146,9 +147,9 @@ class _Body(msgspec.Struct, frozen=True, array_like=True):
     """With a handler's option ``unique="waiting"``, the ledger merges new tasks into one that has not started,
     unless only that one's queue is paused. So this has the queue of each such task (``ValueTable.queues``)."""
     overruled: tuple[tuple[Ids, Overruled], ...] = ()
-    """Attempts that the handler's check, ``on_doubt`` or a person has declared "not executed" while their node or
-    worker was silent. Each stays until that one reports, ``settings.closed_retention_ms`` have passed, or there are
-    too many. So a late report of success can still prevent a second run."""
+    """Attempts that the handler's check, ``on_doubt`` or a person has declared "not executed", after their node or
+    worker had gone silent or registered anew. Each stays until that one reports, ``settings.closed_retention_ms``
+    have passed, or there are too many. So a late report of success can still prevent a second run."""
     late_effects: tuple[tuple[Ids, LateEffect], ...] = ()
     """Tasks that may have taken effect twice, because such an attempt has finished after all, or still ran when
     its silent node or worker should have killed it. These notes only inform people."""
@@ -166,9 +167,9 @@ class _Body(msgspec.Struct, frozen=True, array_like=True):
     takes the schedules of the highest version that runs. The key is a node's digest, or a remote worker's digest of
     handlers followed by that of its source."""
     schedule_clocks: tuple[tuple[str, ScheduleClock], ...] = ()
-    """For each schedule that has had any: its last jumps (a changed wall clock, or a long outage), and how often
-    the leader has moved it back to before a time that had fired. That count is part of its tasks' ids, so such a
-    time can fire again."""
+    """For each schedule whose times have jumped (a changed wall clock, or a long outage), by name: its last jumps,
+    and how often the leader has moved it back to before a time that had fired. That count is part of its tasks'
+    ids, so such a time can fire again."""
     set_aside: tuple[tuple[str, SetAside], ...] = ()
     """Schedules as they were before the leader deleted them or changed their times, because the code that declares
     them stopped running. If that code returns within a day, they go on from here. A name may be in ``schedules``,
@@ -182,19 +183,20 @@ class _Body(msgspec.Struct, frozen=True, array_like=True):
     time, and adds it if it is over five seconds, but at most a quarter of the time for which the ledger remembers
     ended tasks."""
     worked_ms: int = 0
-    """The sender's wall clock at that report, or at a later command that asks to run tasks, reports their
-    results, or begins a wait; 0 while ``database_ms`` is 0. No more than the time since then is added, so a
-    delay that such a command has just begun is not cut short."""
+    """The sender's wall clock at the timekeeper's last report, or at a later command that asks to run tasks,
+    reports their results, or begins a wait; 0 while ``database_ms`` is 0. After a gap, ``now_ms`` gains no more
+    than the time since then, so a delay that such a command has just begun is not cut short."""
     firsts: FirstSubmitsRow = FirstSubmitsRow()
     """The task log may have several submits of one id: of a key on Kafka, or of a number that another producer has
     named. For such an id, this has a checksum of handler, arguments and some options of the first submit that asked
     to run. A submit with another checksum cannot run; an equal one is the same task (dedup/first_submits.py)."""
     lost_fences: tuple[tuple[Ids, int], ...] = ()
-    """The *fence* (granting Raft index) of each task's first attempt that was put in doubt or given back unstarted.
-    A node tells the application of a failure before it tells the ledger. If it dies in between, the attempt ends in
-    one of these ways, and the task may fail again. Each notice's idempotency key has this fence, or without an
-    entry the present one, so the application gets only one. The entry is removed when the task is executed or
-    forgotten, or when a person's retry or a recovery from a backup lets a dead or cancelled task wait again."""
+    """A node tells the application that a task has failed for good (a *notice*) before it tells the ledger. If it
+    dies in between, the attempt is put in doubt or given back unstarted, and the task may fail again. So this has
+    the *fence* (the Raft index that granted it) of each task's first attempt that ended in one of these ways. A
+    notice's idempotency key has this fence, or without an entry that of the failed attempt, so the application gets
+    only one. The entry is removed when the task is executed or forgotten, or when a person's retry or a recovery
+    from a backup lets a dead or cancelled task wait again."""
     run_doubt: RunDoubt = RunDoubt()
     """After the task log was restored from a backup, any workflow that was submitted before ``before_ms`` (wall
     clock; 0: there was no restore) may repeat a *step*, one of its tasks. Nodes put the first attempts of their
@@ -213,7 +215,7 @@ _FIELDS = {
     7: (33, 22),
     8: (49, 22),
 }
-"""How many fields of _Body, and how many of LedgerSettings, are written, by version of the ledger."""
+"""By version of the ledger: how many of the first fields are written, (of _Body, of LedgerSettings)."""
 
 
 BINARY_BYTES_MAX = 2**32 - 1

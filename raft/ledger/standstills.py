@@ -46,8 +46,8 @@ tasks may wait for ended ones, and the leader must be able to renew their memory
 
 
 def catch_up(state: LedgerState, command: Advance) -> None:
-    # ``after_ms`` is the ``database_ms`` that the proposer last saw in the ledger. If the ledger has another one,
-    # the command has waited for the database, and its times are outdated.
+    # ``state.database_ms`` is the database's clock at the previous Advance (0: none yet), and ``after_ms`` is what
+    # the proposer last saw there. If they differ, this command has waited for the database, and is outdated.
     if state.version < STANDSTILLS_SINCE or not command.database_ms or command.after_ms != state.database_ms:
         return
     away_ms = command.database_ms - state.database_ms if state.database_ms else 0  # by the database's clock
@@ -83,7 +83,7 @@ def time_at(state: LedgerState, wall_ms: int) -> int:
 def _leap_ms(state: LedgerState, passed_ms: int) -> int:
     settings = state.settings
     most_ms = min(settings.keyed_retention_ms, settings.closed_retention_ms) // RETENTION_PARTS
-    return max(0, min(passed_ms, most_ms) - settings.advance_ms_max)  # the command adds its own step
+    return max(0, min(passed_ms, most_ms) - settings.advance_ms_max)  # the Advance adds that last step
 
 
 def _prolong_holders(state: LedgerState, by_ms: int) -> None:

@@ -84,8 +84,9 @@ TaskValue = task_states.TaskValue
 STOPPED_SINCE = 2
 """The first version of the ledger that remembers which running tasks were cancelled."""
 SEEN_ENDS_SINCE = 7
-"""From this version on, a person's retry names the index and time that its sender had seen, and does not undo a
-later cancel. A cancel with no ``Advance`` since that time is safe only from version 8 on (steering.py)."""
+"""From this version on, a person's retry names the Raft index and the ledger time that its sender had seen, and
+does not undo a later cancel. But before version 8 it may miss a cancel if the ledger's clock has not moved in
+between (steering.py)."""
 FAILED_APART_SINCE = 7
 """The first version of the ledger in which *failed* tasks (dead, cancelled or closed; dedup/failed.py) do not count
 for ``entries_max``, are forgotten a few at a time, and have their own part of a snapshot."""
@@ -161,20 +162,20 @@ class LedgerState:
         self.timekeeper = ""
         """The node that proposed the last ``Advance``; "" before the first. A new leader may have measured time
         that the former one has added already. So an ``Advance`` from another node only makes that node the
-        timekeeper, and adds no time unless the clock catches up (see below). Otherwise sessions could end early."""
+        timekeeper, and adds no time except in a catch-up (``database_ms``). Otherwise sessions could end early."""
         self.database_ms = 0
         """Only for containers: their database's clock at the last ``Advance``. The ledger's clock stands still
         while no container runs or reaches the database. The next ``Advance`` sees from this how long that has
         lasted, and catches up (standstills.py). 0 before the first, and for nodes with disks."""
         self.worked_ms = 0
-        """The proposer's wall clock at that ``Advance``, or at a later command that claims tasks, reports their
+        """The proposer's wall clock at the last ``Advance``, or at a later command that claims tasks, reports their
         results, or begins a wait (``note_work``). The clock catches up by at most the shorter of two times: that
         since ``database_ms``, and that since this, each by its own clock. So a delay which such a command has just
         begun is not cut short. 0 while ``database_ms`` is 0."""
         self.next_id = 1
         """The lowest range id that was not allocated yet."""
         self.last_session = 0
-        """The number of the newest session."""
+        """The number of the newest session; 0: none yet."""
         self.sessions: dict[int, Session] = {}
         """The live sessions, by number."""
         self.session_of: dict[str, int] = {}
@@ -219,8 +220,8 @@ class LedgerState:
         their handler has ``on_doubt="rerun"`` (run_doubts.py)."""
         self.firsts = FirstSubmits()
         """For ids of which the task log may have several submits: a checksum of the first that asked to run, so
-        that one with other arguments or options cannot. A person's retry replaces it by that of the retried
-        message."""
+        that a submit with other arguments or options cannot run. A person's retry replaces the checksum by that of
+        the retried message."""
         self.executed = ExecutedSet(bloom_seed, settings.keyed_retention_ms)
         """The ids of the executed tasks. Keys are forgotten after their retention, range ids never."""
         self.key_keeping = KeyKeeping()
@@ -258,7 +259,7 @@ class LedgerState:
         in between, the claim is put in doubt, or given back unstarted, and the task may fail again under a new
         fence. So this has the fence of a task's first claim that ended in one of these ways. The notices of both
         failures have it in their idempotency key, so the application gets only one (lost_fences.py). It is dropped
-        when the task is executed, forgotten, or retried by a person."""
+        when the task is executed or forgotten, or when a person's retry or a recovery revives it after its end."""
         self.overruled = OverruledClaims()
         """The claims that were in doubt, and were resolved as "not executed" after their holder had timed out or
         registered anew. The holder may still report that the task has finished."""
@@ -496,7 +497,8 @@ class LedgerState:
         return None
 
     def _tidy(self, old: TaskValue) -> None:
-        """Shortens the list that contained ids with the value ``old``, if most of its ids have left."""
+        """An index goes on listing ids that have left it. Shortens the list for the value ``old``, if most of its
+        ids have left."""
         if isinstance(old, Suspect) and old.node not in self.suspects:
             return
         if (home := self.home(old)) and home[0].wasteful(home[1]):
@@ -543,7 +545,8 @@ class LedgerState:
         return (part for single in single_parts(ids) for part in cut(single, self.states.spans(single)))
 
     def unknown(self, ids: Ids) -> Iterator[tuple[Ids, int, Outcome]]:
-        """Yields (ids, count, outcome) for ids without a value in ``states``: EXECUTED, UNALLOCATED or NEW."""
+        """Yields (ids, count, outcome) for ids without a value in ``states``: EXECUTED, UNALLOCATED (a range id
+        that the ledger has not given out) or NEW."""
         for part, count, executed in cut(ids, self.executed.spans(ids)):
             if executed:
                 yield part, count, Outcome.EXECUTED

@@ -49,15 +49,16 @@ class Turn(msgspec.Struct, frozen=True, array_like=True):
     """The index of the Raft entry that gave it. The reschedule's later commands name it, to show whose turn it
     is."""
     until_ms: int
-    """From this ledger time on, another reschedule may take over. One that ends sets it to the present."""
+    """From this ledger time on, another reschedule may take over. When this one ends, it sets the present time."""
     is_stored: bool = False
     """Whether the reschedule has ended, and the task log has its time. If not, the task's time in ``due_times``
     only says that it must not start earlier: the reschedule may have failed, or may still be at work."""
 
 
 _ONLY_STORED: Final = Turn(0, 0, is_stored=True)
-"""What remains of a successful reschedule when its task is put in doubt before the new time. No reschedule has this
-turn. It tells the next recovery that the time may be written into an older task log."""
+"""Replaces the turn of a successful reschedule if its task is claimed or put in doubt before the new time, as by a
+recovery from a backup. No reschedule has this turn. It only keeps ``is_stored``: if the task log is restored from
+an older backup later, the recovery writes only the times of successful reschedules into it."""
 
 
 class SteeringRow(msgspec.Struct, frozen=True, array_like=True):
@@ -86,15 +87,15 @@ class Steering:
         the log stores every submit, as Kafka does, a person's retry also notes the parked message's due time, if
         that lies ahead. Otherwise another submit of the id, with an earlier time, could start the task.
 
-        A recovery from a backup may put a task in doubt before this time, as when a reschedule that the backup
-        lacks may have let it run earlier. The time then stays, so that the task does not start early if it waits
-        again."""
+        A recovery from a backup may put a task in doubt before this time, for example because the backup may lack a
+        later reschedule that has let the task run. The time then stays, so that the task does not start early if it
+        waits again."""
         self.last_attempts = _map_of(row.last_attempts)
         """For tasks that run or are in doubt, and whose further attempts were cancelled: who has done that. If such
         a task would wait for another attempt, it is cancelled in that name instead."""
         self.turns = _map_of(row.turns)
-        """For waiting tasks: the turn of their last reschedule, even if that has ended. For tasks in doubt:
-        ``_ONLY_STORED``."""
+        """For waiting tasks: the turn of their last reschedule, even if that has ended. When a task stops waiting,
+        its entry is removed, or becomes ``_ONLY_STORED``, which stays if the task waits again before its time."""
 
     def row(self) -> SteeringRow:
         return SteeringRow(

@@ -28,8 +28,9 @@ only for the first eight that testify.) If the holder settles its claim (reports
 way) when it is a suspect already, that counts as the testimony of the claim's incarnation.
 
 A claim that is resolved as "not executed" is *overruled* if its holder had gone silent or registered anew. The
-holder may yet report that the attempt went on. If it has finished and the task still waits, the task counts as
-executed. Otherwise the ledger notes a possible second effect (late_reports.py).
+holder may yet report that the attempt went on. If it has finished, a task that waits or is in doubt again counts as
+executed. Unless it has finished while the task still waited, or a second run does no harm, the ledger notes a
+possible second effect (late_reports.py).
 
 The testimony "failed" makes a task waiting even after its last allowed failure. The ledger does not know how many
 retries a handler allows, and a task may be called dead only once a node has *parked* its message (stored it for a
@@ -97,8 +98,9 @@ def suspect_claim(
     state: LedgerState, holder: Session | WorkerLease, ids: Ids, claim: OpenClaim, why: str
 ) -> None:
     """Turns an open claim into a suspect. Call it only when the holder has ended, or the claim's grace is over: a
-    holder that cannot reach the ledger kills its tasks before then, unless its machine is frozen. ``why``: how the
-    holder was lost. A doubt that the holder reports itself is handled in claims.py."""
+    holder that cannot reach the ledger kills its tasks before then, unless its machine is frozen. ``why``: the
+    holder has signed off ("left"), was silent ("lapsed"), or has registered anew ("replaced"). A doubt that the
+    holder reports itself is handled in claims.py."""
     suspect = Suspect(
         claim.fence, holder.session, holder.node, holder.incarnation, claim.attempt, why, state.now_ms
     )

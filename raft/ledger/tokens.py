@@ -48,7 +48,8 @@ class _Proposer(msgspec.Struct, eq=False):
     highest: int
     """The highest sequence that was applied."""
     floor: int
-    """A sequence up to this one is refused unless ``window`` has it, because its answers may be forgotten."""
+    """A sequence up to this one is refused unless ``window`` has it, because its answers may be forgotten. 0: none
+    are forgotten yet."""
     used_ms: int = 0
     """The ledger time of its last new proposal. ``Tokens.prolong`` moves it on."""
     spans: int = 0

@@ -2,8 +2,9 @@
 
 The *ledger* is the replicated record of who may run which task, and how tasks have ended. A handler's option
 ``per`` names some arguments, a task's *value*, such as one customer. Such a task needs a *permit* under the value's
-limits or order. With ``unique`` or ``debounce``, tasks of a value are *merged*: one runs, and *stands for* the
-others. A *recovery* rebuilds the ledger after its last changes were lost.
+limits or order. With ``unique`` or ``debounce``, tasks of a value are *merged*: one runs, the first with ``unique``
+and the newest with ``debounce``, and *stands for* the others. A *dead letter* is a task that has failed for good. A
+*recovery* rebuilds the ledger after its last changes were lost.
 
 ``ids`` are the tasks that a command is about. Words in capitals are the ``Outcome`` that the ledger answers for a
 task.
@@ -40,8 +41,9 @@ class Admit(msgspec.Struct, frozen=True, array_like=True, tag="AD"):
     ``rule.ordered``, which names an order that handlers may share. The keys follow each other without a gap."""
     partition: int
     offsets: tuple[int, ...]
-    """With ``partition``: where each task stands in the task log. A recovery names the offset 0 for its tasks,
-    which wait for a person and stand in no partition. The owner of ``partition`` reports them."""
+    """With ``partition``: where each task stands in the task log. A recovery asks for tasks that wait for a person,
+    and stand in no partition. It names the offset 0, and ``partition`` only says whose owner looks after their
+    permits."""
     times_ms: tuple[int, ...] = ()
     """Only with debounce: when each task was submitted, or became ready if that was later, as after a delay or
     a wait for other tasks (wall clock). The debounce counts from this time."""
@@ -57,8 +59,8 @@ class Admit(msgspec.Struct, frozen=True, array_like=True, tag="AD"):
     tells which task of a value is newer, and when it expires. Empty unless the rule merges. Version 8."""
     expires_ms: int = 0
     """The handler's ``expires``: how long after its submit, or its due time if later, a waiting task is cancelled;
-    0: never. Only if the rule merges. With ``unique``, it keeps a task from being merged into one that has expired,
-    or will before its retry. Version 8."""
+    0: never, or the rule does not merge. The ledger needs it only with ``unique``: a task must not be merged into
+    one that has expired, or will expire before its retry. Version 8."""
     fingerprints: tuple[bytes, ...] | None = None
     """The task log may have several submits of one id, and only the first may run. This is a checksum of each task,
     and the answer is STALE if the ledger knows another for its id. Empty, as a whole or for one task: STALE if it
@@ -83,9 +85,10 @@ class NoteStrays(msgspec.Struct, frozen=True, array_like=True, tag="NS"):
     """The name of the order (``ValueRule.ordered``); for a debounce without one, the handler's name."""
     ms: int
     rules: tuple[tuple[str, str], ...] = ()
-    """Each handler of this order in the sender's code, with ``ValueRule.grouping`` of its rule. Which tasks are
-    strays depends on that, so nodes with other code must not rely on this report. The rule "" says that the
-    handler has no order any more."""
+    """Each handler of this order in the sender's code, with a text of its ``per`` and ``ordered``
+    (``ValueRule.grouping``). Which tasks are strays depends on these, so nodes whose code has others must not rely
+    on this report. The text "" says that a deploy has removed the handler's order. The field ``order`` then has the
+    handler's name."""
 
 
 class NoteLostMerges(msgspec.Struct, frozen=True, array_like=True, tag="LM"):
@@ -93,6 +96,7 @@ class NoteLostMerges(msgspec.Struct, frozen=True, array_like=True, tag="LM"):
     tasks which wait for the merged one wait for those, too (raft/ledger/lost_leads.py). Version 8."""
 
     merges: tuple[LostMerge, ...]
+    """Each has some tasks of one value, and the tasks into which they may have been merged."""
 
 
 class ForgetLeads(msgspec.Struct, frozen=True, array_like=True, tag="FL"):

@@ -174,8 +174,8 @@ class ValueTable:
         self._values: dict[bytes, _Value] = {}
         """The same permits, by the key of their value."""
         self.rules: dict[tuple[str, ValueRule], int] = {}
-        """How many permits there are, by handler and rule. By this a node sees that some are from before a deploy
-        (node/coordinator/waiting/former_turns.py)."""
+        """How many permits there are, by handler and rule. By this a node sees that some permits still have a rule
+        that a deploy has replaced (node/coordinator/waiting/former_turns.py)."""
         self.unclaimed: dict[tuple[int, str, str], int] = {}
         """How many permits wait for their first claim (``was_claimed`` is False), by (partition, handler, queue).
         Nodes bound each of these numbers, so a paused queue does not use up the room of another. The queue is "" if
@@ -207,8 +207,9 @@ class ValueTable:
         handlers may share, or for a debounce by the handler's name. A node that knows of a stray keeps moving that
         time on. No entry: no search was reported yet, so nodes must search (node/coordinator/waiting/strays.py)."""
         self.noted_rules = dict(added.noted_rules)
-        """For each ordered or debounced handler: ``NoteStrays.rules`` of the last report. It has proved nothing for
-        a node whose code has another rule, so that node must search."""
+        """By handler: a text of its ``per`` and ``ordered`` in the code of the node that last reported on strays;
+        "" if a deploy has removed its order. Which tasks are strays depends on these options. So a node whose code
+        has others cannot rely on that report, and must search."""
         self.merges_given = row.merges_given
         """The highest ``Permit.merge`` so far."""
         self.spared = Counter(dict(row.spared))
@@ -346,8 +347,8 @@ class ValueTable:
         return in_spans(allowed)
 
     def have_lined_up(self, ids: Ids, carries_rule: bool) -> list[tuple[int, bool]]:
-        """Returns (count, whether they surely got a permit in the usual way) for these ids. A node asks for a
-        permit only when the task's wait for others (``after``) is over, so with True it need not check that again.
+        """Divides the ids into (how many in a row, whether their permit proves that they wait for no other task).
+        A node asks for a permit only when the task's wait for others (``after``) is over.
 
         But a recovery gives permits to tasks that wait for a person, without that check, and with the offset 0. It
         takes the rule from the task's message, which has one only if the submitter knew it (``carries_rule``). So
@@ -525,8 +526,8 @@ class ValueTable:
 
 
 def order_of(permit: Permit, submit: SubmitTimes) -> SubmitOrder:
-    """Returns what tells which of two tasks was submitted first. The offset of a task that was appended to the log
-    again (``has_moved``) does not."""
+    """Returns the data by which to tell which of two tasks was submitted first. It lacks the offset if the task was
+    appended to the log again (``has_moved``), because the new offset says nothing about the submit."""
     return SubmitOrder(permit.id, submit.at_ms, permit.partition, None if submit.has_moved else permit.offset)
 
 

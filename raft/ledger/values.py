@@ -169,8 +169,8 @@ def note_lost_merges(state: LedgerState, command: NoteLostMerges) -> Done:
     for each in command.merges:
         lost_leads.add(each, state.now_ms)
         # In the backup, one of these tasks may be a lead itself. The tasks that were merged into it end when it
-        # does, so its possible leads are theirs, too. The table keeps the leads by value, and has just got them. So
-        # the notes for these further tasks name none.
+        # does, so its possible leads are theirs, too. ``lost_leads`` keeps the leads once for each value, and has
+        # just got them, so the further tasks are added without leads.
         for permit in state.values.of(each.ids):
             for ids, _, _ in state.under(state.merged, permit.merge) if permit.merge else ():
                 lost_leads.add(replace(each, ids=ids, leads=NO_IDS), state.now_ms)
@@ -233,8 +233,8 @@ def _bound_standings(state: LedgerState, command: Admit) -> Iterator[tuple[Ids, 
 
 def _standings(state: LedgerState, ids: Ids) -> Iterator[tuple[Ids, int, Outcome, int, int]]:
     """Yields the ids in parts that are in one state: (ids, count, outcome, fence, detail). NEW: the task is new or
-    waits. ``fence`` is the fencing token of a suspect's lost claim, and ``detail`` the session that holds an open
-    claim; otherwise they are 0."""
+    waits. ``fence`` is the number of a suspect's lost claim, and ``detail`` the number of the node's or remote
+    worker's registration that holds an open claim; otherwise they are 0."""
     for part, count, task_state in state.parts(ids):
         if task_state is None:
             yield from ((some, number, outcome, 0, 0) for some, number, outcome in state.unknown(part))
@@ -463,7 +463,8 @@ def _merge(state: LedgerState, new: Permit, submit: SubmitTimes | None, old: Per
 
 
 def _keep_fresh(state: LedgerState, lead: Permit, merged: SubmitTimes | None) -> None:
-    """Puts off the lead's expiry, so that it does not expire before the task that was merged into it would."""
+    """Puts off the lead's expiry, so that it does not expire before the task that was merged into it would.
+    ``merged``: that task's times; None if they are unknown."""
     submits = state.values.submits
     if merged is not None and merged.expires_from_ms > state.values.expires_from_ms(lead.id):
         # A lead that got its permit before SUBMITS_SINCE has no entry in ``submits``.

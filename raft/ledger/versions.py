@@ -103,7 +103,7 @@ programs that know only version 2 would count other majorities (raft/messages.py
    The option ``unique`` *merges* a new task into an earlier one of the same customer or the like, so that only one
    runs. No task is merged into one that was cancelled while it ran, or whose handler has submitted the new one.
    A permit can get new limits after a deploy (raft/ledger/values.py).
-   A late retry does not undo a later cancel (``SEEN_ENDS_SINCE``).
+   A person's retry that arrives late does not undo a cancel that came after it was sent (``SEEN_ENDS_SINCE``).
    A claim can name other tasks that must be executed first (raft/ledger/claims.py).
 8  A lost node's report counts also after its task's doubt was resolved (raft/ledger/late_reports.py).
    A task that runs in place of newer ones does not expire before they would, and a late debounced task is merged
@@ -122,8 +122,8 @@ programs that know only version 2 would count other majorities (raft/messages.py
    The ledger remembers a task's first lost attempt, so that ``on_dead``, the application's hook for dead letters,
    is told once (raft/ledger/lost_fences.py).
    A remote worker may name more queues (``MANY_QUEUES_SINCE``).
-   Under a limit of starts per period (a *rate*), a task counts for longer the later it may start. All that one
-   entry of Raft's log has granted count as long as the one that may start last (``LONGEST_START_SINCE``).
+   Under a limit of starts per period, a task counts for longer the later it may start. All tasks that one entry of
+   Raft's log grants are counted for as long as the one among them that may start last (``LONGEST_START_SINCE``).
    A ledger that is full still renews its memory of tasks that others wait for (raft/ledger/renewal.py).
    A cancel can forbid further attempts without interrupting the present one (``Cancel.after_attempt``).
    A workflow closes the dead letter of a failed *step* (one of its tasks), and its retry can reopen that letter."""
@@ -190,7 +190,8 @@ def fact_in(version: int, fact: Fact) -> Fact:
 
 
 def _introduced(command: object) -> int:
-    """Returns the first version whose programs can decode the command, with the facts and causes that it names."""
+    """Returns the first version whose programs can decode the command, with each ``Fact`` and each reason for a
+    doubt (``Lost``) that it names."""
     if isinstance(command, Testify):
         facts = (each.fact for each in command.testimonies)
         return max((_NEW_FACTS[fact][0] for fact in facts if fact in _NEW_FACTS), default=1)
@@ -209,9 +210,9 @@ def raise_version(state: LedgerState, command: RaiseVersion) -> Done:
         raise NewerLedger(command.version, state.speaks)
     state.version = command.version
     if command.version == FIRSTS_SINCE:
-        # Tasks that were claimed so far have no checksum of their first submit, so the lack of one proves nothing
-        # about them. Note the boundary as the index in Raft's log, by which claims are numbered. Note it also by
-        # the wall clock, for executed tasks, whose claims the ledger does not keep.
+        # From this version on, the ledger may keep a checksum of a task's first submit. Tasks that were claimed so
+        # far have none, so its lack proves nothing about them. Note the boundary as the index in Raft's log, by
+        # which claims are numbered, and by the wall clock for executed tasks, whose claims are not kept.
         state.firsts.note_unknown(state.index, state.wall_ms)
     changed = NEW_SETTINGS.get(command.version)
     if changed:

@@ -22,8 +22,8 @@ CODES_MAX = 64  # while the live workers run so many different codes, the ledger
 
 def new_code(state: LedgerState, command: Enlist) -> WorkerCode:
     """Returns the record for a code that the ledger does not have. A later code gets a higher *rank*, by which
-    nodes tell the newest during a deploy. From version 8 of the ledger on, the caller replaces that rank by one
-    that old code keeps when it comes back (code_versions.py)."""
+    nodes tell the newest during a deploy. Old code that was forgotten and comes back would thus look new. So from
+    version 8 of the ledger on, the caller replaces the rank by one that is remembered longer (code_versions.py)."""
     check_number("the length of handlers", len(command.handlers), 1, CODE_BYTES_MAX)
     if len({lease.code for lease in state.leases.values()}) >= CODES_MAX:
         reject(f"code: the live workers run {CODES_MAX} different versions, as many as there may be")
