@@ -14,7 +14,8 @@ Words that its files share:
     line      the tasks of one value that wait for a permit
     ticket    a number by which an *event* (an input) names the *effect* (a request for I/O) that it answers
 
-In scheduling/limit_gate.py, a ticket is something else: a place among those who wait for a limit.
+"Ticket" has two more senses. The class ``Ticket`` (in_flight.py) lists what one proposal, a batch of commands, has
+asked of the ledger. In scheduling/limit_gate.py, a ticket is a place among those who wait for a limit.
 
 ``now_ms`` is the machine's monotonic clock, and ``wall_ms`` its wall clock. But ``ledger.now_ms`` is the ledger's
 own clock, which all replicas share. A ``look_ms`` is the time at which something must be looked at again, usually

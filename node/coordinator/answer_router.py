@@ -38,7 +38,8 @@ class AnswerRouter:
         """Gets the granted tasks for the workers, and the answers to settlements."""
 
     def route(self, ticket: Ticket, answers: tuple[object, ...]) -> None:
-        """``answers``: one for each command of the proposal, in the order that ``Ticket`` describes."""
+        """``answers``: one for each command of the proposal. Their order is: settlements, rulings, the admits that
+        must precede the claims (``goes_first``), claims, and the other admits. Further answers are not read."""
         if ticket.claims:
             self._lanes.round_trip.answered(self._state.now_ms - ticket.claims[0].asked_ms)
         rest = iter(answers)
@@ -46,11 +47,11 @@ class AnswerRouter:
             self._dispatcher.settle_answered(closings, _spans(next(rest), closings))
         for pieces in ticket.rulings:
             next(rest)
-            for piece in pieces:  # the answer does not matter: the ledger's state is read again
+            for piece in pieces:  # whatever the answer, ``back`` looks the tasks up in the ledger again
                 self._intake.back(piece)
         early = [(admitting, next(rest)) for admitting in ticket.admits if admitting.goes_first]
         for admitting, answer in early:
-            if admitting.is_claimed:  # the answer to the claim says what happens with the tasks
+            if admitting.is_claimed:  # this proposal also claims them, and that answer says how they go on
                 self._state.admissions.answered(admitting, answer, self._state.now_ms)
         for claiming in ticket.claims:
             self._claim_answered(ticket.session, claiming, next(rest))
@@ -88,10 +89,10 @@ class AnswerRouter:
         elif answer is m.LOG_UNCONFIRMED and self._state.partitions.is_ours(piece):
             # This node has waited in vain for the task log: to confirm that no recovery has replaced this ledger,
             # or to note for a later recovery that these tasks may start. So it has not sent the claim, or has given
-            # it back. The next claim waits for the log, too, so add no pause, in which less urgent tasks would
-            # pass.
+            # it back. Queue the tasks again at once: the next claim waits for the log anyway, and during a pause
+            # less urgent tasks would overtake them.
             self._intake.back(piece)
-        else:
+        else:  # ask again after a short pause, as for tasks that another node holds
             self._intake.wait(piece, self._settings.held_look_ms, Outcome.HELD)
 
     def _closed(self, piece: TaskSlice) -> None:

@@ -15,10 +15,10 @@ Each priority given at a submit makes a separate stream, and so does a delay: a 
 priority or None, whether delayed). So a flood of ordinary tasks cannot keep an urgent one out of memory, nor the
 reverse.
 
-A stream is *slow* if its queue or handler has a limit of rate or concurrency, if its tasks count as long (declared
-so, overdue at the workers, or measured at over about 0.1 s), or if they wait for an outside program to pull them.
-It may keep its room for days, so it gets much less, and an equal part for each partition. Thus each partition has
-room for its oldest tasks.
+A stream is *slow* if its queue or handler has a limit of rate or concurrency, if its tasks count as long (they are
+declared so, take over about 0.1 s on average, or one is stuck at a worker), or if they wait for an outside program
+to pull them. It may keep its room for days, so it gets much less, and an equal part for each partition. Thus each
+partition has room for its oldest tasks.
 
     a task for which there is no room   waits          and comes back
     if it was just read from the log    in the log     by a second read
@@ -34,7 +34,7 @@ its stream and partition wait on disk for room. Otherwise tasks that are tried a
 for ever, and the others would never be read. A delayed task that is due waits in the same way.
 
 Tasks with large arguments (*bodies*) are *heavy*, and are bounded by their bytes, too (base/body_room.py).
-``piece.weight`` is the size of a heavy piece's batch, and 0 for all other pieces.
+``piece.weight`` is the bytes of all bodies in a heavy piece's batch, and 0 for all other pieces.
 
 A partition's *position* is the offset at which its next owner would begin to read. It cannot pass a task that waits
 only in the log. The next owner would read all later tasks again, and only the ledger keeps those from running
@@ -307,8 +307,8 @@ class Backlog:
 
     def _must_go(self, piece: TaskSlice) -> bool:
         """Whether the tasks are old and only in the log, so that they keep the position from moving. In a partition
-        that belongs to a paused queue they may stay: no later task runs there, so the ledger has nothing to
-        forget."""
+        that belongs to a paused queue they may stay: no later task runs there, so none could run twice after the
+        ledger has forgotten it."""
         is_old = piece.row is None and self._is_old(piece.ready_ms)
         return is_old and not self._partitions.is_paused(piece.partition)
 
@@ -323,8 +323,8 @@ class Backlog:
         if self._old_look_ms is not None and now_ms < self._old_look_ms:
             return []
         kept = self._ledger.settings
-        # The position must move long before the ledger forgets how the tasks behind it have ended. So if the ledger
-        # remembers for less than eight days, tasks are old after an eighth of that time.
+        # The position must move long before the ledger forgets how the tasks at later offsets have ended. So if the
+        # ledger remembers for less than eight days, tasks are old after an eighth of that time.
         age_ms = min(OLD_MS, kept.closed_retention_ms // 8, kept.keyed_retention_ms // 8)
         is_first = self._old_look_ms is None
         self._old_look_ms = now_ms + max(OLD_LOOK_MS_MIN, age_ms // OLD_LOOKS)
