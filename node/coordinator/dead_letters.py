@@ -10,9 +10,9 @@ An application gets notices only if it has the handler for them: ON_DEAD for dea
 
 A dead letter's notice is stored before the ledger hears of the failure, so that no crash can lose it. But after
 such a crash the task may still end well. So the notice waits for the task's end (``after``), and its handler is not
-called if the task was executed or cancelled. It is called anyway with older ledgers (``may_wait``), or if that
-handler has ``unique`` or ``debounce``, by which one task runs in place of several. In both cases, not calling it
-could hide a real dead letter.
+called if the task was executed or cancelled. The handler is called anyway if the ledger's version is too old
+(``may_wait``), or if the handler has ``unique`` or ``debounce``, by which one task runs in place of several. In
+both cases, not calling it could hide a real dead letter.
 """
 
 from __future__ import annotations
@@ -133,8 +133,8 @@ def occasions_of(put: Closing | TaskSlice, fence: int, ledger: m.LedgerReads) ->
         return [str(fence)] * put.count
     if ledger.version < LOST_FENCES_SINCE:
         return [f"{put.piece.partition}/{offset}" for offset in put.piece.offsets]
-    # Take the lower number, because our own claim may have been lost long ago, before the one that the ledger
-    # names.
+    # ``lost_fence`` is that first lost claim, if there is one. Take the lower number, because our own claim may
+    # itself have been lost long ago, before that one.
     return [str(min(put.fence, ledger.lost_fence(each) or put.fence)) for each in put.piece.ids]
 
 

@@ -8,9 +8,9 @@ ledger together (claimer.py). A task that has failed for good (a *dead letter*) 
 is stored for a person.
 
 A *piece* is some neighbouring tasks of one batch, and a *Work* the tasks that a worker gets in one message.
-``piece.seat`` names the remote worker that gets them; it is None for this node's own workers. A *suspect* is a task
-*in doubt*: it may or may not have taken effect. A *pulled* task is fetched and run by a program outside of the
-cluster.
+``piece.seat`` names the remote worker that gets them; it is None for this node's own workers. A *slot* is a
+worker's room for one running task. A *suspect* is a task *in doubt*: it may or may not have taken effect. A
+*pulled* task is fetched and run by a program outside of the cluster.
 """
 
 from __future__ import annotations
@@ -74,7 +74,9 @@ class Dispatcher:
         self._suspects = state.suspects  # this node's tasks in doubt
         self._parking = state.parking  # the tasks that are being parked
         self._stops = state.stops  # claimed tasks that must not start any more, because of a cancel
-        self._moved_keys = state.moved_keys  # finds keys that were used in another queue of their handler
+        self._moved_keys = state.moved_keys
+        """A deploy may move a handler to another queue, where an idempotency key gets another id. This finds the
+        tasks whose key was used in the other queue, so that they are not run as if they were new."""
         self._gate = state.gate  # knows the weight of each queue, by which queues share the workers
         self._intake = intake  # gets the tasks back after their claim, and decides where they wait next
         self.settled_tasks = 0
@@ -128,8 +130,9 @@ class Dispatcher:
         elif self._stops.holds(piece):  # the cancel has come before the answer to the claim
             self._closings.append(closing.ended(Result.RELEASED))
         elif self._moved_keys.asks_log(piece, span.fence, span.detail, info):
-            # The handler has moved, and its other queue has tasks with these keys. The log must tell whose they
-            # are. Much may change until it answers, so all the checks above are made again then.
+            # The handler's other queue has had tasks with these keys. Only the task log knows whether those belong
+            # to this handler or to another one. Much may change until the log answers, so all the checks above are
+            # made again then.
             again = partial(self.granted, piece, span, past, session, claiming, asked_ms)
             self._moved_keys.wait(piece, again)
         else:
@@ -264,7 +267,7 @@ class Dispatcher:
         ):
             self._closings.append(closing.ended(Result.RELEASED))
             return
-        self._state.fleet.forget(closing.piece.ids)  # forgets which parameter types have refused them
+        self._state.fleet.forget(closing.piece.ids)  # drops what ``_fits_others`` has noted about the tasks
         past = past_of(self._ledger, closing.piece) if self._ledger.version >= PASTS_SINCE else None
         # ``ran_on``: the tasks ran on after they should have been killed. An older ledger cannot record that.
         closing.ran_on &= self._ledger.version >= OVERRULED_SINCE
@@ -287,7 +290,8 @@ class Dispatcher:
         """Whether tasks whose arguments were refused may fit the code of another worker that this node reaches."""
         fleet = self._state.fleet
         # ``takes`` is a digest of a handler's parameter types. ``own`` is "" if this node's own workers cannot run
-        # the tasks. ``refused`` notes the types that have refused them, and returns whether a worker has others.
+        # the tasks. ``refused`` notes that code with these types has refused the tasks, and returns whether some
+        # worker has types that were not tried yet.
         own = self._state.slot_finder.own_takes(piece)
         if piece.seat is None:
             return fleet.refused(piece, own, own)
@@ -301,12 +305,12 @@ class Dispatcher:
             self._state.fleet.rest(closing.piece.seat, self._state.now_ms, is_held_up)
         elif is_held_up:
             self._lanes.of(closing.piece).held_up(self._state.now_ms)
-        # A worker's journal records the start and end of each task. It may forget this Work now. The claim stays
-        # open.
+        # A worker's journal records the start and end of each task. It may forget these tasks now. ``Release``
+        # tells only the journal, so the claim stays open.
         self._state.effects.append(m.Release(closing.number, closing.number_at, closing.piece.count))
         # Under a limit of rate, tasks must start by ``start_by_ms``, or they could exceed the rate.
         is_too_late = 0 < closing.start_by_ms <= self._state.now_ms
-        # For a remote worker this is always False, because ``closing.session`` is then the worker's own
+        # For a remote worker ``is_ours`` is always False, because ``closing.session`` is then the worker's own
         # registration in the ledger (``seat.lease``). So its tasks are never sent twice under one fence.
         is_ours = self._may_start(closing.session, closing.fence) and self._partitions.is_ours(closing.piece)
         # Is another worker likely to start the tasks? Not if they are pulled: then no program has asked for them.

@@ -10,10 +10,11 @@ A node looks at the twins when it has got the *claim* (the ledger's grant) for a
 then has all earlier claims, so of two twins that race, the later one always sees the earlier. A claim's *fence* is
 the index of the ledger's entry that granted it.
 
-The ledger does not know a twin's handler, so the node asks the task log. If the twin belongs to another handler,
-the task runs. Otherwise it is put *in doubt*, and waits for a person. It is not dropped, because a program may use
-one key in two queues on purpose. The handler's ``on_doubt`` does not decide either: a check may look for the effect
-by the task's id, which is not the twin's.
+The ledger does not know a twin's handler, so the node asks the task *log*, which has the submitted messages. If the
+twin belongs to another handler, the task runs. Otherwise it is put *in doubt* (its effect may have happened
+already), and is *held*: it waits for a person. It is not dropped, because a program may use one key in two queues
+on purpose. The handler's ``on_doubt`` does not decide either: it may call the user's *check*, which may look for
+the effect by the task's id, which is not the twin's.
 
 A task with the option ``unique`` or ``debounce`` is never held, because it may run in place of new tasks. They
 would be lost if a person resolved the repeat as executed.
@@ -39,13 +40,14 @@ from oncekeeper.worker.messages import HandlerInfo
 TWINS_KEPT: Final = 65_536
 """When a node has the handlers of more twins than this in memory, it forgets them, and asks the log again."""
 LOOK_AHEAD: Final = 500
-"""A question to the log covers the twins of so many tasks of a batch. A claim may have only a few of them, and a
-question for each claim would keep a large repeated submit in the way of new tasks for minutes."""
+"""A question to the log looks ahead: it covers the twins of up to so many tasks of the batch, from the claimed ones
+on. A claim may have only a few of them, and a question for each claim would keep a large repeated submit in the way
+of new tasks for minutes."""
 
 
 class Twin(NamedTuple):
-    id: bytes
-    queue: str
+    id: bytes  # the hash of ``queue`` and the task's key
+    queue: str  # another queue that the code has declared for the task's handler
 
 
 class MovedKeys:
@@ -69,8 +71,10 @@ class MovedKeys:
         return list(in_spans(self._reason(some, info.name) for some in twins))
 
     def _reason(self, twins: list[Twin], handler: str) -> str:
-        """Returns "" if all twins belong to other handlers. The ledger keeps the text and is not encrypted, so it
-        has no key. People resolve all tasks with one text at once, so a task that may be new has its own text."""
+        """Returns why the task must wait for a person; "" if all twins belong to other handlers. The text does not
+        name the idempotency key, because the ledger keeps it unencrypted. A person can resolve all tasks with the
+        same text at once. So a task gets another text if the log has not found its twin, because it may be no
+        repeat."""
         queues = {self._handlers.get(each.id, ""): each.queue for each in twins}  # by the twin's handler
         moved = "its handler has changed its queue, and"
         if handler in queues:
@@ -111,8 +115,8 @@ class MovedKeys:
         for queue in queues:
             twin = keyed_id(queue, key)
             known = self._ledger.describe(twin)
-            # ``attempt`` is 1 for an unknown id and until the first attempt is over, and 0 for a task that was
-            # executed, cancelled or merged. A dead letter keeps the number of its last attempt.
+            # ``known.attempt`` is 1 for an unknown id and until the first attempt is over, and 0 for a task that
+            # was executed, cancelled or merged. A dead letter keeps the number of its last attempt.
             if known.attempt != 1 or known.state == "dead":
                 yield Twin(twin, queue)  # it has ended, or has had an attempt
             elif known.state in ("claimed", "suspect") and (known.fence, twin) < (fence, task_id):
@@ -176,7 +180,8 @@ class MovedKeys:
         return [question]
 
     def answered(self, event: m.HandlersFound) -> None:
-        """A piece whose twins were not in this question comes to ``wait`` again."""
+        """Lets all waiting pieces go on. If the question lacked a piece's twins, its ``go_on`` calls ``asks_log``
+        and ``wait`` again. That is why ``_unasked`` can be emptied here."""
         if len(self._handlers) > TWINS_KEPT:
             self._handlers = {}
         self._handlers.update(event.handlers)

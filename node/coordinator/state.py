@@ -124,7 +124,7 @@ class CoordinatorState:
         ledger had decided when the wait began. Then the node looks at it again."""
         self.dependents = Dependents(ledger, self.partitions)
         """The tasks that wait for other tasks (``after``)."""
-        due = DueQueue(DueSettings(), 0)
+        due = DueQueue(DueSettings(), 0)  # orders stored tasks by due time; 0: the wall clock, not known yet
         self.store_writer = StoreWriter(self.partitions, self.numbers, due, self.dependents, ledger)
         """Puts waiting tasks into the store."""
         self.look_ups = RowLookUps(self.partitions, self.numbers)
@@ -133,7 +133,8 @@ class CoordinatorState:
         """Gets tasks back from the store when they are due."""
         self.strays = Strays(ledger, self.partitions, self.numbers, self.dependents.flows)
         """If a value's tasks must start in order, submitters put them all into one partition. But one that lacks
-        the handler's present ``per``, such as older code, may use any. This keeps the order across partitions."""
+        the handler's present ``per``, such as older code, may use any. Its tasks are *strays*. This keeps the order
+        across partitions."""
         self.lines = ValueLines(
             settings.values,
             ledger,
@@ -142,7 +143,7 @@ class CoordinatorState:
             self.store_writer,
             self.lanes.rule_of,
             self.strays,
-            FormerTurns(ledger),
+            FormerTurns(ledger),  # keeps a value's order when a deploy changes ``per`` or the order's name
         )
         """The tasks that wait for a permit. A value has a line in each partition that has such tasks of it. These
         are the lines of this node's partitions."""
@@ -184,16 +185,17 @@ class CoordinatorState:
         """The tasks that were handed to workers to run, and not reported on yet."""
         self.orphans: Mailbox[TaskSlice] = Mailbox()
         """Tasks of our partitions whose claim a remote worker holds. The node that made the claim may be gone, or
-        may have stopped waiting for the report. So the next poll takes them out, asks the worker how they end, and
-        puts them into ``working``. If it cannot ask, as when the worker is out of reach, they wait in
-        ``partitions`` and are looked at again."""
+        may have stopped waiting for the report. So after the present events, the dispatcher takes them out, asks
+        the worker how they end, and puts them into ``working``. If it cannot ask, as when the worker is out of
+        reach, they wait in ``partitions`` and are looked at again."""
         self.stops = Stops(ledger)
         """Claimed tasks that must not start any more, because somebody has cancelled them or their further
         attempts."""
         self.closings = Closings()
         """The settlements that were not sent to the ledger yet."""
         self.moved_keys = MovedKeys(ledger)
-        """Finds the tasks whose idempotency key was used before, in another queue of their handler."""
+        """A deploy may move a handler to another queue, where an idempotency key gets another id. This finds the
+        tasks whose key was used before in the other queue, so that they are not run as if they were new."""
         self.suspects = Suspects(ledger, settings, self.numbers, self.other_apps, self.moved_keys)
         """The tasks *in doubt*, which may or may not have taken effect."""
         self.parking = Parking(self.numbers)

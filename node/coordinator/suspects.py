@@ -77,7 +77,8 @@ class _Doubt:
     since_ms: int
     """When this node learned of the doubt. The wait for testimony counts from here, as does ``is_early``."""
     look_ms: int
-    """When this node looks at the evidence next. While a check runs: when the look was due that has started it."""
+    """When this node next *looks* at the evidence. While a check runs, it keeps the time for which the look that
+    started the check was planned."""
     may_be_old: bool
     """Whether the tasks may be so old that the ledger has forgotten an earlier run."""
     tries: int = 0
@@ -122,7 +123,9 @@ class _Ruling:
     check that also rolls a second effect back (``stops_repeats``)."""
 
 
-LOOK_MS = 50  # how soon to look again while testimony is awaited, or after a check could not start
+LOOK_MS = 50
+"""How soon to look again while testimony or the log's answer for ``_moved_keys`` is awaited, or after a check could
+not start."""
 AWAY_LOOK_MS = 500
 """How often to look while an outside program may still run the task, because it may report late."""
 # The delay before a check that could not tell is asked again. It doubles each time.
@@ -143,15 +146,16 @@ class Suspects:
     _other_apps: OtherApps
     """Knows whether another node has a handler that this one lacks."""
     _moved_keys: MovedKeys
-    """Knows whether a task's idempotency key was used before, in another queue of its handler."""
+    """Knows whether a task's idempotency key was used before in another queue of its handler, which a deploy has
+    moved."""
 
     handlers: Mapping[str, HandlerInfo] = field(factory=dict, init=False)
     """What the application registers, by name."""
     _undecided: dict[_Doubt, None] = field(factory=dict, init=False)
     """An ordered set of the doubts with a task that has no ruling yet. Each of them is in one of the next three."""
     _waiting: list[tuple[int, int, _Doubt]] = field(factory=list, init=False)
-    """A heap of those that wait for testimony, an outside program, a node with their handler, or the next check: by
-    ``look_ms``, and then by serial."""
+    """A heap of those that wait for testimony, an outside program, an answer of the log, a node with their handler,
+    or the next check. The entries are (``look_ms``, serial, doubt)."""
     _parking: dict[TaskSlice, _Doubt] = field(factory=dict, init=False)
     """Those that are being parked, by their piece."""
     _checking: dict[int, tuple[_Doubt, int]] = field(factory=dict, init=False)
@@ -166,8 +170,9 @@ class Suspects:
     may be later than the claim. So for each fence, this is the earliest submit time among its tasks that this node
     has read (wall clock), without those that may be repeats."""
     _forgotten: set[int] = field(factory=set, init=False)
-    """The fences with a task so old that the ledger may have forgotten its run. By fence, because a repeated submit
-    of that task is young, and gets a check of its own."""
+    """The fences with a task so old that the ledger may have forgotten its run. The log may also have a recent
+    repeat of that task's submit, which becomes a doubt with a check of its own. The shared fence tells that check
+    of the task's real age."""
     returned: Mailbox[TaskSlice] = field(factory=Mailbox, init=False)
     """The pieces that are not suspects of that claim any more. The caller empties this list and the next three, and
     acts on them."""
@@ -280,7 +285,8 @@ class Suspects:
             self._follow_policy(doubt, suspect, now_ms, effects)
             return
         if self._moved_keys.asks_log(doubt.piece, doubt.fence, doubt.attempt, info):
-            # The key may belong to another handler, and then the policy decides as for any task.
+            # The handler's other queue has had a task with this key. Wait until the log has told whether that task
+            # belongs to another handler, in which case the policy decides as usual.
             self._wait(doubt, now_ms + LOOK_MS)
             return
         repeats = self._moved_keys.repeats(doubt.piece, doubt.fence, doubt.attempt, info)
@@ -366,7 +372,8 @@ class Suspects:
         is the time of the claim if our replica knows it, and this is surely the first attempt since the submit or a
         person's retry. Otherwise it is the time of the submit. ``covers_older``: the doubt is about attempts before
         this claim, which the ledger has forgotten, or lost in a *recovery* (a restore from a backup)."""
-        # A recovery claims thousands of tasks under one fence, so a task without a key counts by its own age.
+        # A recovery claims thousands of tasks under one fence, so tasks whose ids are numbers count by their own
+        # submit time. The others (``is_keyed``) count by the earliest one of their fence.
         own_ms = None if is_keyed(doubt.piece) else doubt.piece.first_submit_ms
         submitted_ms = own_ms or self._submitted_ms.get(doubt.fence, 0)
         if covers_older:
