@@ -6,10 +6,10 @@ proposals are unanswered. So batches are small when the node is idle, and grow u
 
 A *claim* asks for the right to run tasks, and a *settlement* tells how their attempt has ended; a *closing* is a
 settlement that the ledger has not answered yet. A *ruling* decides whether a task *in doubt*, whose attempt has no
-known result, took effect. With ``per="customer"``, each customer is a *value* with limits of its own. A task then
-needs a *permit* for its value before its claim. It waits for that in the value's *line*, and an *admit* asks for
-it. With ``unique`` or ``debounce``, an admit may instead *merge* the task into another, so that only one of them
-runs.
+known result, took effect. With ``per="customer"``, each customer is a *value* with limits of its own, which the
+handler's *rule* sets. A task then needs a *permit* for its value before its claim. It waits for that in the value's
+*line*, and an *admit* asks for it. With ``unique`` or ``debounce``, an admit may instead *merge* the task into
+another, so that only one of them runs.
 
 A *piece* is some neighbouring tasks of one batch, and a *lane* has those that wait for one pool of workers. A
 *guest* is a task that this node has borrowed from another one. A *scope* is a queue or handler that has a limit of
@@ -86,7 +86,7 @@ class Claimer:
         next."""
         self._learned: list[PutClass] = []
         """What this node has found out about handlers: whether their tasks are short or long, and whether they
-        compute. The next proposal tells the ledger, once this node may claim."""
+        compute rather than wait for I/O. The next proposal tells the ledger, once this node may claim."""
         self._stuck_look_ms = 0
         """When to look again for handlers with *stuck* tasks (monotonic clock). These have been at the workers for
         STUCK_MS, and later ones have overtaken them, or none has come back in that time. Such a handler's tasks are
@@ -109,9 +109,9 @@ class Claimer:
         if fleet.look_ms is not None and (
             self._state.draining or not (self._state.session and self._lanes.counts)
         ):
-            # ``look_ms`` is set while this node lacks room at the remote workers. It tells the others so, and gets
-            # a share of these workers. Now it has nothing to claim, or must not claim. A round in which it asks
-            # for nothing gives up that share.
+            # ``fleet.look_ms`` is set while this node lacks room at the remote workers. The other nodes are told
+            # so, and leave it a share of these workers. But this node has nothing to claim, or must not claim. So
+            # it gives up that share, by asking for nothing between ``begin`` and ``end``.
             fleet.begin(self._state.now_ms)
             fleet.end()
 
@@ -123,12 +123,13 @@ class Claimer:
             return True
         if self._borrower.has_business:
             return True
-        # If this node has met a rule of ``per``, lines may want permits.
+        # Lines may want permits. ``has_met_rules`` is False until this node has seen any use of ``per``.
         if self._state.lines.has_met_rules and self._state.admissions.has_business:
             return True
-        # The ledger may have to hear of *strays*. These are ordered or debounced tasks whose submitter lacked the
-        # handler's present rule, so they may be in another partition of the log than the rest of their value. The
-        # note makes all nodes search for them (node/coordinator/waiting/strays.py).
+        # The ledger may have to hear of *strays*. These are tasks that must keep an order within their value, but
+        # whose submitter lacked the handler's present rule. So they may be in another partition of the log than the
+        # rest of their value. A *note* in the ledger makes all nodes search for them
+        # (node/coordinator/waiting/strays.py).
         if self._state.strays.notes:
             return True
         return self._gate.has_business or self._suspects.has_rulings or self._dependents.has_cancels
@@ -187,7 +188,8 @@ class Claimer:
             self._state.fleet.begin(self._state.now_ms)
             claims, expired = self._gather_claims()
             self._state.fleet.end()
-            # Expiries and cancels count as rulings in the ticket, because their answers are handled alike.
+            # The ticket lists expiries and cancels as rulings, because after any of these the node just looks the
+            # tasks up in the ledger again.
             for pieces in expired:
                 commands.append(expiry_command(self._state, pieces))
                 ticket.rulings.append(pieces)
@@ -298,7 +300,8 @@ class Claimer:
         Guests that have arrived are first. Then slots are kept for tasks that other nodes offer, if those are more
         urgent than this node's own. Then come its own tasks, and last any other offered ones. For offered tasks,
         this sends a request (a *wish*), and yields nothing yet. The caller adds to ``enough`` the handlers of which
-        it wants no more tasks. A lane stops after a piece of such a handler, and the last step is then left out."""
+        it wants no more tasks. A lane stops after a piece of such a handler, and the last step (the other offered
+        tasks) is then left out."""
         state = self._state
         borrower = self._borrower
         yield from borrower.guests(state.paused, state.now_ms)

@@ -33,9 +33,9 @@ Rules that hold:
 - a task is dispatched only under a fence that the ledger granted during the node's present *lease*, the time for
   which the node is sure without a break that its session is live;
 - this node claims an id at most once at a time (``ClaimedIds`` in node/coordinator/in_flight.py);
-- a position moves over a task only when the ledger has the task executed, dead, cancelled or merged into another,
-  when it is skipped as a repeated submit, or when it is durable elsewhere: parked, in the store, or forwarded to
-  another partition. Settle first, then commit: the reverse order loses the task in a crash;
+- a position moves over a task only when the ledger has the task executed, dead, cancelled or merged into another
+  (which runs for both), when it is skipped as a repeated submit, or when it is durable elsewhere: parked, in the
+  store, or forwarded to another partition. Settle first, then commit: the reverse order loses the task in a crash;
 - "executed" is final, but "dead", "cancelled" and "held for a person" are not: somebody may have revived the task
   or ruled on it. Then the task was appended again, and this node may read the new copy while its replica of the
   ledger still has the old state. So the coordinator believes its replica about these three only after a
@@ -158,8 +158,9 @@ class Coordinator:
             case m.SessionBegan(session):
                 state.session = session
                 state.leased_at = state.ledger.applied_index
-                # ``strays`` remembers due times of ordered tasks, also in other nodes' partitions. Without a
-                # session, this node was not told if somebody changed them.
+                # ``strays`` keeps an order among tasks that stand in several partitions, also those of other nodes,
+                # and remembers their due times for that. Without a session, this node was not told if somebody
+                # changed these times.
                 state.strays.rescheduled()
                 intake.session_opened()
             case m.SessionLost():
@@ -275,8 +276,8 @@ class Coordinator:
         return self._state.offering.for_heartbeat(self._state.paused, now_ms)
 
     def heeds(self, session: int, offers: Offers) -> bool:
-        """Whether the offers in this heartbeat of another ``session`` are worth an ``Offered`` event: it offers
-        tasks, or did so before. Most heartbeats offer nothing."""
+        """Whether this heartbeat of another node's ``session`` is worth an ``Offered`` event: it offers to lend
+        tasks, or that session's last offers must be withdrawn. Most heartbeats offer nothing."""
         is_news = bool(offers.offers) or self._state.borrower.heard.offers_any(session)
         return is_news and session != self._state.session
 
@@ -424,11 +425,14 @@ class Coordinator:
         return self._state.lines.all()
 
     def awaits_search(self, line: ValueLine) -> bool:
-        """Whether the line waits until all partitions were searched for earlier tasks of its value."""
+        """Whether the line waits until all partitions were searched for earlier tasks of its value. A submitter
+        that did not know the handler's ``per`` may have put such tasks into any partition."""
         return line.key in self._state.strays.awaiting_search(line.partition)
 
     def awaits_former_turn(self, key: bytes) -> bool:
-        """Whether a line waits for a permit with this key, which was given before a deploy changed the rule."""
+        """A deploy that changes a handler's ``per``, or the name of its order, gives each value a new key (hash).
+        To keep the order, a line then waits while an earlier task has a permit under the old key. Returns whether a
+        line waits for a permit with this old ``key``."""
         return key in self._state.lines.former.held
 
     def absent_from_lines(self) -> Iterator[tuple[int, int]]:
@@ -470,7 +474,7 @@ class Coordinator:
 
     def forwarding(self) -> set[TaskSlice]:
         """Returns the delayed tasks that were due, and are on their way to a node that serves their queue. A
-        reschedule waits until they have arrived."""
+        *reschedule* (a change of due times) waits until they have arrived."""
         return {piece for piece in self._state.forwarding.pieces() if piece.batch.due_ms}
 
     def answered_up_to(self, ticket: int) -> bool:

@@ -33,15 +33,17 @@ def has_expired(state: CoordinatorState, piece: TaskSlice) -> bool:
     if tells_of_recent_death(piece.batch, state.ledger, expires_ms):
         return False
     # A task into which a newer one was merged must still run, unless the newer one has expired, too. After a deploy
-    # has removed the rule, such a task may share its piece with others. ``Expire`` then cancels only those.
+    # has removed ``unique`` or ``debounce``, such a task may share its piece with ordinary ones. ``Expire`` then
+    # cancels only the ordinary ones.
     return not all(state.ledger.values.stands_for_newer(each, before_ms) for each in piece.ids)
 
 
 def expiry_command(state: CoordinatorState, pieces: list[TaskSlice]) -> Expire | Cancel:
     """Returns the command that cancels the expired tasks of these pieces, which must all have the same ``expires``.
 
-    ``Expire`` lets the ledger spare a task that stands for a newer one. Our replica may not show that merge yet.
-    The handler's rule proves nothing either, because a deploy may have changed it since the merge."""
+    Unlike ``Cancel``, ``Expire`` lets the ledger spare a task that stands for a newer one. It is used for all
+    tasks, if the ledger's version has it, because this node cannot rule out a merge: its replica of the ledger may
+    lag, and a deploy may have removed ``unique`` or ``debounce`` since the merge."""
     ids = gather_ids(pieces)
     if state.ledger.version < SUBMITS_SINCE:
         return Cancel(ids, EXPIRED)

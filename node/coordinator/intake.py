@@ -99,8 +99,8 @@ class Intake:
         for piece in self._backlog.take_old(now_ms, self._state.wall_ms):
             self.line_up.add(piece)
         self._look_at_dependents()
-        # ``strays`` keeps the order of a value whose tasks stand in several partitions. The node sends its searches
-        # of the log only once ``has_met_rules`` is set.
+        # ``strays`` keeps the order of a value whose tasks stand in several partitions, and searches the log for
+        # them. Until ``has_met_rules`` is set, the node skips most work for ``per``, including these searches.
         self._state.strays.poll(now_ms, self._state.wall_ms, self._lines.wake_value)
         self._lines.has_met_rules |= self._state.strays.wants_search
         # ``permit_watch`` finds tasks that are stuck in their line although they have a permit.
@@ -178,7 +178,8 @@ class Intake:
         self.line_up.stores_paused = stores
         self._backlog.store = self._delays if stores else None
         self._delays.pause(paused)
-        if moves_partitions:  # queues have partitions of their own, whose lines load nothing during a pause
+        if moves_partitions:
+            # Queues have partitions of their own, whose lines load nothing during a pause. So wake all lines.
             self._lines.freed(None)
         if stores:
             for piece in self._lanes.take_out(lambda piece: piece.batch.queue in paused):
@@ -281,9 +282,10 @@ class Intake:
                     self._store_writer.ended(piece)
             case Outcome.SUSPECT:
                 for part in self._suspects_with_turn(piece):
-                    # The tasks may be so old that the ledger has forgotten an earlier run. Only a first submit
-                    # tells their age, and only to the partition's owner. This node may lose the partition soon, so
-                    # it notes now whether they may be that old, and whether they are known to be.
+                    # The tasks may be so old that the ledger has forgotten an earlier run. Their age is unknown if
+                    # this message may repeat an earlier submit, or if the partition is not ours. This node may lose
+                    # the partition soon, so it notes now whether they may be that old, and whether they are known
+                    # to be.
                     knows_age = part.first_submit_ms is not None and self._partitions.is_ours(part)
                     is_old = self._partitions.may_have_run(part)
                     self._suspects.add(part, span.fence, self._state.now_ms, is_old or not knows_age, is_old)
@@ -314,12 +316,12 @@ class Intake:
         """Yields the suspects that may be decided now, and lets the others wait.
 
         A recovery from a backup puts those waiting tasks in doubt that may have started since the backup. If they
-        must keep an order, each first waits for its permit. Otherwise they would run in the order in which their
-        doubts are decided."""
+        must keep an order, each first waits for its *turn*, which is its permit. Otherwise they would run in the
+        order in which their doubts are decided."""
         rule = self._lanes.rule_of(piece)
         if rule is None or not rule.keeps_order or (piece.row is None and piece.is_delayed):
-            # Without an order there is nothing to wait for. A delayed task from the log cannot take its turn yet,
-            # because only a row in the store could tell that it is due.
+            # Without an order there is nothing to wait for. A delayed task from the log does not wait either: it
+            # cannot enter its line, because only a row in the store could tell that it is due.
             yield piece
             return
         for some in piece.unjoined():
@@ -379,9 +381,9 @@ class Intake:
         """Whether the tasks must keep an order, and are appended to the log again when they are due (ENQUEUE).
 
         Only the store appends that copy, so they go there even if their delay is short. If their submitter lacked
-        the rule, their value may have tasks in several partitions. The nodes order these by a list that has the
-        copy, but not the first message (waiting/strays.py). A task that ran without the copy could overtake an
-        earlier one of its value."""
+        the rule, their value may have tasks in several partitions. The nodes then search all partitions to find the
+        order, and that search lists the copy, but not the first message (waiting/strays.py). A task that ran
+        without the copy could overtake an earlier one of its value."""
         rule = self._lanes.rule_of(piece) if piece.batch.then == ENQUEUE else None
         return rule is not None and rule.keeps_order
 

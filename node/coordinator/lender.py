@@ -41,7 +41,8 @@ class _LentAt(NamedTuple):
     """When a piece was lent."""
 
     ms: int  # by the monotonic clock
-    applied_index: int  # the last entry of the ledger that our replica had applied
+    applied_index: int
+    """The last entry of the ledger that our replica had applied. A claim from a later entry came after the loan."""
 
 
 class Lender:
@@ -139,8 +140,8 @@ class Lender:
         state = self._state
         # The borrower has LOAN_MS to ask for the claim, and the ledger needs some time to answer.
         is_early = state.now_ms < lent.ms + LOAN_MS + ANSWER_TIME_FACTOR * state.gate.answer_ms
-        # If a remote worker that this node reaches has the claim, the task goes to the intake below, which has that
-        # worker asked for its report.
+        # If a remote worker that this node reaches has the claim, the last branch gives the task to the intake.
+        # This node then asks that worker for its report, because the borrower may be gone.
         if span.outcome is Outcome.HELD and span.detail not in state.fleet.workers:
             piece.enter(SliceState.HELD)
             self._follow(piece, lent)

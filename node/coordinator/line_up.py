@@ -39,7 +39,8 @@ from oncekeeper.runs.names import MESSAGE
 
 RETRY_LOOK_MS = 20_000
 """A retry may wait in the store for a limit of its value. It comes back at least this often, because a deploy may
-change that limit. Nothing else would fetch it early: its row looks like one that a person has rescheduled."""
+change that limit. Nothing else would fetch it early: in the store it looks like a task whose due time a person has
+changed."""
 UNCONFIRMED_MAX = 4_096
 """Tasks that may have been forwarded wait for a Confirm only while fewer tasks than this wait for the next one.
 Further ones enter their lines at once: reading goes on meanwhile, so a flood could fill the memory."""
@@ -109,9 +110,10 @@ class LineUp:
     def _may_have_unseen_permit(self, piece: TaskSlice, rule: ValueRule) -> bool:
         """Whether the tasks need a Confirm before they enter their lines.
 
-        A node forwards a task as soon as it has the permit, so the copy may come before our replica shows that. If
-        submitters lacked the rule, the value may have a line here, too. The copy would then stand behind tasks that
-        wait for its permit, until node/coordinator/waiting/value_holders.py finds it, many seconds later."""
+        A node forwards a task as soon as it has the permit, so the copy may come before our replica shows that.
+        Usually all tasks of a value are in one partition. But if submitters lacked the rule, the value may have a
+        line here, too. The copy would then stand behind tasks that wait for the permit which it holds, until
+        node/coordinator/waiting/value_holders.py finds it, many seconds later."""
         batch = piece.batch
         if not self._forwarding.may_receive(batch.queue) or not self._partitions.is_ours(piece):
             return False
@@ -151,7 +153,8 @@ class LineUp:
             )
         elif wait_ms > 0:
             look_ms = self._state.now_ms + min(wait_ms, DUE_LOOK_MS)
-            # NEW: no claim or retry delay is the cause. With the value's key, room in its limit ends the wait.
+            # NEW says that the tasks wait neither for somebody's claim nor for a retry's delay. ``permit.key``
+            # names their value, so that the wait ends early when its limit has room.
             self._partitions.wait(piece, look_ms, Outcome.NEW, b"" if debounce_ms else permit.key)
         elif due_ms and not (is_due_by_row or permit.was_claimed or self._partitions.may_have_run(piece)):
             # The debounce is over, but a former owner may have stored a row for a longer one. If the task ran now,
@@ -164,8 +167,9 @@ class LineUp:
                 # only up to ``debounce_max`` after the first submit. If each queued as of now, it would begin at
                 # the end, and under steady submits none would ever get a busy worker.
                 piece.ready_ms = due_ms
-                # A task that others overtake earns credit (``overtaking``) towards a higher urgency (``lift``). An
-                # attempt voids both by clearing ``sort_key``, and the new key must not make them count again.
+                # A task that others overtake earns credit (``overtaking``) towards a higher urgency (``lift``).
+                # Both count only while it has a ``sort_key``, which an attempt clears. So reset them then, or the
+                # new key would revive them.
                 if piece.sort_key is None:
                     piece.lift = None
                     piece.overtaking = None

@@ -85,8 +85,8 @@ class Reading:
             piece.ready_ms = stored_ms if stored_ms > batch.due_ms else batch.due_ms
             piece.weight = weight_of(batch)
             if pieces and batch.after.is_same(pieces[-1].batch.ids):
-                # The tasks wait for exactly the batch before them. This node will probably run both, unless they
-                # also wait for all that it submits (its *flow*).
+                # The tasks wait for exactly the batch before them. So this node will probably run all that they
+                # wait for. Not if they also wait for the tasks which that batch submits (its *flow*).
                 piece.is_chained = flow_of(batch) is None
             pieces.append(piece)
         read = pieces if stream is None else ()
@@ -101,7 +101,8 @@ class Reading:
                 self._state.effects.append(self._copies.look_up(doubled))
                 admitted = [piece for piece in admitted if not may_have_copies(piece)]
         self._join_and_sort(admitted)
-        # Some ordered tasks may not have entered their lines yet. Keep their places, so that none is overtaken.
+        # Some ordered tasks may not have entered their lines yet. The lines list them as *absent*, which keeps
+        # their places, so that none is overtaken.
         self._lines.list_absent(read)
         # If many tasks of this read have entered lines, which is slow, the next read is smaller.
         self._partitions.had_rules(event.partition, self._lines.entered - entered)
