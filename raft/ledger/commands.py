@@ -11,7 +11,7 @@ value_commands.py. ``Command`` below lists all of them, and callers import them 
 These fields mean the same wherever they occur:
 
     ids          the tasks that it is about
-    session      the number of a node's session, or of a remote worker's lease
+    session      the number of a node's registration in the ledger (*session*), or of a remote worker's (*lease*)
     node         the name of that node or worker; ``incarnation`` grows each time that it registers anew
     fence        the index of the entry that granted a claim; it names that claim
     by, reason   who has asked for it, and why, in words for people
@@ -116,8 +116,9 @@ class Advance(msgspec.Struct, frozen=True, array_like=True, tag="A"):
     elapsed_ms: int
     """How much time has passed since its last Advance."""
     database_ms: int = 0
-    """The database's clock if the nodes have no disks; otherwise 0. Ledger time stands still while no such
-    node runs, and catches up by this clock (raft/ledger/standstills.py). Version 8."""
+    """Nodes without disks keep the ledger in a database, and send that database's clock here; other nodes send 0.
+    Ledger time stands still while no such node runs, and catches up by this clock (raft/ledger/standstills.py).
+    Version 8."""
     after_ms: int = 0
     """The ``database_ms`` of the last Advance that the proposer has seen. If the ledger has another one by now,
     this command has waited too long, and its ``database_ms`` is ignored."""
@@ -127,7 +128,8 @@ class RaiseVersion(msgspec.Struct, frozen=True, array_like=True, tag="W"):
     """Makes the ledger follow the rules of ``version`` from this entry on (raft/ledger/versions.py).
 
     Rejected if ``sessions`` does not name every live session. The command must be alone in its proposal, and the
-    log entry must be of the kind VERSION, at which programs that know no versions stop (raft/messages.py).
+    log entry must be of the kind VERSION (raft/messages.py). A program that is too old to know of versions stops at
+    such an entry, instead of going on under the old rules.
     """
 
     version: int  # must be the one after the ledger's present version
@@ -164,9 +166,9 @@ class Claim(msgspec.Struct, frozen=True, array_like=True, tag="C"):
     """The number of the node's pool of workers that would run the tasks. Each pool waits for a limit by itself
     (raft/ledger/limit_queue.py). Version 6."""
     since_ms: int = 0
-    """Since when the first task could run (wall clock), less 2**44 for each level of urgency, so that priority
-    outweighs age (node/coordinator/scheduling/urgency.py). Of the pools that wait for a limit, the one with the
-    lowest number here is first in line. Version 6."""
+    """Orders the pools that wait for a limit, the lowest first. It is the time since which the first of these tasks
+    has been ready to run (wall clock), less 2**44 for each level of its urgency, so that priority outweighs age
+    (node/coordinator/scheduling/urgency.py). Version 6."""
     rank: int = 0
     """Orders claims with the same ``since_ms``, the lowest first. It is usually the first task's range id, or else
     its offset in the task log. Both fields count only with ``scopes``. Version 6."""
@@ -250,7 +252,9 @@ class Testify(msgspec.Struct, frozen=True, array_like=True, tag="T"):
 class Rule(msgspec.Struct, frozen=True, array_like=True, tag="R"):
     """Closes suspects, or holds them until a person decides. NOT_EXECUTED allows the next attempt.
 
-    It is only about the claim with this fence. ``fence`` 0 means the present suspect, whatever its fence.
+    It is only about the claim with this fence. ``fence`` 0 means the present suspect, whatever its fence. Who
+    decides is usually the handler's *check* (a function that looks for the task's effect), its *policy* for doubts
+    (``on_doubt``), or a person.
     """
 
     ids: Ids
@@ -356,13 +360,15 @@ class Hold(msgspec.Struct, frozen=True, array_like=True, tag="O"):
     ids: Ids
     hold_ms: int
     due_ms: int = 0
-    """The task's new time (wall clock); 0: none. With ``hold_ms`` 0 the task log has this time, and no copy of the
-    task may start before it. Otherwise the reschedule may still fail, so either time may hold in the end. Then this
-    time only replaces a later one from an earlier reschedule (raft/ledger/steering.py). Version 8."""
+    """The task's new due time (wall clock); 0: none. When the hold ends (``hold_ms`` 0), the task log has this
+    time, and the ledger lets no copy of the task start before it. While the hold lasts, the reschedule may still
+    fail. So then this only lowers a time that the ledger has noted before, and sets none otherwise
+    (raft/ledger/steering.py). Version 8."""
     turn: int | None = None
     """Reschedules of one task take turns. 0 asks for a turn: the answer has its number as the fence, or is HELD if
-    another reschedule is at work. A turn is safe for two thirds of its latest ``hold_ms``. Later commands name
-    its number, and get STALE if the turn is lost. None: no turn is needed. Version 8."""
+    another reschedule is at work. Another one may take the turn when two thirds of the latest ``hold_ms`` have
+    passed. Later commands name the number, and get STALE if the turn is lost. None: no turn is needed.
+    Version 8."""
 
 
 class Renew(msgspec.Struct, frozen=True, array_like=True, tag="RN"):

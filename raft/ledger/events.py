@@ -4,12 +4,13 @@ The *ledger* is the replicated record of who may run which task, and how tasks h
 log holds a batch of commands (raft/ledger/commands.py). Applying it returns ``Effects``: answers for the node that
 proposed it, and events for all nodes. Many changes have no event, such as the grant of a claim.
 
-A *claim* is the right to run a task, and its *fence* is the index of the entry that granted it. Its *holder* is a
-node's *session* or a remote worker's *lease*; the field ``session`` has the number of either. A holder that has
-gone silent is *absent* while its tasks may still run, each for its claim's *grace*. A *suspect* is a task in doubt,
-and *testimony* is its holder's report on it. A task's *value* is the arguments that its handler's option ``per``
-names, and it needs a *permit* under that value's limits. Of *merged* tasks one runs, and *stands for* the others:
-the first with the option ``unique``, the last with ``debounce``.
+A *claim* is the right to run a task, and its *fence* is the index of the entry that granted it. Its *holder* is the
+registration of a node (*session*) or of a remote worker (*lease*); the field ``session`` has the number of either.
+A holder that has gone silent is *absent* while its tasks may still run, each for an extra time that its claim
+allows (its *grace*). A *suspect* is a task in doubt, and *testimony* is its holder's report on it. A task's *value*
+is the arguments that its handler's option ``per`` names, such as one customer, and the task needs a *permit* under
+that value's limits. Of *merged* tasks one runs, and *stands for* the others: the first with the option ``unique``,
+the last with ``debounce``.
 
 These fields mean the same wherever they occur:
 
@@ -42,8 +43,9 @@ class SessionClosed(msgspec.Struct, frozen=True, array_like=True, tag="sc"):
     node: str
     incarnation: int
     why: str
-    """"left": by ``Leave``. "lapsed": it was silent, also if a person has then closed it (``Abandon``). "replaced":
-    a newer incarnation has joined. But an absent lease whose worker begins anew is "lapsed"."""
+    """"left": it has signed off (``Leave``). "lapsed": it was silent, also if a person has then closed it
+    (``Abandon``). "replaced": a newer incarnation has joined. But an absent lease whose worker begins anew is
+    "lapsed"."""
 
 
 class LeaseOpened(SessionOpened, frozen=True, array_like=True, tag="lo"):
@@ -76,7 +78,8 @@ class Suspected(msgspec.Struct, frozen=True, array_like=True, tag="su"):
 
 
 class Testified(msgspec.Struct, frozen=True, array_like=True, tag="te"):
-    """A holder has reported ``fact`` about these tasks. They are suspects, or were resolved without its report."""
+    """A holder has reported how far these tasks' attempt came (``fact``), such as "never started" or "finished".
+    They are suspects, or were resolved without its report."""
 
     ids: Ids
     fence: int
@@ -91,7 +94,9 @@ class Resolved(msgspec.Struct, frozen=True, array_like=True, tag="re"):
     ids: Ids
     fence: int
     verdict: Verdict
-    by: str  # TESTIMONY, or who has decided: "check", "policy:rerun", "human:NAME", ...
+    by: str
+    """TESTIMONY, or who has decided: "check" (the handler's function that looks for the task's effect),
+    "policy:rerun" (its option ``on_doubt``), "human:NAME", ..."""
     reason: str
 
 
@@ -162,7 +167,7 @@ class MergeEnded(msgspec.Struct, frozen=True, array_like=True, tag="me"):
     ids: Ids
     into: TaskId
     handler: str
-    """The handler of ``into``."""
+    """The handler of ``into``, under which the nodes count the merged tasks."""
     is_executed: bool
 
 

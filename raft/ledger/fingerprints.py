@@ -80,8 +80,9 @@ def parked_submits(state: LedgerState, command: Revive, count: int) -> dict[Task
 
 
 def bind_revived(state: LedgerState, ids: Ids, parked: Mapping[TaskId, tuple[bytes, int]]) -> None:
-    """When a person retries a task, the message that was stored (*parked*) for that is appended to the log again.
-    So its fingerprint replaces any earlier one. If its due time lies ahead, the ledger notes that, too."""
+    """When a person retries a task, its stored (*parked*) message is appended to the task log again. So that
+    message's fingerprint replaces any earlier one. If its due time lies ahead, the ledger notes that time, so that
+    no other submit of the id starts the task earlier. ``parked`` is the result of ``parked_submits``."""
     for task_id in ids if parked else ():
         fingerprint, due_ms = parked[task_id]
         state.firsts.bind(task_id, fingerprint)

@@ -1,9 +1,9 @@
 """Remembers the queues that the application's code has declared for each handler. Ledger version 8.
 
-A task's id is the hash of its queue and its idempotency key. So after a deploy has moved a handler to another
-queue, an old key gets a new id. With this table, a node finds the key's other ids
-(node/coordinator/moved_keys.py). A former queue is not forgotten with time, because its tasks may be delayed for
-years.
+If a task has an idempotency key, its id is the hash of its queue and that key. So after a deploy has moved a
+handler to another queue, an old key gets a new id, and its task could run twice. With this table, a node finds the
+key's other ids (node/coordinator/moved_keys.py). A former queue is not forgotten with time, because its tasks may
+be delayed for years.
 """
 
 from __future__ import annotations
@@ -16,8 +16,8 @@ from oncekeeper.raft.ledger.state import LedgerState
 HANDLER_QUEUES_SINCE: Final = 8
 """The first version of the ledger's rules that keeps this table."""
 QUEUES_KEPT: Final = 8
-"""How many queues of a handler are remembered: those that were declared last. Each costs a node one look-up for
-each task with a key."""
+"""How many queues of a handler are remembered: those that were declared last. For each task with a key, a node must
+look up one further id for each of the other queues."""
 HANDLERS_KEPT: Final = 20_000
 """How many handlers are remembered: those that were declared last."""
 

@@ -58,14 +58,16 @@ def check_invariants(state: LedgerState) -> None:
     _check_schedules(state)
     _check_limits(state)
     _check_permits(state)
-    # Only a task with a value may have notes of its earlier attempts, or of its first lost or returned claim.
+    # Only a task that is neither new nor executed may have notes of its earlier attempts (``pasts``), or of its
+    # first claim that was put in doubt or given back (``lost_fences``).
     for ids, past in state.pasts.items():
         known = all(value is not None for _, value in state.states.spans(ids))
         _require(known, f"{ids} is new or executed, and has {past}")
     for ids, fence in state.lost_fences.items():
         known = all(value is not None for _, value in state.states.spans(ids))
         _require(known, f"{ids} is new or executed, and has the lost fence {fence}")
-    # These have the tasks that were cancelled during an attempt, or denied a further one, and who has done that.
+    # ``stopped`` has the tasks that were cancelled during an attempt, and ``last_attempts`` those that were denied
+    # a further one. Both say who has done that.
     for ids, by in (*state.stopped.items(), *state.steering.last_attempts.items()):
         values = [value for _, value in state.states.spans(ids)]
         at_work = all(isinstance(value, OpenClaim | Suspect) for value in values)
@@ -146,10 +148,10 @@ def _check_leases(state: LedgerState) -> None:
 
 
 def _check_schedules(state: LedgerState) -> None:
-    """A deleted schedule may be *set aside*, in case its *code* (a version of the application) comes back.
-    Otherwise only its *era* may stay, which is a part of its tasks' ids. Its *leaps* (jumps of the wall clock) and
-    its *overlap* (whether its tasks may run side by side) must go. A *firing* is a due time whose task may not be
-    in the task log yet."""
+    """A deleted schedule may be kept (*set aside*), in case its *code* (a version of the application) comes back.
+    Otherwise only its *era* may stay: how often it has gone back in time, which is a part of its tasks' ids. Its
+    *leaps* (jumps of the wall clock) and its *overlap* (whether its tasks may run side by side) must go. A *firing*
+    is a due time whose task was decided, but may not be in the task log yet."""
     for name, schedule in state.schedules.items():
         _require(schedule.revision <= state.index, f"schedule {name} is from after index {state.index}")
         _require(schedule.fired_ms >= 0 and schedule.since_ms >= 0, f"schedule {name} has no times")

@@ -24,9 +24,10 @@ from oncekeeper.raft.ledger.versions import NEW_COMMANDS
 
 DAY_MS = 86_400_000
 KEEP_MS_MIN = 7 * DAY_MS
-"""A waiting task may hold back the task log's committed position for a day. The executed tasks behind it may be
-read again, and their keys must still be known. And the leader may need a day to go through the waiting tasks, and
-renew the keys that they wait for. Both must end well before the ledger forgets."""
+"""A partition's next owner reads the task log again from the committed position, which a waiting task may hold back
+for a day. The keys of the executed tasks that it then reads must still be known. And the leader may need a day to
+go through the waiting tasks, and renew the keys that they wait for. Both must end well before the ledger
+forgets."""
 KEEP_MS_MAX = 3650 * DAY_MS
 _SHRINK_MS = 5 * DAY_MS
 """The time in force shrinks exponentially, with this time constant: by 18 % a day. A key is due for renewal at half
@@ -50,7 +51,8 @@ def keep_keys(state: LedgerState, command: KeepKeys) -> Done:
     keeping = with_wish(state.key_keeping, command)
     kept_ms = state.settings.keyed_retention_ms
     if keeping.wanted_ms > kept_ms:
-        # Keys older than the former time may be forgotten already. Note from when on the memory is complete.
+        # Keys that are older than the shorter time may be forgotten already. ``known_from_ms`` notes the time of
+        # the ledger's clock from which on no executed key is missing.
         keeping = replace(keeping, known_from_ms=max(keeping.known_from_ms, state.now_ms - kept_ms))
         state.set_settings(replace(state.settings, keyed_retention_ms=keeping.wanted_ms))
     state.key_keeping = keeping

@@ -22,9 +22,10 @@ import msgspec
 from oncekeeper.dedup.submits import SubmitOrder
 
 EXPECTED_MAX = 131_072
-"""With RECENT_MAX: how many values of each kind are remembered. The value that was expected (or, for RECENT_MAX,
-has run) longest ago is forgotten first. A late task of a forgotten value may run after all."""
+"""How many values are remembered for which a late task is expected. The one that was expected longest ago is
+forgotten first. A late task of a forgotten value may run after all."""
 RECENT_MAX = 16_384
+"""How many other values are remembered: those that have run most recently."""
 
 
 class LastRunsRow(msgspec.Struct, frozen=True, array_like=True):

@@ -15,8 +15,8 @@ reports of that old attempt:
     running, or has ended     a late effect                          a late effect
 
 A *late effect* is a note that the task may have taken effect twice. It stays in the ledger until a person has
-*dismissed* it (dealt with it), and for ``closed_retention_ms`` after that. None is noted if the resolution said
-that a second run does no harm (``may_repeat``).
+*dismissed* it (dealt with it), and for the setting ``closed_retention_ms`` after that. No late effect is noted if
+the resolution said that a second run does no harm (``may_repeat``).
 """
 
 from __future__ import annotations
@@ -36,8 +36,8 @@ from oncekeeper.raft.ledger.input_checks import check_name, check_text
 from oncekeeper.raft.ledger.state import LedgerState
 
 ENTRIES_MAX: Final = 65_536
-"""Once a minute, the overruled claims are cut down to this many; consecutive ids count as one. The holders of most
-are dead, and never report."""
+"""Once a minute, the overruled claims are cut down to this many; consecutive ids of one claim count as one. Little
+is lost by that, because the holders of most are dead, and never report."""
 _SILENT = ("lapsed", "replaced")
 """The reasons for a doubt (``Suspect.why``) after which the holder may still run the task: it went silent, or has
 registered anew, as after a restart."""
@@ -52,9 +52,9 @@ def overrule(state: LedgerState, ids: Ids, suspect: Suspect, may_repeat: bool) -
 
 def hear_late(state: LedgerState, holder: int, fence: int, ids: Ids, fact: Fact) -> None:
     """Takes a holder's last report about those of the ids whose claim was overruled, and ignores all others.
-    ``holder`` is the number of its registration, and ``fence`` is the claim's number. The fact RAN_ON means that
-    the task still ran when it should have been killed, without a clear end. Any fact but that and FINISHED only
-    makes the ledger forget the claim."""
+    ``holder`` is the number of its registration in the ledger, and ``fence`` is the claim's number. The fact RAN_ON
+    means that the task still ran when it should have been killed, without a clear end. Any fact but that and
+    FINISHED only makes the ledger forget the claim."""
     for part, claim in state.overruled.find(holder, fence, merged([ids])):
         state.overruled.remove(part, claim)
         if fact in (Fact.FINISHED, Fact.RAN_ON):

@@ -62,16 +62,17 @@ def move_schedule(state: LedgerState, command: MoveSchedule) -> Done | Stale:
         # must compute the same id. So no new era may begin yet.
         return Stale()
     clock = clock_of(state, name)
-    # A move back into the times that the last leap has missed shows that the clock was ahead since that leap.
-    # The leader undoes a move back when the wall clock is at most STEP_MS_MAX behind the clock that the schedule
-    # has left. With ``was_ahead`` it allows only a second. Otherwise it could take the right clock for the one that
-    # was ahead, and the times that have fired too early would not fire again.
+    # The wall clock may later jump forward again, to the clock that the schedule leaves here. The leader then
+    # undoes this move. It takes the two for the same clock if the present one is at most STEP_MS_MAX behind.
+    # But a move back into the gap that the last leap has missed shows that the former clock was wrongly ahead. Then
+    # (``was_ahead``) the leader allows only a second. Otherwise it could take the right clock for the wrong one,
+    # and the times that have fired too early would not fire again.
     was_ahead = any(gap.left_ms <= command.to_ms < gap.missed_until_ms for gap in clock.leaps[-1:])
     _note(state, name, Leap(known.last_ms, state.now_ms, was_ahead=was_ahead), clock.era + fires_again)
     fired_ms = 0 if fires_again else known.fired_ms
     state.schedules[name] = replace(known, revision=state.index, since_ms=command.to_ms, fired_ms=fired_ms)
-    # An earlier form of the schedule may be kept in case a deploy is rolled back. Drop it, because its times are by
-    # the former clock.
+    # ``set_aside`` may have an earlier form of the schedule, in case a deploy is rolled back. Drop it, because its
+    # times are by the former clock.
     state.set_aside.pop(name, None)
     state.events.append(ScheduleChanged(name))
     return Done()

@@ -35,7 +35,8 @@ LEASES_MAX = 2_000
 """The most live leases; absent ones do not count. It also bounds how many one ``Keep`` may renew."""
 DIGEST_BYTES = 16  # of a code's digest
 QUEUES_MAX = 1024
-"""How many queues a worker may take tasks from (``queues``), or be allowed to declare handlers for (``scope``)."""
+"""The most queues that a worker may name in each of two lists: those whose tasks it takes (``queues``), and those
+for which its access key lets it declare handlers (``scope``)."""
 MANY_QUEUES_SINCE = 8
 """The first version of the ledger in which a worker may name QUEUES_MAX queues."""
 FEW_QUEUES_MAX = 64
@@ -43,9 +44,11 @@ FEW_QUEUES_MAX = 64
 
 
 def enlist(state: LedgerState, command: Enlist) -> Joined | Gone:
-    """Gives a remote worker a lease, or renews the one that it has. ``command.continues`` is that one's number;
-    0: it asks for a new one. Then a live lease of the same incarnation is renewed, and one of a lower incarnation
-    is closed. An absent lease becomes live again only with ``command.resumes``."""
+    """Gives a remote worker a lease, or renews the one with the number ``command.continues``.
+
+    If that is 0, the worker asks for a new lease. But a live one of the same incarnation is renewed instead, and
+    one of a lower incarnation is closed first. An absent lease becomes live again only if the worker says that it
+    can go on under it (``command.resumes``)."""
     check_name("name", command.name)
     if isinstance(absent := absent_named(state, command.name), WorkerLease):
         if command.incarnation < absent.incarnation or command.continues not in (0, absent.session):
@@ -75,7 +78,8 @@ def enlist(state: LedgerState, command: Enlist) -> Joined | Gone:
     note_queues(state, command.handler_queues)
     if state.version >= RANKS_SINCE:
         rank = rank_of_worker(state, command.code, command.source)
-        # Versions of the source that declare the same handlers share one code, which gets their highest rank.
+        # Each version of the application's source (``command.source``) has its own rank. Those that declare the
+        # same handlers share one code, which gets their highest rank.
         code = replace(code, rank=max(rank, code.rank) if command.code in state.codes else rank)
     if live is not None:
         close(state, live, "replaced")

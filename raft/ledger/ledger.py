@@ -78,11 +78,12 @@ _CHECKED = (
     "dead={dead}, cancelled={cancelled}, retrying={retrying}, allocated={allocated}, merged={merged}, "
     "spared={spared}))"
 )
-"""The text that ``checksum`` fills in and hashes for a large state. Nodes of different releases compare the result,
-so it must not change."""
+"""The text that ``checksum`` fills in and hashes for a large state. The first five places are the ledger's version,
+index, time, next unallocated id and last session. Nodes of different releases compare the result, so the text must
+not change."""
 CHECKSUM_ITEMS_MAX = 4000
-"""A state is large if its tables have more *items* (entries, or runs of ids) than this together. Its checksum then
-covers only its counts, because a digest of everything would hold up the node."""
+"""A state is large if its tables together have more *items* than this: rows, each of which may stand for several
+consecutive ids. Its checksum then covers only its counts, because a digest of everything would hold up the node."""
 CONTAINER_ITEMS = 32
 """Executed ids that are numbers are stored in blocks of 65,536. One block counts as this many items, because its
 digest may take as long as theirs."""
@@ -166,9 +167,9 @@ class Ledger(ScheduleReads):
     def apply_proposal(self, index: int, proposal: Proposal) -> Effects:
         """Applies a decoded log entry.
 
-        ``index`` must be above the last one. Between them may be entries that only concern the Raft engine. Raises
-        LedgerCorrupt if ``index`` is not above the last one, or if the state contradicts itself. Raises NewerLedger
-        if the entry raises the ledger to a version that this program does not know.
+        Indexes may have gaps, because some entries only concern the Raft engine. Raises LedgerCorrupt if ``index``
+        is not above the last one, or if the state contradicts itself. Raises NewerLedger if the entry raises the
+        ledger to a version that this program does not know.
         """
         state = self._state
         if state.version < NEWEST and not is_readable(proposal, state.version):
@@ -191,8 +192,8 @@ class Ledger(ScheduleReads):
         state.wall_ms = proposal.wall_ms
         answers = tuple([self._answer(command) for command in commands])
         state.tokens.keep(proposer, sequence, answers, state.now_ms)
-        # Tasks may wait for their turn among those of one customer or the like (``per``). Tell the nodes for which
-        # of these *values* the commands have made room.
+        # A handler's option ``per`` limits or orders its tasks for each *value* of some arguments, such as each
+        # customer. Tell the nodes for which values the commands have made room, because tasks may wait for that.
         if state.values.freed:
             state.events.append(ValuesFreed(tuple(state.values.freed)))
             state.values.freed.clear()
@@ -289,7 +290,8 @@ class Ledger(ScheduleReads):
         items += len(state.values.permits) + state.values.starts.total
         items += len(state.firsts)
         items += len(state.values.last_runs) + len(state.values.lost_leads)
-        # Older programs do not count the blocks of executed ids. All nodes must agree on whether a state is large.
+        # All nodes must agree on whether a state is large. Programs from before this version of the ledger do not
+        # count the blocks of executed ids.
         if state.version >= FAILED_APART_SINCE:
             items += state.executed.range_containers * CONTAINER_ITEMS
         if items <= CHECKSUM_ITEMS_MAX:
