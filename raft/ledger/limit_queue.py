@@ -25,13 +25,13 @@ from typing import Final
 import msgspec
 
 TICKET_MS: Final = 2_000
-"""A session keeps its ticket until its rates allow a start again, plus this time. By then it must have asked
-again."""
+"""A ticket lasts until the rate limits of its scopes allow a start again, plus this time. To keep its place, the
+session must claim again by then."""
 
 Scopes = tuple[str, ...]
 SortKey = tuple[int, int]
-"""The time from which a task could run (wall clock), and a number that orders tasks of the same millisecond. A node
-subtracts a long time for each level of priority, so more urgent tasks come first."""
+"""The time from which a task could run (wall clock, ms), and a number that orders tasks of the same millisecond.
+The lowest key is first. A node subtracts a long time for each level of priority, so priority outweighs age."""
 
 
 class Waiter(msgspec.Struct, frozen=True, array_like=True):

@@ -71,15 +71,15 @@ class Limit(msgspec.Struct, frozen=True, array_like=True):
     weight: int = 1
     """Only for a queue: queues that all have work share the workers' time in the ratio of their weights."""
     reserved: int = 0
-    """Only for a queue: so many slots (places for one task) in each pool of workers are not given to long tasks of
-    other queues, which may always use one, though. That holds on each node, and on each remote worker that serves
-    the queue. Tasks are *long* if their handler says so, or they were not measured as short."""
+    """Only for a queue: long tasks of other queues must leave so many slots (places for one task) to it, in each
+    pool of workers of each node, and on each remote worker that serves the queue. But long tasks may use one slot
+    even if all are reserved. Tasks are *long* if their handler says so, or they were not measured as short."""
     owner: str = "hand"
     """Where the limit comes from. "code": the application declares it. "hand": a person has set it, and the code
     cannot replace it."""
     by: str = ""
     """With "hand": the person's name. With "code": for a queue, the name of the application that has declared it
-    last, which alone may remove it; "" for a handler."""
+    last; "" for a handler. A node whose code lacks a queue's limit removes it only if this is its application."""
     since_ms: int = 0
     """When it was set (ledger time)."""
 
@@ -94,7 +94,8 @@ START_WITHIN_MS_MAX = 10_000
 
 
 def usual_start_within_ms(window_ms: int) -> int:
-    """How long after sending a claim a node may start its tasks at the latest, if it gets answers quickly."""
+    """Returns the ``start_within_ms`` that a node names under a rate with this window, if the ledger answers
+    quickly. It is a tenth of the window, within bounds, because a longer time lowers the rate that tasks reach."""
     return min(max(window_ms // 10, 100), 5_000)
 
 
@@ -167,9 +168,9 @@ class LimitTable:
         self.revision = index
 
     def step_ms(self, longest_ms: int, other_windows: Iterable[int] = ()) -> int:
-        """Returns how often the leader should move ledger time: a 20th of the shortest window of any rate, so that
-        the steps add little to the window, but between 50 ms and ``longest_ms``. ``other_windows``: those of the
-        rates that hold for each customer or the like (``per``), which are not in this table."""
+        """Returns the time between the leader's steps of ledger time: a 20th of the shortest window of any rate, so
+        that the steps add little to the window, but between 50 ms and ``longest_ms``. ``other_windows``: those of
+        the rates that hold for each customer or the like (``per``), which are not in this table."""
         windows = [limit.window_ms for limit in self.by_scope.values() if limit.starts]
         windows += other_windows
         return max(50, min(longest_ms, min(windows, default=20 * longest_ms) // 20))
@@ -269,8 +270,8 @@ class LimitTable:
             usage.grants.append(grant)
 
     def refused(self, ticket: LimitTicket, got: int, version: int) -> None:
-        """Gives this ticket to a session that got fewer tasks than it asked for. If it ``got`` some, it has had its
-        turn, and first loses the place that it had."""
+        """Gives this ticket to a session that got fewer tasks than it asked for. ``got``: how many. If it got any,
+        it has had its turn, and first loses the place that it had."""
         if got:
             self.satisfied(ticket.waiter)
         if version >= LIMIT_QUEUE_SINCE:

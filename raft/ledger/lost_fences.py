@@ -1,13 +1,14 @@
 """The fence of each task's first claim that was lost or given back. A part of the ledger's state from version 8 on.
 
-The *ledger* is the replicated record of tasks. A *claim* is the right to run a task, and its *fence* is its number.
-A claim is *lost* when its task is put *in doubt*: the ledger cannot tell whether it has taken effect.
+The *ledger* is the replicated record of tasks. A *claim* is the right to run a task, and its *fence* is its number,
+which is higher for a later claim. A claim is *lost* when its task is put *in doubt*: the ledger cannot tell whether
+the task has taken effect.
 
 A *notice* is a task that tells the application's hook ``on_dead`` of a *dead letter*, a task that has failed for
 good. A node stores the notice before it reports the task to the ledger as dead. If the node dies in between, the
 task is claimed again under a new fence, and may fail again, which makes a second notice. So a notice's idempotency
-key has the fence from this table, unless there is none or the node's own is lower
-(node/coordinator/dead_letters.py). Then both notices have the same key, and the application is told once.
+key has the lower of two fences: that of the node's own claim, and the one in this table, if any
+(node/coordinator/dead_letters.py). Both notices then have the same key, and the application is told once.
 
 A person's retry, or a recovery from a backup, may *revive* a dead or cancelled task. That removes the fence,
 because the application must hear of the next failure. The fence also goes when the task is executed or forgotten.
@@ -37,6 +38,6 @@ def note_change(fences: RunMap[int], ids: Ids, old: TaskValue, new: TaskValue) -
         for part, _, known in cut(ids, fences.spans(ids)):
             if known is None:
                 fences.set(part, old.fence)
-    # A waiting task keeps its ``how`` when its due time changes. That is no new revival.
+    # ``how`` says how a task came to wait, and stays when only its due time changes. That is no new revival.
     elif how == "revived" and not isinstance(old, Waiting):
         fences.remove(ids)

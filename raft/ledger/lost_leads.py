@@ -25,7 +25,7 @@ class LostMerge(msgspec.Struct, frozen=True, array_like=True):
 
 
 class LostLeadsRow(msgspec.Struct, frozen=True, array_like=True):
-    """``LostLeads`` as it stands in a snapshot."""
+    """``LostLeads`` as it stands in a snapshot: its ``_notes``, from which the rest is built again."""
 
     notes: tuple[tuple[int, LostMerge], ...] = ()
 
@@ -33,9 +33,9 @@ class LostLeadsRow(msgspec.Struct, frozen=True, array_like=True):
 class LostLeads:
     def __init__(self, row: LostLeadsRow) -> None:
         self._notes: list[tuple[int, LostMerge]] = []
-        """What recoveries have noted, the oldest first, each with its time by the ledger's own clock. A note is
-        dropped when it is as old as the shortest time for which the ledger remembers ended tasks (retention.py).
-        Otherwise a forgotten lead would look as if it had not ended."""
+        """What recoveries have noted, the oldest first, each with its time (ms) by the ledger's own clock. A note
+        is dropped when it is as old as the shortest time for which the ledger remembers ended tasks (retention.py).
+        Otherwise a forgotten lead would look as if it had not ended, and tasks would wait for it for ever."""
         self._leads: dict[bytes, Ids] = {}
         """The possible leads of each value, from all notes, by the value's key."""
         self._values: RunMap[bytes] = RunMap()

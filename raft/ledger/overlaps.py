@@ -5,9 +5,10 @@ whether to leave it out when it applies the leader's command ``Fire``. So the ru
 task has ended if it is executed, dead or cancelled. The ledger notes the last task of every schedule, so the rule
 holds from the first firing after a schedule was changed to "skip". A task that a person fires by hand is no firing.
 
-The ledger has no state for a task that has not started yet, nor for one that ended long ago. To tell them apart, it
-notes whether each last task has ended before it forgets any ids. A task that the task log has lost looks like one
-that waits. So it holds its schedule back until a person cancels the task, and ``oncekeeper attention`` says so.
+The ledger has no state for a task that has not started yet, nor for one that ended long ago and is forgotten. To
+tell them apart, it notes before it forgets any ids whether each schedule's last task has ended. A task that the
+task log has lost looks like one that waits. So it holds its schedule back until a person cancels the task. The
+command ``oncekeeper attention`` lists such schedules.
 """
 
 from __future__ import annotations
@@ -35,9 +36,10 @@ def overlap_of(state: LedgerState, name: str) -> Overlap:
     schedule = state.schedules.get(name)
     if schedule is None or not schedule.fired_ms:
         return Overlap()
-    # No task is noted, but one may have been fired before OVERLAPS_SINCE. So compute its id. If the ledger does not
-    # know the task, and it is not on its way to the task log (``firings``), it counts as ended: it may be
-    # forgotten, or it never existed, because the option ``catch_up`` left its time out.
+    # No task is noted, but one may have been fired before OVERLAPS_SINCE. So compute its id from ``fired_ms``, the
+    # last due time that has fired or was left out. If the ledger does not know the task, and it is not on its way
+    # to the task log (``firings``), it counts as ended. It may be forgotten, or it never existed, because the
+    # schedule's option for missed times (``catch_up``) left that time out.
     has_ended = (name, schedule.fired_ms) not in state.firings
     return Overlap(task=firing_id(name, schedule.fired_ms), task_ms=schedule.fired_ms, has_ended=has_ended)
 
@@ -55,9 +57,9 @@ def holds_back(state: LedgerState, overlap: Overlap) -> bool:
 
 
 def leave_out(state: LedgerState, name: str, overlap: Overlap, at_ms: int) -> None:
-    """Counts the firing that was due at ``at_ms`` (wall clock) as left out, ``behind`` the last task. ``skipped``
-    counts all such firings, and ``in_a_row`` those behind this task. The first of the latter was left out at
-    ``held_since_ms``, by the ledger's own clock."""
+    """Counts the firing that was due at ``at_ms`` (wall clock) as left out. ``behind`` names the task that was in
+    its way. ``skipped`` counts all such firings, and ``in_a_row`` those since the last task was fired. The first of
+    the latter was left out at ``held_since_ms``, by the ledger's own clock."""
     state.overlaps[name] = replace(
         overlap,
         in_a_row=overlap.in_a_row + 1,

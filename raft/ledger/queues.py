@@ -11,7 +11,8 @@ A command for tasks answers with a list of ``Span``: an outcome for each run of 
 SETTLED means that the command has done what it asks for, BUSY that the task runs or is in doubt, MERGED that
 another task runs in its place, and NEW that the task is unknown or waits, so the command had nothing to change.
 ``state.parts`` splits the ids into runs with the same *value*, their state in the ledger. None is the value of
-unknown and of executed tasks, which ``state.unknown`` tells apart.
+unknown and of executed tasks, which ``state.unknown`` tells apart. A value's first field is its fence (0: never
+claimed). ``Waiting`` goes on with the next attempt's number, when that is due, why it waits, and since when.
 """
 
 from __future__ import annotations
@@ -60,8 +61,8 @@ SCOPES = ("queue", "handler")  # what can have a limit; its *scope* is "queue:NA
 OWNERS = ("code", "hand")  # who has set a limit: the application, or a person
 LIMIT_MAX = 1_000_000_000
 """The most for a limit's ``starts`` (tasks that start within ``window_ms``), ``running`` (tasks that run at once),
-and ``reserved`` (worker slots on each node that other queues' long tasks must leave free). 0 means no limit for the
-first two, and no slots for the third."""
+and ``reserved`` (slots in each pool of workers that other queues' long tasks must leave to this queue). 0 means no
+limit for the first two, and no slots for the third."""
 WINDOW_MS_MAX = 31 * 86_400_000
 WEIGHT_MAX = 1_000
 """The highest weight of a queue. Queues that have work share the workers' time in the ratio of their weights."""
@@ -237,8 +238,9 @@ def hold(state: LedgerState, command: Hold) -> Answered:
     """Delays the tasks among ``ids`` that have not started or wait for a retry. ``hold_ms=0`` ends that, and
     the delay of a retry.
 
-    A reschedule holds a task, writes its new time to the task log, and ends the hold. ``due_ms`` is that time (wall
-    clock). With ``due_ms=0``, the time of an earlier reschedule stays in force.
+    A reschedule holds a task, writes its new time to the task log, and ends the hold. ``command.due_ms`` is that
+    time (wall clock); with 0, the time of an earlier reschedule stays in force. The hold itself moves the waiting
+    task's ``value.due_ms``, which is by the ledger's own clock.
 
     Reschedules of one task take turns. ``turn`` 0 asks for one: the answer has its number in place of a fence, or
     is HELD while another reschedule works. Later commands name that number. A waiting task answers STALE if
@@ -282,7 +284,7 @@ def hold(state: LedgerState, command: Hold) -> Answered:
         elif isinstance(value, Dead | Cancelled):
             put(spans, count, Outcome.DEAD if isinstance(value, Dead) else Outcome.CANCELLED)
         elif turn is not None and not state.steering.has_turn(part, turn, state.now_ms):
-            # This reschedule has lost its turn, but may still have written its time to the task log. If the ledger
+            # A reschedule that has lost its turn may still have written its time to the task log. If the ledger
             # kept a later time (see below), the task would be due and yet not start. So the earlier time counts.
             # ``is_stored=False`` means "not surely in the log": it only lowers a time that the ledger has.
             if turn and new_ms:

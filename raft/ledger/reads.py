@@ -1,7 +1,7 @@
 """Reads of the ledger, the replicated record of who may run which task, and how tasks have ended.
 
     claim        the right to run a task. Its *fence* is the index of the Raft entry that granted it
-    holder       the *session* of a node, or the *lease* of a remote worker, that has a claim
+    holder       the registration of a node (*session*), or of a remote worker (*lease*), that has a claim
     incarnation  a number that grows each time that a node or remote worker registers anew
     suspect      a task that may or may not have taken effect. It is *held* if a person must decide
     ledger time  the ledger's own clock
@@ -64,8 +64,9 @@ class TaskState(msgspec.Struct, frozen=True):
     Times are ledger time. Fields that do not apply to the state are empty."""
 
     state: str
-    """One of: new, unallocated (a number that the cluster has given to no client), claimed, suspect, waiting (for
-    another attempt), merged, executed, dead, cancelled."""
+    """One of: new (also if it waits in the task log for its first claim, or is forgotten), unallocated (a number
+    that the cluster has given to no client), claimed, suspect, waiting (see ``why``), merged, executed, dead,
+    cancelled."""
     fence: int = 0
     """The fence of the last claim. 0 if there was none, and for executed and merged ids."""
     session: int = 0
@@ -78,9 +79,9 @@ class TaskState(msgspec.Struct, frozen=True):
     due_ms: int = 0
     """From when a waiting task may be claimed. It must also wait for ``LedgerReads.rescheduled_to_ms``."""
     since_ms: int = 0
-    """Since when a suspect, waiting, dead or cancelled task is in this state. For the last two, the time is set
-    anew while other tasks wait for them or for their permit, so that the ledger does not forget them (renewal.py,
-    retention.py)."""
+    """Since when a suspect, waiting, dead or cancelled task is in this state. The ledger forgets the last two some
+    weeks after this time. So it sets the time anew while other tasks wait for them, or while a dead one has a
+    permit, and so holds back later tasks (renewal.py, retention.py)."""
     why: str = ""
     """Why the id is in this state.
 
@@ -93,7 +94,7 @@ class TaskState(msgspec.Struct, frozen=True):
 
     Cancelled: "closed" if it was a dead letter that was given up, by a person, its workflow or a recovery."""
     by: str = ""
-    """Who cancelled the task, or what did, such as "its expiry"."""
+    """Who cancelled or closed the task, or what did, such as "its expiry"."""
     testified: tuple[int, ...] = ()
     """For a suspect: the incarnations of ``node`` that have reported that it was started, or may have been."""
     held_by: str = ""
@@ -143,8 +144,9 @@ class LedgerReads:
         return self._state.now_ms
 
     def time_at(self, wall_ms: int) -> int:
-        """Returns ``now_ms`` for the ages that people see. Ledger time stands still while no container runs, so
-        after more than five seconds of that, this adds the time that has passed until ``wall_ms`` (wall clock)."""
+        """Returns the ledger time from which to compute ages that people see. It is usually ``now_ms``. But that
+        stands still while no container runs. After more than five seconds of that, this adds the time that has
+        passed until ``wall_ms`` (wall clock)."""
         return time_at(self._state, wall_ms)
 
     @property
@@ -342,8 +344,8 @@ class LedgerReads:
         return self._state.lost_fences.get(task_id)
 
     def retries(self, ids: Ids) -> list[tuple[int, bool]]:
-        """Returns (count, whether they wait because their holder has reported a failure before any doubt) for the
-        ids in their order. ``retried`` also finds those that wait again for other reasons."""
+        """Returns (count, whether they wait for an ordinary retry) for the ids in their order: their last attempt
+        has failed, and was never in doubt. ``retried`` also finds those that wait again for other reasons."""
         if not self._state.count_by_state[Waiting]:
             return [(len(ids), False)]
         spans = self._state.states.spans(ids)
@@ -356,8 +358,8 @@ class LedgerReads:
 
     def retry_waits(self, ids: Ids, after_index: int) -> list[tuple[int, int]]:
         """Returns (count, how many more real milliseconds their retry's delay may last) for the ids in their order.
-        It is 0 unless the task waits after a failed attempt whose fence is above ``after_index``. So a node that
-        has lent tasks to another one finds those that have failed since.
+        It is 0 unless the task waits after a failed attempt whose fence is above ``after_index``. A node may lend
+        tasks to another one, which runs them. With the index at the loan, it finds those that have failed since.
 
         The ledger's clock moves in steps, and the first step after a failure includes time from before it. So a
         delay may last one step longer than that clock shows."""
@@ -512,8 +514,8 @@ class LedgerReads:
 
     @property
     def keys_kept_ms(self) -> int:
-        """For how long the ledger surely remembers that a task with an idempotency key ran. 0: it has forgotten
-        none so far."""
+        """How far back from now the ledger surely remembers that a task with an idempotency key ran. 0: back to
+        its beginning, because it is too young to have forgotten any."""
         state = self._state
         kept_ms = min(state.settings.keyed_retention_ms, state.now_ms - state.key_keeping.known_from_ms)
         return kept_ms if state.now_ms > kept_ms else 0
@@ -577,8 +579,8 @@ class LedgerReads:
         return MappingProxyType(self._state.schedules)
 
     def overlap(self, schedule: str) -> Overlap:
-        """Returns whether this schedule leaves out a firing while its last task has not ended, and which task that
-        is."""
+        """Returns the schedule's last task, and its option ``overlap``: whether it leaves out firings while that
+        task has not ended."""
         return overlap_of(self._state, schedule)
 
     def held_schedules(self) -> dict[str, Overlap]:
@@ -593,5 +595,6 @@ class LedgerReads:
 
     @property
     def firings(self) -> Mapping[tuple[str, int], Firing]:
-        """Firings that were decided, but may not be in the task log yet, by (schedule, time)."""
+        """Firings that were decided, but may not be in the task log yet, by (schedule, due time by the wall
+        clock)."""
         return MappingProxyType(self._state.firings)

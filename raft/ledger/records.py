@@ -194,9 +194,10 @@ class Schedule(msgspec.Struct, frozen=True, array_like=True):
 
 class SetAside(msgspec.Struct, frozen=True, array_like=True):
     """A schedule as it was before it was deleted or got other times, because the code that declares it stopped
-    running. It is kept if that code may just be restarting: it is the application's newest version, or the cluster
-    has ever had a remote worker. If the code comes back within a day, the schedule goes on from here, or from a
-    firing that it has had meanwhile under the other times. Version 8."""
+    running. It is kept if that code may just be restarting. That is so if it is the application's newest version,
+    and always if the cluster has ever had a remote worker, because any schedule may be that of a worker that has
+    gone. If the code comes back within a day, the schedule goes on from here, or from a firing that it has had
+    meanwhile under the other times. Version 8."""
 
     schedule: Schedule
     at_ms: int  # when it was set aside (ledger time)
@@ -212,8 +213,8 @@ class Leap(msgspec.Struct, frozen=True, array_like=True):
     at_ms: int
     """When the jump happened (ledger time)."""
     missed_until_ms: int = 0
-    """If the schedule has only missed its times: the due time at which the gap ends (wall clock). 0 if the jump is
-    one that the leader has ordered, to follow a clock that was changed."""
+    """If the jump is a gap of missed times: the due time at which the gap ends (wall clock). 0 if the leader has
+    moved the schedule, to follow a clock that was changed."""
     was_ahead: bool = False
     """Whether this jump has moved the schedule back into the times that the previous jump had missed. That shows
     that the previous jump came from a clock that was ahead."""
@@ -227,7 +228,7 @@ class ScheduleClock(msgspec.Struct, frozen=True, array_like=True):
     ids, so a time that fires again makes a new task, and is not dropped as a duplicate. It outlives a deletion of
     the schedule."""
     leaps: tuple[Leap, ...] = ()
-    """The last jumps, at most LEAPS_MAX, the oldest first."""
+    """The last jumps, the oldest first; at most LEAPS_MAX (raft/ledger/leaps.py)."""
 
 
 class Overlap(msgspec.Struct, frozen=True, array_like=True):
@@ -239,15 +240,15 @@ class Overlap(msgspec.Struct, frozen=True, array_like=True):
     """The id of the schedule's last task, under either rule; empty if there was none."""
     task_ms: int = 0  # the time of that firing (wall clock)
     has_ended: bool = True
-    """Whether ``task`` had ended at the ledger's last look, once a minute. It forgets ended tasks after a time, and
-    without this note could not tell this one from a task that has not started yet."""
+    """Whether ``task`` had ended when the ledger last looked, which it does once a minute. The ledger forgets ended
+    tasks after a time. Without this note it could then not tell this one from a task that has not started yet."""
     in_a_row: int = 0
     """How many firings were left out because ``task`` had not ended. The next firing that makes a task resets
     it, and so does a change of ``rule`` or the schedule's deletion."""
     held_since_ms: int = 0  # ledger time of the first of these; 0 if there is none
     skipped: int = 0
     """How many firings were ever left out because an earlier task had not ended."""
-    skipped_ms: int = 0  # the time of the last of these (wall clock)
+    skipped_ms: int = 0  # the due time of the last of these (wall clock); 0 if there is none
     behind: bytes = b""
     """The id of the task that had not ended when that firing was left out."""
 

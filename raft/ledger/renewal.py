@@ -22,7 +22,8 @@ from oncekeeper.raft.ledger.commands import Renew
 from oncekeeper.raft.ledger.state import LedgerState
 
 RENEWS_WHEN_FULL_SINCE: Final = 8
-"""Earlier versions of the ledger's rules refuse a renewal near ``entries_max``, the bound on its stored states."""
+"""From this version of the ledger's rules on, a renewal is accepted even if the ledger stores as many task states
+as it may (``entries_max``). Earlier versions refuse it then."""
 
 
 def renew(state: LedgerState, command: Renew) -> Done:

@@ -1,13 +1,15 @@
 """Forgets ended tasks after a time, their *retention*: executed idempotency keys, and *failed* (dead or cancelled)
 tasks. A forgotten id counts as new again. Executed ids that are numbers are never forgotten. The retention is
 ``keyed_retention_ms`` for executed keys, and ``closed_retention_ms`` for failed tasks. The latter also holds for
-the state of a waiting task that was never claimed. Such a task stays in the task log, and still runs.
+the state of a waiting task that was never claimed. Forgetting that state loses nothing: the task stays in the task
+log, and still runs.
 
 The *ledger* is the replicated record of tasks, and *ledger time* is its clock, which the command ``Advance`` moves.
 A task that was claimed (allowed to run) before and waits again has not ended: its queue may be paused for months.
 If it were forgotten, it would begin at attempt 1, with all its retries, and its worker would not look for what an
-earlier attempt has left. Nor is a task forgotten that has a *permit*, its turn among the tasks of one account or
-the like. For example, a dead letter with a permit holds back its account's later tasks.
+earlier attempt has left. Nor is a task forgotten that has a *permit*: its right to run under the limits or the
+order of one account or the like (``per``). For example, a dead task with a permit holds back its account's later
+tasks.
 
 A variable ``value`` is a task's state in the ledger. A task with a ``fence`` has been claimed before.
 """
@@ -40,11 +42,13 @@ def retire(state: LedgerState, before_ms: int) -> None:
         shrink(state)  # the retention of keys, if the nodes want a shorter one
         note_ends(state)  # of the schedules' last tasks, before these may be forgotten
         state.executed.retire(state.now_ms)
-        state.values.retire(state.executed.generation_starts)  # counts of forgotten keys that never ran
+        # Tasks that another one has replaced (``unique``, ``debounce``) count as executed, and the ledger counts
+        # them apart. That count must shrink with the groups of keys (*generations*) that were just forgotten.
+        state.values.retire(state.executed.generation_starts)
         _retire_lost_leads(state)
         _retire_waiting(state, step)
         retire_late(state)  # notes of attempts that were declared "not executed", but may have run on
-        state.firsts.retire(state.now_ms)  # the checksums of executed tasks' submits
+        state.firsts.retire(state.now_ms)  # checksums that tell a repeated submit from a different one
     if state.version >= FAILED_APART_SINCE:
         _retire_failed(state, step, FORGOTTEN_AT_ONCE)
     elif is_new_step:

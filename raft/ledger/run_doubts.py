@@ -7,10 +7,10 @@ lacks these steps. So the recovery notes a time in the *ledger* (the cluster's r
 was submitted before that time, nodes put each of its steps in doubt when they are about to run its first attempt,
 unless it has ``on_doubt="rerun"`` (node/coordinator/base/restored_steps.py).
 
-Nothing tells how far a run had come. Even if a check finds that a step had no effect, the step may have failed, and
+Nothing tells how far a run had come. Even a step that left no effect may have been tried: it may have failed, and
 the run may have gone on to later ones. So the doubt stays *open* until a person *trusts* the runs. The ledger notes
-the Raft entry of that (``trusted_index``), because steps that it has let a node run before then still count as in
-doubt.
+the index of that Raft entry (``trusted_index``). A step that an earlier entry has granted to a node is still put in
+doubt, even if the node looks only after the trust.
 """
 
 from __future__ import annotations

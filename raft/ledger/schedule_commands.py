@@ -50,8 +50,9 @@ class PutSchedule(msgspec.Struct, frozen=True, array_like=True, tag="P"):
     """The last entry that the proposing leader has applied. The answer is Stale if a later entry has put or deleted
     any schedule of the owner "code"; 0: no such condition, as in a person's command. Version 8."""
     sets_aside: bool = False
-    """Whether the ledger keeps the former schedule for a day if it gets other times or is deleted, because the code
-    that declared it may come back, as in a rollback. It can then catch up on its times. Version 8."""
+    """If this command gives the schedule other times, or deletes it: whether the ledger keeps its former form for a
+    day. The code that declared it may come back, as in a rollback. The schedule then goes on where it was, and
+    ``catch_up`` decides about the times since. Version 8."""
 
 
 class DeleteSchedule(msgspec.Struct, frozen=True, array_like=True, tag="D"):
@@ -104,7 +105,7 @@ class Fire(msgspec.Struct, frozen=True, array_like=True, tag="F"):
     Stale if there is a newer one. A pause or a firing does not change it."""
     at_ms: int
     runs: bool = True  # False: this time is left out because of ``catch_up``, and no task is made
-    missed: int = 0  # how many firings ``catch_up`` leaves out here; without ``runs``, this one counts too
+    missed: int = 0  # how many earlier firings ``catch_up`` leaves out, plus this one if ``runs`` is False
     after_ms: int = 0
     """Up to where the schedule had come, as the leader knew it: the last time that has fired or was left out, or a
     later one at which the schedule got its times, was resumed, or to which it was moved. Stale if the ledger has
@@ -118,5 +119,6 @@ class Launched(msgspec.Struct, frozen=True, array_like=True, tag="N"):
     at_ms: int
     """With ``name``: the time for which the schedule has fired (wall clock)."""
     era: int = 0
-    """How often a MoveSchedule had gone back to before the last firing, when the task got its id. This number is a
-    part of the id, so that a time can fire again. The report is ignored if it has grown since. Version 8."""
+    """The schedule's *era* when the task got its id: how often a MoveSchedule had taken it back to before its last
+    firing. The era is a part of the id, so that a time can fire again. The ledger ignores this report if the
+    schedule is in another era by now. Version 8."""

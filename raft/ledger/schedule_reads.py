@@ -18,8 +18,9 @@ from oncekeeper.raft.ledger.records import NodeCode, ScheduleClock
 class ScheduleReads(LedgerReads):
     @property
     def node_codes(self) -> Mapping[bytes, NodeCode]:
-        """The codes that nodes have declared last, and the newest one of each application, by digest. That one
-        stays even if no node runs it. Its nodes may only be restarting, so the leader sets its schedules aside."""
+        """The code that each node has declared last, and the newest code of each application, by digest. The newest
+        stays even if no node runs it, because its nodes may only be restarting. If the leader deletes or changes
+        its schedules meanwhile, it has the ledger keep them for a day, so that they can go on where they were."""
         return MappingProxyType(self._state.node_codes)
 
     def code_of(self, node: str) -> bytes | None:
