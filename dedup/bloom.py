@@ -2,8 +2,8 @@
 
 Double hashing (Kirsch & Mitzenmacher 2006): one 128-bit MurmurHash3 of a key gives two 64-bit numbers a and b, and
 the key's k positions among the m bits are (a + i*b) mod m. A *probe* tests one of them. Double hashing is
-asymptotically as good as k independent hashes, and needs only one. Each cluster has its own seed, so that a
-stranger cannot prepare keys that collide.
+asymptotically as good as k independent hashes, and needs only one. Each cluster has its own seed for the hash, so
+that a stranger cannot prepare keys that collide.
 
 Sizing: with n keys in m bits the error rate is p = (1 - e^(-k*n/m))^k, so m = -k*n / ln(1 - p^(1/k)). The filter is
 smallest at k = log2(1/p). But near there its size hardly depends on k, while the time of a query is linear in k. So
@@ -15,7 +15,8 @@ a bitarray reads and writes a whole list of positions at once. A query makes the
 second for those that are still possible, and so on. So unless the filter is overfull, a batch of new keys costs at
 most about two probes a key at any k.
 
-A *view* shows the filter as it was at one moment, so that a thread can write a snapshot while keys are added.
+The filter holds ids of executed tasks, and is a part of the state that all nodes (*replicas*) share. A *view* shows
+the filter as it was at one moment, so that a thread can write a snapshot of that state while keys are added.
 """
 
 from __future__ import annotations
@@ -38,8 +39,8 @@ PROBES_MAX = 64  # the highest k
 
 _SIZE_SLACK = 1.15
 """The filter may be so many times as large as the smallest one, if that saves probes."""
-_WORD = 64  # m is a multiple of this
-_SNAPSHOT = struct.Struct("<QQBQ")  # m, capacity, k, added
+_WORD = 64  # m, the number of bits, is a multiple of this
+_SNAPSHOT = struct.Struct("<QQBQ")  # begins a filter in a snapshot: m, capacity, k, added
 
 
 class Hashes(NamedTuple):
@@ -49,7 +50,7 @@ class Hashes(NamedTuple):
     b: Sequence[int]
 
     def pick(self, selectors: Iterable[int]) -> Hashes:
-        """Returns the hashes of the keys for which ``selectors`` is true. It is read twice: pass no iterator."""
+        """Returns the hashes of the keys for which ``selectors`` is true. Pass no iterator: it is read twice."""
         return Hashes(list(compress(self.a, selectors)), list(compress(self.b, selectors)))
 
 
@@ -91,7 +92,8 @@ class BloomFilter:
         can leave that bit out."""
         self.capacity = capacity
         self.added = 0
-        """How many keys were added; a key that was added twice counts twice. It only goes into snapshots."""
+        """How many keys were added; a key that was added twice counts twice. Snapshots store this number, but
+        nothing is decided by it."""
 
     @property
     def bits(self) -> int:

@@ -8,11 +8,13 @@ entry of the map. A *claim* is the right to run a task. Its *holder* is a node's
 
 A claim's *fence* is the index of the Raft entry that granted it, so it grows with each claim of a task. The fence
 of a state is that of the last claim (0: the ledger knows of none). So the ledger can tell whether a settlement
-repeats the last one, or is about an older claim, and whether the present entry has granted the id already.
+repeats the last one, or is about an older claim, and whether the Raft entry that it is applying has granted the id
+already.
 
 ``attempt`` counts a task's attempts from 1, and from 1 again after a person's retry. ``at_ms`` is when the task got
 its state, but it can move later in ``Dead``, ``Cancelled`` and ``Closed``. Times are *ledger time*, the clock that
-all replicas share. A *suspect* is a task in doubt: it may or may not have taken effect (dedup/suspects.py).
+all replicas share. A *suspect* is a task in doubt: it may or may not have taken effect (dedup/suspects.py). A *dead
+letter* has failed for good. ``closed_retention_ms`` is a setting of the ledger.
 
 ``IdIndex`` finds the ids under a fence without a walk over the whole map. So closing a session takes time for its
 own claims only, not for those of the whole cluster. The index may also list ids that have another fence or state by
@@ -51,17 +53,19 @@ class Waiting(msgspec.Struct, frozen=True, array_like=True, tag="w", gc=False):
     fence: int
     attempt: int
     due_ms: int
-    """No claim is granted before this time. A reschedule moves it ahead, to block claims while it works, and then
-    back to the present. If the task still waits ``closed_retention_ms`` (weeks) after it, the ledger sets it to the
-    present time. Only a task that was never claimed, and has no permit to start under its handler's option ``per``,
-    is forgotten instead (raft/ledger/retention.py)."""
+    """No claim is granted before this time. A reschedule moves this time ahead, to block claims while it works, and
+    then back to the present. If the task still waits ``closed_retention_ms`` (weeks) later, the ledger sets this to
+    the present time, and so keeps the state. Only a task that was never claimed, and has no permit to start under a
+    limit for each customer or the like (its handler's option ``per``), is forgotten instead
+    (raft/ledger/retention.py)."""
     how: str
     """How it came to wait. "retry": an attempt has failed. "released": its holder gave the claim back unstarted.
     "testimony": it was in doubt, and its holder has reported that it never started, or failed. "ruled": it was in
-    doubt, and its handler's check or policy for doubts, a person, or the outside program that ran it has said "not
-    executed". "revived": it was dead or cancelled, and a person's retry or a recovery from a backup lets it run
-    again. "held": it was new, and a reschedule blocked its claims for the moment that it took to store the new
-    time. A reschedule of a task that waits already leaves the word as it is, and "held" stays when the block ends.
+    doubt, and its handler's check (a function that looks for the effect) or policy for doubts, a person, or the
+    outside program that ran it has said "not executed". "revived": it was dead or cancelled, and a person's retry
+    (also of its workflow) or a recovery from a backup lets it run again. "held": it was new, and a reschedule
+    blocked its claims for the moment that it took to store the new time. A reschedule of a task that waits already
+    leaves the word as it is, and "held" stays when the block ends.
 
     Decisions depend on this word: for example whether a settlement is a repeat, and whether the task may still be
     merged into another (``MergedTask``)."""
@@ -80,14 +84,15 @@ class Dead(msgspec.Struct, frozen=True, array_like=True, tag="d", gc=False):
 
 
 class Cancelled(msgspec.Struct, frozen=True, array_like=True, tag="x", gc=False):
-    """The task was cancelled, has expired, or was merged into a task that became a dead letter or was cancelled
-    (``MergedTask``). It may not start until it is revived (``Waiting.how``), or the ledger forgets it
-    (``at_ms``)."""
+    """The task was cancelled, has expired (did not start in time), or was merged into a task that became a dead
+    letter or was cancelled (``MergedTask``). It may not start until it is revived (``Waiting.how``), or the ledger
+    forgets it (``at_ms``)."""
 
     fence: int
     by: str
-    """Who or what has cancelled it, in words for people. Code also recognises an expiry, and the end of the task
-    that it was merged into, by these words (EXPIRED and LEAD_FAILED in raft/ledger/value_table.py)."""
+    """Who or what has cancelled it, in words for people. An expiry, and the end of the task that it was merged
+    into, have fixed words, by which code recognises them (EXPIRED and LEAD_FAILED in
+    raft/ledger/value_table.py)."""
     at_ms: int
     """When it was cancelled, at first. The ledger forgets the task ``closed_retention_ms`` after this time, and its
     id then counts as new. While another task waits for it, the ledger keeps moving this to the present time."""

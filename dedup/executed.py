@@ -1,12 +1,13 @@
 """The executed set: the ids of all tasks that count as executed.
 
 That includes a task that was *in doubt* (nobody knew whether it took effect) and was declared executed. It also
-includes one that was merged into another, as by a debounce, once that one is executed.
+includes a task that never ran because another was executed in its place, as after a debounce.
 
 A *range id* is a number, and a *keyed id* (here also: a *key*) is 16 bytes: the hash of an idempotency key, or
 random. A task's id is one of the two. Range ids stay in the set for ever, because a *run* of consecutive ones needs
 next to no memory (dedup/ranges.py). Keyed ids stay for a set time, the *retention*, which begins anew if the key is
-*renewed*. After that the task looks new, so a node that reads so old a task from the task log puts it in doubt.
+*renewed*. After that the task looks new although it may have run. So if a node reads a task of that age from the
+task log, which stores the submits, it puts the task in doubt.
 
 Keyed ids are kept in *generations*, one for each period of *ledger time*, the clock that all replicas share
 (dedup/key_generation.py). A generation takes new keys for a quarter of the retention, and is removed (*retired*) as
@@ -42,14 +43,15 @@ from oncekeeper.dedup.views import in_pieces
 
 RETENTION_MS = 14 * 24 * 3600 * 1000
 """The default retention of keys. The ledger passes its own setting."""
-GENERATIONS_PER_RETENTION = 4
+GENERATIONS_PER_RETENTION = 4  # a generation takes new keys for the retention divided by this
 
 _MAGIC = b"OKEXEC"
 _VERSION = 1  # of this set's snapshot format, not of the ledger
 _HEADER = struct.Struct("<6sHQQdI")  # magic, version, seed, retention in ms, error rate, generation count
 _CHECKSUM = struct.Struct("<I")  # CRC-32 of all before it
 _FREE_PER_CALL = 2000
-"""How many hash buckets of removed generations one call frees. Freeing all at once would stall the node."""
+"""How many hash buckets of removed generations one call of ``add`` or ``retire`` frees. Freeing all at once would
+stall the node."""
 
 
 class ExecutedSet:
@@ -108,7 +110,7 @@ class ExecutedSet:
         return [generation.start_ms for generation in self._generations]
 
     def spans(self, ids: Ids) -> list[tuple[int, bool]]:
-        """Returns which of ``ids`` are executed, in their order, as (count, executed).
+        """Returns which of ``ids`` are executed, in their order, as *spans*: (how many in a row, executed).
 
         Neighbouring spans differ."""
         spans = self._ranges.spans(ids.runs)

@@ -3,15 +3,16 @@ is a dead letter that a person, its workflow or a recovery from a backup has giv
 
 The ledger (the cluster's replicated state) remembers them for weeks, so there may be millions. This map from ids to
 states therefore keeps its entries as sorted bytes (dedup/sorted_records.py). An entry is a *key* (a 16-byte id: the
-hash of an idempotency key, or random), or a *run* of consecutive *range ids* (numbers) with an equal state. Its
-*record* is a name, by which it is sorted, then ``at_ms``, then the rest of its state. ``at_ms`` is when the task
-ended, by the ledger's own clock, or a later time if the ledger has chosen to remember it for longer. The name of a
-key's record is the key, and that of a run's record is (end, start). So only the first run that ends after an id can
-hold this id. Runs that touch have unequal states, so equal content has exactly one representation.
+hash of an idempotency key, or random), or a *run* of consecutive *range ids* (numbers) with an equal state. An
+entry's bytes are its *record*: first a *name* of 16 bytes, by which it is sorted, then ``at_ms``, then the rest of
+its state. ``at_ms`` is when the task ended, by the ledger's own clock, or a later time if the ledger has chosen to
+remember it for longer. The name of a key's record is the key, and that of a run's record is (end, start). So only
+the first run that ends after an id can hold this id. Runs that touch have unequal states, so equal content has
+exactly one representation.
 
 Most ids that are looked up are those of new tasks, and two shortcuts often save their search. A range id that lies
 above all entries is not here. For keys, a bitmap has one bit for each possible *prefix* (a key's first bits), and a
-key whose bit is 0 is not here. Unlike a Bloom filter, this bitmap can forget a key.
+key whose bit is 0 is not here. Unlike in a Bloom filter, a bit can be cleared again when its last key is removed.
 """
 
 from __future__ import annotations
@@ -35,10 +36,10 @@ from oncekeeper.dedup.sorted_records import NAME_BYTES, TIME_BYTES, RecordsView,
 
 Failure = Dead | Cancelled | Closed
 """``Dead`` is a *dead letter*: a task that has failed, and gets no further attempt. ``Cancelled`` also stands for
-tasks that have expired. ``Closed`` is a subclass of it."""
+tasks that have *expired*: they did not start in time. ``Closed`` is a subclass of ``Cancelled``."""
 
-_RUN = Struct(">QQ")  # end (exclusive), start
-_PREFIX_BITS = 25  # 4 MiB; with two million keys here, 6 % of all others need a search
+_RUN = Struct(">QQ")  # the name of a run's record: end (exclusive), start
+_PREFIX_BITS = 25  # a bitmap of 4 MiB; with two million keys here, 6 % of all other keys need a search
 _SHIFT = 8 * NAME_BYTES - _PREFIX_BITS  # a key as a number, shifted by this, is its prefix
 _BEYOND = RANGE_ID_MAX + 2
 """Above the end of every possible run."""

@@ -6,7 +6,9 @@ from typing import Final
 
 from oncekeeper.dedup.ids import keyed_id
 
-_NAMESPACE: Final = "@schedule"  # no queue can have this name, so no user's key makes the id of a firing
+_NAMESPACE: Final = "@schedule"
+"""``keyed_id`` hashes a queue's name and an idempotency key, and this stands in place of the name. No queue can
+have this name, so no user's key makes the id of a schedule's task."""
 
 
 def firing_id(name: str, at_ms: int, era: int = 0) -> bytes:

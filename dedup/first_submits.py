@@ -1,4 +1,4 @@
-"""Fingerprints of first submits, for ids that several records may have. Ledger version 8.
+"""Fingerprints of first submits, for ids that several records may have. They exist from ledger version 8 on.
 
 The *ledger* is the replicated state that says who may run which task. A *record* is one submit in the task log. A
 task's id is a number (a *range id*), or 16 bytes (a *key*), such as the hash of an idempotency key. Some logs
@@ -6,15 +6,16 @@ task's id is a number (a *range id*), or 16 bytes (a *key*), such as the hash of
 Oncekeeper's client) may name a number that the cluster has not given to it. Then several records have one id, in
 any partitions, and they may differ. A *fingerprint* is a checksum of a record. A node that asks to run tasks sends
 the fingerprint of each that may have other records: a key in such a log, or a number that another producer may have
-named, or that was bound before. The ledger *binds* each id to the first fingerprint that it gets, and in a log that
-stores every submit, a person's retry binds it anew. It lets no record with another fingerprint run. So a later
-submit cannot change a bound task's arguments, or the options that the fingerprint covers.
+named, or for which the ledger has had a fingerprint before. The ledger *binds* each id to the first fingerprint
+that it gets, and in a log that stores every submit, a person's retry binds it anew. It lets no record with another
+fingerprint run. So a later submit cannot change a bound task's arguments, or the options that the fingerprint
+covers.
 
 A fingerprint is two checksums: that of handler and arguments, and that of the options for time limit, priority, the
 tasks to wait for, and what to do if one of these fails (oncekeeper/log/fingerprints.py). It is kept until its task
 is executed or forgotten. For an executed task, the checksum of handler and arguments is kept for up to two days. By
-it, a node drops a repeat of the task, and makes a dead letter of a later submit with other arguments, unless its
-submitter accepts any.
+that checksum, a node drops a repeat of the task. A later submit with other arguments becomes a dead letter (fails
+for good), unless its submitter has said that it accepts a first submit with any arguments.
 """
 
 from __future__ import annotations
@@ -34,10 +35,10 @@ ARGUMENTS_BYTES: Final = 4  # the first part of a fingerprint: the checksum of h
 FINGERPRINT_BYTES: Final = 8  # both parts together
 RECENT_MS: Final = 86_400_000
 RECENT_MAX: Final = 2_000_000
-"""A period of ``RecentArguments`` ends after RECENT_MS, or after RECENT_MAX tasks, and two periods are kept. Both
-numbers are rules of the ledger. If a bound number was executed and its checksum is gone, a node drops a record that
-has been ready (stored and due) for RECENT_MS, because it may be the first submit, read again. A newer one becomes a
-dead letter."""
+"""A period of ``RecentArguments`` ends after RECENT_MS, or after RECENT_MAX tasks, and two periods are kept. All
+replicas of the ledger must use the same two limits. A node may read a record of a range id that was bound and
+executed, and whose checksum is gone. If the record has been stored and due for at least RECENT_MS, the node drops
+it, because it may be the first submit, read again. A newer record becomes a dead letter."""
 _NAME_BYTES: Final = 8  # of the hash that stands for an id in RecentArguments
 _BUCKETS: Final = 16_384  # of the hash table in RecentArguments
 
@@ -130,8 +131,8 @@ class FirstSubmits:
         also adds keys directly, without ``bind``."""
         self.numbers: RunMap[bool] = RunMap()
         """All range ids that were ever bound; the value is always True. Nodes send fingerprints for these, so the
-        rightful record is compared, too, however late it comes. If another producer names a used number that is not
-        here, the node searches the log for the first submit."""
+        record for which the cluster gave out the number is compared, too, however late it comes. If another
+        producer names a used number that is not here, the node searches the log for the first submit."""
         self._recent = list(row.recent)
         """The checksums of executed tasks' arguments, for at most two periods, the newest first. A period is
         dropped when a third begins, or twice RECENT_MS after its start."""

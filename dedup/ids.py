@@ -29,11 +29,11 @@ import msgspec
 RANGE_ID_MAX = 2**63 - 1
 KEY_BYTES = 16
 SERIAL_BYTES = 4
-"""A client that reaches no node gets no range ids, and makes random keyed ids instead. So many bytes at the end of
-such an id are a counter, which keeps the order of the client's submits."""
+"""A client that reaches no node gets no range ids, and makes random keyed ids instead. This many bytes at the end
+of such an id are a counter, which keeps the order of the client's submits."""
 _SHOWN_CHARS = 80  # how much of a wrong id an error shows; a longer text is not read as a number
 ORDERED_PARTS_MAX = 1000
-"""Up to so many runs and keys, ``in_order`` keeps the order in which they were named. A task's list of the tasks
+"""Up to this many runs and keys, ``in_order`` keeps the order in which they were named. A task's list of the tasks
 that it waits for (``after``) may have at most as many runs and keys (AFTER_MAX in
 oncekeeper/message/envelope.py)."""
 
@@ -62,7 +62,7 @@ class Ids(msgspec.Struct, frozen=True, array_like=True):
 
     def _each(self) -> Iterator[TaskId]:
         for start, count in self.runs:
-            if count == 1:  # scattered ids, for which a range would take most of the time
+            if count == 1:  # with scattered ids, making ``range`` objects would take most of the time
                 yield start
             else:
                 yield from range(start, start + count)
@@ -181,11 +181,11 @@ def as_named(ids: Ids) -> Iterator[TaskId]:
 def in_order(parts: Sequence[tuple[int, int] | bytes]) -> Ids:
     """Returns these runs and keys as a batch that keeps their order. A repeated id keeps its first place.
 
-    If the order needs more than ORDERED_PARTS_MAX parts, the range ids are sorted, which may need fewer. The keys
-    then follow them."""
+    If that order needs more than ORDERED_PARTS_MAX runs and keys, the range ids are sorted instead, because they
+    may then join into fewer runs. The keys follow them."""
     runs: list[tuple[int, int]] = []
-    places: dict[bytes, int] = {}
-    bounds: list[int] = []  # of the range ids seen so far, as in _add_new
+    places: dict[bytes, int] = {}  # for each key, the number of runs before it
+    bounds: list[int] = []  # the range ids seen so far: start, end, start, end, … (see _add_new)
     follows_run = False  # whether the last part taken is a run, so that the next run may join it
     for part in parts:
         if isinstance(part, bytes):

@@ -46,7 +46,7 @@ FILTER_ERROR_RATE = 0.01  # the share of new keys that a full Bloom filter takes
 
 _KEY_MASK = KEY_BYTES - 1  # ``offset & _KEY_MASK`` is 0 where a key begins in a bucket
 _FILL = 64  # mean number of keys in a bucket above which the next bucket splits
-_CARRY = 5  # an add copies about so many keys to the next filter per new key, and at least a whole bucket
+_CARRY = 5  # per new key, an add copies about this many keys into the larger filter; at least a whole bucket
 # The Bloom filter tests a batch of keys one bit (a *probe*) at a time. An exact look-up costs as much as about
 # eight probes. So we stop probing when a probe rules out less than an eighth of the remaining keys: with many
 # duplicates that is after the first probe.
@@ -55,8 +55,8 @@ _BUCKETS_PER_PIECE = PIECE_BYTES // (_FILL * KEY_BYTES)
 """A snapshot is written and read in *pieces* of about PIECE_BYTES (1 MiB), so that no step keeps other threads
 waiting for long. This many buckets of mean size make one piece."""
 _keys_of = re.compile(b".{%d}" % KEY_BYTES, re.DOTALL).findall  # divides a bucket
-_GENERATION = struct.Struct("<QQQQQ")  # start_ms, newest_ms, count, buckets, carried
-_FILTER = struct.Struct("<QB")  # a filter's size in bytes (0: none follows), whether it is ``_next``
+_GENERATION = struct.Struct("<QQQQQ")  # in a snapshot: start_ms, newest_ms, count, len(_buckets), _carried
+_FILTER = struct.Struct("<QB")  # before each filter: its length (0: none follows), whether it is ``_next``
 
 
 class KeyGeneration:
@@ -262,6 +262,7 @@ class GenerationView:
             keep(number, buckets[number])
 
     def pieces(self) -> Iterator[bytes]:
+        """Yields the header, each bucket's number of keys (4 bytes), all keys, and then the Bloom filters."""
         yield self._header
         for buckets in self._slices():
             yield struct.pack(f"<{len(buckets)}I", *[len(bucket) // KEY_BYTES for bucket in buckets])

@@ -31,8 +31,8 @@ class Overruled(msgspec.Struct, frozen=True, array_like=True):
     at_ms: int  # when that was, in *ledger time*: by the ledger's own clock
     may_repeat: bool
     """Whether the resolution said that a second run does no harm. Then a late report makes no ``LateEffect``. A
-    node says so if the handler has ``on_doubt="rerun"``, or a check strategy that rolls a second effect back. After
-    a person's decision it is always False."""
+    node says so if the handler's policy is ``on_doubt="rerun"``, or if its way of checking for effects also rolls a
+    second effect back. After a person's decision it is always False."""
 
 
 class LateEffect(msgspec.Struct, frozen=True, array_like=True):
@@ -40,16 +40,15 @@ class LateEffect(msgspec.Struct, frozen=True, array_like=True):
     effect if that attempt has succeeded while the task waits for its next one: the task just counts as executed."""
 
     fence: int
-    """With ``node`` and ``attempt``: the number of the overruled claim, its holder's name, and which attempt it
-    was, from 1."""
-    node: str
-    attempt: int
+    """The number of the overruled claim. Later claims of the task have higher numbers."""
+    node: str  # the name of that claim's holder
+    attempt: int  # which attempt of the task it was, from 1
     has_finished: bool
     """True: the attempt has succeeded. False: it still ran after its *grace*, the time after which a silent holder
     must kill it, and nobody knows how far it came."""
     at_ms: int
-    """When the ledger heard of the effect, or once it is dismissed, when that was (ledger time). The ledger forgets
-    only dismissed effects, ``closed_retention_ms`` after this time."""
+    """When the ledger heard of the effect (ledger time). A dismissal (see below) replaces this by its own time. The
+    ledger forgets only dismissed effects, ``closed_retention_ms`` (a setting; weeks) after this time."""
     dismissed_by: str = ""
     """The person who has dealt with the effect, so that it needs no more attention. Empty until then."""
     reason: str = ""  # why it was dismissed

@@ -12,9 +12,9 @@ answered in *spans*: (how many ids in a row, whether they are in the set). The i
 - many runs: a bitmap of 8 KB.
 
 Adding or reading a run (start, count) works on the bounds of runs, or on many bits at once in C. So no Python
-loop goes through a run id by id. The limits for going from an array to a bitmap and back are far apart, so a
-container needs hundreds of adds to become a bitmap again. The bytes in a snapshot depend on a container's ids
-alone, not on how it is stored, so equal sets give equal bytes.
+loop goes through a run id by id. The limits for going from an array to a bitmap and back (RUNS_MAX) are far apart,
+so a container that has become an array again needs hundreds of adds to become a bitmap. The bytes in a snapshot
+depend on a container's ids alone, not on how it is stored, so equal sets give equal bytes.
 
 A task that is never executed leaves a gap for ever, so an old cluster has many containers. A copy of the set shares
 them, and the set replaces a shared container before it changes it. So another thread can write a snapshot from the
@@ -157,8 +157,8 @@ class Container:
         bounds[first:last] = came
         self.run_count = len(bounds) // 2
         # Count the new ids. The number of ids in some runs is the sum of their ends minus the sum of their starts.
-        # ``before`` is that sum for the removed bounds, if they begin with a start, and ``after`` for the added
-        # ones.
+        # ``after`` is that difference for the added bounds. ``before`` is that for the removed ones, but has the
+        # wrong sign if they begin with an end.
         before = sum(gone[1::2]) - sum(gone[::2])
         after = (high if last % 2 == 0 else 0) - (low if first % 2 == 0 else 0)
         return after - (before if first % 2 == 0 else -before)
@@ -196,7 +196,8 @@ class RangeSet:
 
     def __init__(self) -> None:
         self._containers: RunMap[Container] = RunMap()
-        """The containers that are not empty, by index: an id divided by CONTAINER_IDS."""
+        """The containers that are not empty, by index: an id divided by CONTAINER_IDS. A ``RunMap`` takes these
+        indexes as its ids, and stores neighbouring ones with the same container (FULL) as one entry."""
         self._own: dict[int, Container] = {}
         """The containers known to be shared with no copy of the set, by index. Any other is copied before it is
         changed."""

@@ -11,7 +11,8 @@ for the records before a time. A page is a MessagePack array of some dozen recor
   it while the original changes.
 
 Where one page ends and the next begins may differ between the nodes' copies of the *ledger*, the cluster's
-replicated state. Only ``size`` depends on that, so no rule of the ledger may use it.
+replicated state. Only ``size`` depends on that. All copies must decide alike, so no rule of the ledger may use
+``size``.
 """
 
 from __future__ import annotations
@@ -49,8 +50,8 @@ class SortedRecords:
         self.count = 0
         """How many records there are."""
         self._pages = untracked([_encode([])])
-        """The encoded pages, in the order of their names. Only the first may be empty. ``untracked`` hides this
-        list and the next two from the garbage collector."""
+        """The encoded pages, in the order of their records' names. Only the first may be empty. ``untracked`` hides
+        this list and the next two from the garbage collector."""
         self._bounds = untracked([])
         """``_bounds[n]`` is the lowest name that belongs into page n + 1."""
         self._oldest = untracked([_NEVER])  # the earliest time in each page

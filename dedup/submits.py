@@ -2,8 +2,8 @@
 
 The *ledger* is the replicated record of tasks. With a handler's option ``unique`` or ``debounce``, one task runs in
 place of others that have the same *value*: they agree in the arguments that the option ``per`` names, such as the
-customer. It *stands for* them. With ``unique`` that is the first of them, and with ``debounce`` the newest. A
-task's *offset* is its place in its partition of the task log."""
+customer. The task that runs *stands for* the others. With ``unique`` it is the first of them, and with ``debounce``
+the newest. A task's *offset* is its place in its partition of the task log."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from oncekeeper.dedup.ids import TaskId
 
 
 class SubmitTimes(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The times are by the wall clock. One that the task's message lacks, or that lies in the future, is replaced
-    by the time at which its node asked the ledger to let it run."""
+    """The times are by the wall clock. If the task's message lacks one, or it lies in the future, it is replaced by
+    the time at which a node asked the ledger to let the task run."""
 
     at_ms: int
     """When the task was submitted."""
@@ -26,12 +26,12 @@ class SubmitTimes(msgspec.Struct, frozen=True, array_like=True, gc=False):
     it. With ``debounce`` the ledger then looks for a newer task that can stand for it, as it does with
     ``has_moved``."""
     has_moved: bool = False
-    """Whether the task was appended to the task log again: by a person's retry, or as a copy that a node has made
-    when its delay was over. Then its offset does not tell when it was submitted."""
+    """Whether the task was appended to the task log again: by a person's retry, or because it was delayed, and a
+    node has copied it there when it was due. Then its offset does not tell when it was submitted."""
     passes: bool = False
     """Whether this task may be overtaking an earlier one of its value, which still waits for its time or for other
-    tasks. With ``debounce`` the ledger then remembers the value's last run, so that the earlier task does not run
-    after it."""
+    tasks. With ``debounce`` the ledger then remembers which task of the value was executed last, so that the
+    earlier task does not run after it."""
 
 
 class SubmitOrder(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -32,13 +32,15 @@ HELD_WITHOUT_MESSAGE = "restore:missing"
 """``Suspect.held_by`` if a recovery from a backup holds a task that the task log lacks. If a node reads the task's
 message later, it holds the task in the usual way, which replaces this word."""
 WAS_MISSING = "it had started, but the task log lacked it when the cluster was recovered"
-"""``Suspect.held_reason`` of such a task. It gets another text if the recovery knows the task only from a *note*:
-a record of a handler's submit, which becomes a task when that handler returns."""
+"""``Suspect.held_reason`` of such a task, with one exception. A running handler only writes *notes* of the tasks
+that it submits, and they become tasks when it returns. A task that the recovery knows only from a note gets another
+text."""
 
 
 def is_parked(held_by: str) -> bool:
-    """Whether a suspect waits for a person, with its message *parked*: stored outside of its partition, so that it
-    can be appended again if the person lets it run. Only then may a node skip the message when it reads it."""
+    """Whether a suspect waits for a person, with its message *parked*: stored outside of the task log's partitions,
+    so that it can be appended again if the person lets the task run. Only then may a node skip the task when it
+    finds it in a partition."""
     return held_by not in ("", HELD_WITHOUT_MESSAGE)
 
 
@@ -47,13 +49,13 @@ class Suspect(msgspec.Struct, frozen=True, array_like=True, tag="s"):
     time."""
 
     fence: int
-    """With ``attempt``, which counts from 1: as in the claim that was lost."""
+    """The fence of the claim that was lost."""
     session: int
     """The number under which the holder was registered: a node's session, or a remote worker's lease."""
     node: str
-    """With ``incarnation``: the name of the holder, and the incarnation that had the claim."""
-    incarnation: int
-    attempt: int
+    """The name of the holder, also if that is a remote worker."""
+    incarnation: int  # of the holder, when it had the claim
+    attempt: int  # which attempt of the task the claim was for, from 1
     why: str
     """How the claim was lost. "lapsed": the holder went silent. "replaced": a later incarnation of it has joined
     (but a remote worker that was known to be silent before counts as "lapsed"). "left": it has signed off, as a
@@ -63,9 +65,10 @@ class Suspect(msgspec.Struct, frozen=True, array_like=True, tag="s"):
     since_ms: int
     """When the claim became a suspect."""
     testified: tuple[int, ...] = ()
-    """The incarnations of ``node`` whose testimony has closed nothing, in the order in which they gave it. With
-    "doubt", the holder's report is the first. While this is empty, a node waits for a testimony (at most for its
-    setting ``testimony_wait_ms``) before it applies the policy or check."""
+    """The incarnations of ``node`` whose testimony has closed nothing, in the order in which they gave it; at most
+    TESTIMONIES_MAX. If ``why`` is "doubt", the holder's report of that doubt is the first. While this is empty, a
+    node waits for a testimony (at most for its setting ``testimony_wait_ms``) before it applies the policy or
+    check."""
     held_by: str = ""
     """Who has decided that only a person may resolve this suspect; empty if nobody has. "policy:hold": a node, for
     any reason, such as the handler's policy or a check that cannot tell. "restore" or HELD_WITHOUT_MESSAGE: a

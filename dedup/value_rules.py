@@ -20,7 +20,7 @@ from msgspec import Meta
 RULE_CHARS_MAX = 400  # of a rule's text
 ALL_ARGUMENTS = "*"  # as ``per``: all arguments together make up the value
 WAIT_MS_MAX = 31 * 86_400_000  # the longest debounce, and the longest window of a rate
-_NAME = r"[^\W\d]\w*(?:\.\w+(?:\|\w+)*)*"
+_NAME = r"[^\W\d]\w*(?:\.\w+(?:\|\w+)*)*"  # one name in ``per``, such as order.id or x.a|b
 _NAMES = re.compile(rf"\*|{_NAME}(?:,{_NAME})*")
 _Count = Annotated[int, Meta(ge=0, le=1_000_000_000)]
 _Time = Annotated[int, Meta(ge=0, le=WAIT_MS_MAX)]
@@ -46,11 +46,11 @@ class ValueRule(msgspec.Struct, frozen=True, array_like=True, cache_hash=True, d
     """A new task is *merged* into an earlier one of its value: only the earlier one runs, for both. That happens
     while no node has claimed the earlier one for a run ("waiting"), or while it has not ended ("unfinished")."""
     debounce_ms: _Time = 0
-    """A task waits so long after its submit, or after it became ready if that was later, as with a delay. A newer
+    """A task waits this long after its submit, or after it became ready if that was later, as with a delay. A newer
     task of its value replaces it meanwhile."""
     debounce_max_ms: _Time = 0
-    """New submits may prolong that wait again and again. It ends at the latest so long after the first of them.
-    It must be at least ``debounce_ms``, so a debounce always has this bound."""
+    """Each newer task begins that wait anew. But the wait ends at the latest this long after the first task began
+    to wait. This must be at least ``debounce_ms``, so a debounce always has such a bound."""
     defaults: str = ""
     """The function's default arguments, as a JSON object without spaces: what counts for a name in ``per`` if the
     body lacks it. With ALL_ARGUMENTS it has only digests of the defaults, because these may be long or secret. It
@@ -90,7 +90,7 @@ class ValueRule(msgspec.Struct, frozen=True, array_like=True, cache_hash=True, d
 
     @property
     def grouping(self) -> str:
-        """Names which tasks are in one order: ``per``, and the order's name."""
+        """The parts of the rule that decide which tasks must keep their order among each other, as one text."""
         return f"{self.per} {self.ordered}"
 
     @property

@@ -2,8 +2,8 @@
 
 Such an object holds, for example, the *keys* (hashed ids) of executed tasks. Taking a view is quick, because the
 keys are not copied then. Instead, the object tells its views what it is about to change, and a view keeps the old
-value. So a snapshot of fifty million keys does not stop the thread that adds keys, and needs memory only for what
-changes meanwhile, and for a copy of the Bloom filters that still get keys.
+value. So writing a *snapshot* (the stored state) of fifty million keys does not stop the thread that adds keys, and
+needs memory only for what changes meanwhile, and for a copy of the Bloom filters that still get keys.
 
 This is safe between two threads, because CPython runs the simple list, dict and bitarray operations that views use
 as one step each. The object must call its views *before* it changes a value. The reader must first copy the present
@@ -34,8 +34,8 @@ not hold up other threads."""
 
 
 def in_pieces(parts: Iterable[bytes]) -> Iterator[bytes]:
-    """Joins many small parts into pieces of about an eighth of PIECE_BYTES; a part is never split. Making so many
-    parts takes long, so a piece of the full size would keep other threads waiting."""
+    """Joins many small parts into pieces of about an eighth of PIECE_BYTES; a part is never split. The parts are
+    made one by one in Python, so making a piece of the full size would keep other threads waiting."""
     piece = bytearray()
     for part in parts:
         piece += part
