@@ -6,8 +6,9 @@
 A *holder* is the registration of a node (*session*) or of a remote worker (*lease*) in the *ledger*, the replicated
 record of tasks. It holds the *claims* to run tasks, and must be renewed before its ``expires_ms``. That is in
 *ledger time*, which is no wall clock: it begins at 0, and moves in steps as a node reports how much time has passed
-(sessions.py). The leader also measures each node's silence by its own clock, and proposes ``Lapse``. That can make
-a session absent or closed before its ``expires_ms``, which it does not change.
+(sessions.py). The leader also measures each node's silence by its own clock, and then proposes the command
+``Lapse``. That command can make a session absent or closed before its ``expires_ms``, and leaves ``expires_ms`` as
+it is.
 
 An absent holder gets no claims and owns no partitions of the task log. But its tasks may still run, for a time that
 each claim carries: its *grace*, counted from ``expires_ms``. After that time, or when the holder is closed, the
@@ -30,11 +31,12 @@ from oncekeeper.raft.ledger.worker_codes import forget_codes
 GRACES_SINCE = 7
 """The first version of the ledger in which claims have a grace."""
 DRIFT_PARTS = 50
-"""The holder's clock may be slower than the leader's by one part in so many. The ledger waits that much longer than
-the grace, so that the holder has killed the task by then, unless its whole machine is frozen."""
+"""The holder's clock may be slower than the leader's by one part in this many (2 %). The ledger waits that much
+longer than the grace, so that the holder has killed the task by then, unless its whole machine is frozen."""
 
 Holder = Session | WorkerLease
-"""In both, ``session`` is the holder's number, and ``node`` the name of the node or remote worker."""
+"""In both, ``session`` is the holder's number, and ``node`` the name of the node or remote worker. That one's
+``incarnation`` grows each time that it registers anew."""
 
 
 def deadline_ms(holder: Holder, claim: OpenClaim) -> int:
@@ -71,7 +73,7 @@ def lose_silent(state: LedgerState) -> None:
 
 
 def resume(state: LedgerState, holder: Holder) -> None:
-    """Makes an absent holder live again. The caller renews it."""
+    """Makes an absent holder live again. The caller must give it a new ``expires_ms``."""
     del state.absent[holder.session]
     if isinstance(holder, Session):
         state.sessions[holder.session] = holder

@@ -2,7 +2,8 @@
 
 The *ledger*, the cluster's replicated state, only keeps them. What a role may do, and how a key is proved, is
 decided by the nodes' HTTP API (node/http/server.py). Each node asks its own replica. So a key that was taken away
-is refused as soon as the node has applied that Raft entry, and people can still sign in while there is no majority.
+is refused as soon as the node has applied that Raft entry, and people can still sign in while Raft has no majority
+of the nodes.
 """
 
 from __future__ import annotations
@@ -14,11 +15,11 @@ from oncekeeper.raft.ledger.records import Access
 from oncekeeper.raft.ledger.state import LedgerState
 
 ACCESS_MAX = 1000  # people and programs together, also those whose key has expired
-ROLE_CHARS_MAX = 40  # counted in bytes of UTF-8; before version QUEUES_SINCE
+ROLE_CHARS_MAX = 40  # the longest role before the ledger's version QUEUES_SINCE, in bytes of UTF-8
 QUEUES_SINCE = 6
-"""From this version of the ledger on, a role may be long enough to list the queues that a remote worker may
-serve."""
-ROLE_WITH_QUEUES_CHARS_MAX = 2000  # in bytes, too; from that version on
+"""A role is a text, such as "admin". From this version of the ledger's rules on, it may be long enough to list the
+queues that a remote worker may serve, as in "worker/mail,video"."""
+ROLE_WITH_QUEUES_CHARS_MAX = 2000  # the longest role from that version on, in bytes of UTF-8
 DIGEST_BYTES = 32  # of a key's hash; no node stores the key itself
 
 

@@ -1,9 +1,9 @@
 """What the ledger answers to commands.
 
 The *ledger* is the replicated record of who may run which task, and how tasks have ended. An *entry* of the Raft
-log holds a batch of commands (raft/ledger/commands.py). Each command gets one answer, in the same order. An answer
-about many ids is a list of ``Span``s: each gives one outcome for a number of neighbouring ids (dedup/ids.py), so
-that a large batch costs few operations.
+log holds a *proposal*: a batch of commands (raft/ledger/commands.py). Each command gets one answer, in the same
+order. An answer about many ids is a list of ``Span``s: each gives one outcome for a number of neighbouring ids
+(dedup/ids.py), so that a large batch costs few operations.
 
 A *claim* is the right to run a task, and its *fence* is the index of the entry that granted it. Its *holder* is a
 node's *session* or a remote worker's *lease*; the field ``session`` has the number of either. A holder that has
@@ -11,8 +11,9 @@ gone silent is *absent* while its tasks may still run. A *suspect* is a task in 
 holder's report on it. A task's *value* is the arguments that its handler's option ``per`` names, and it needs a
 *permit* under that value's limits. Of *merged* tasks one runs, and *stands for* the others.
 
-A *range id* is a task's id that is a number; the others are 16 bytes. ``now_ms`` is the ledger's time, which only
-``Advance`` moves. "Version N" says from which version of the ledger's rules on an outcome occurs.
+A *range id* is a task's id that is a number; the others are 16 bytes. ``now_ms`` is the ledger's own clock (*ledger
+time*), which only the command ``Advance`` moves. "Version N" says from which version of the ledger's rules on an
+outcome occurs.
 
 A ``Hold`` keeps a task from starting while a person reschedules it. Only one reschedule at a time has the task's
 *turn*, which is a number, and expires. ``Admit`` asks for permits, and ``Revive`` lets a dead or cancelled task run
@@ -36,19 +37,20 @@ class Outcome(IntEnum):
     claim gets the same answer. A repeated claim for a lease gets HELD."""
     EXECUTED = 2  # it, or the task that stood for it, was executed
     HELD = 3
-    """A session or lease has claimed it, even an absent one; detail = its number. With detail = 0, ``Admit`` says
-    that a debounced task must wait until a newer one has stopped, and ``Hold`` that another reschedule of the task
-    is at work."""
+    """A session or lease has claimed it, even an absent one; detail = its number. Two other cases have detail = 0.
+    To an ``Admit``: a newer task of the value would stand for this one (a debounce), but was cancelled while it
+    runs, so this one must wait for its end. To a ``Hold``: another reschedule of the task is at work."""
     SUSPECT = 4  # fence = the lost claim's fence
     CANCELLED = 5  # also a task that has expired, or a dead letter that was closed (given up for good)
     DEAD = 6  # it is a dead letter: it has failed, and gets no further attempt
     STALE = 7
-    """The task is at another attempt than the claim names; detail = the right one. Or the id belongs to another
-    submit (``Claim.fingerprints``); detail = 0. To a ``Hold``: this reschedule has lost its turn."""
+    """The task is at another attempt than the claim names; detail = the right one. Or the id was submitted more
+    than once, and belongs to a submit with other arguments or options (``Claim.fingerprints``); detail = 0. To a
+    ``Hold``: this reschedule has lost its turn."""
     EARLY = 8
     """The task is not due, or this same entry has granted and freed it, so that a second claim would get the same
     fence; detail = ms to wait."""
-    UNALLOCATED = 9  # a range id that no client was given (AllocateIds)
+    UNALLOCATED = 9  # a range id that the command ``AllocateIds`` has not given out yet
     LAPSED = 10
     """To a Claim: the holder, or the session that claims for it, is not live. To a Settle: the holder is closed, so
     this counts as testimony."""
@@ -65,11 +67,12 @@ class Outcome(IntEnum):
     LIMITED = 15
     """A limit or the rule of ``per`` allows no more now, the task lacks a permit, or the node that claims does not
     know the latest change of the limits. detail = ms of ledger time to wait; 0: the ledger names no time."""
-    MERGED = 16  # it never runs, and ends with the task that stands for it. Version 6
+    MERGED = 16  # it never runs, and ends when the task that stands for it does. Version 6
 
 
 class Span(msgspec.Struct, frozen=True, array_like=True):
-    """The same answer for ``count`` ids in a row. Outcome says what ``fence`` and ``detail`` mean for each."""
+    """The same answer for ``count`` ids in a row. ``Outcome`` says what ``fence`` and ``detail`` mean for each
+    outcome. Where it does not name them, they are 0."""
 
     count: int
     outcome: Outcome
@@ -124,13 +127,15 @@ class Stale(msgspec.Struct, frozen=True, array_like=True, tag="f"):
     """A command about a schedule has changed nothing, because the proposer's view of it is outdated.
 
     The schedule has *fired* (decided to submit its task) for this or a later time already, or it was deleted,
-    paused or changed meanwhile. After a jump of the wall clock, the leader may move a schedule back to before its
-    last firing. That command also gets this answer while a fired task is still on its way to the task log."""
+    paused or changed meanwhile. A leader's change to the schedules that the code declares gets this if the leader
+    has not seen the last change to any of them. After a jump of the wall clock, the leader may move a schedule back
+    to before its last firing. That command also gets this answer while a fired task is still on its way to the task
+    log."""
 
 
 class Rejected(msgspec.Struct, frozen=True, array_like=True, tag="r"):
-    """The command breaks a rule, and changed nothing. ``reason`` names the field and the rule. A repeated proposal
-    whose first answers are forgotten gets this too, although it may have been applied."""
+    """The command breaks a rule, and was not carried out. ``reason`` names the field and the rule. A repeated
+    proposal whose first answers are forgotten gets this too, although it may have been applied."""
 
     reason: str
 
@@ -139,10 +144,8 @@ Answer = Joined | Renewed | Gone | Advanced | Allocated | Answered | Done | Stal
 
 
 def put(spans: list[Span], count: int, outcome: Outcome, fence: int = 0, detail: int = 0) -> None:
-    """Appends an answer for ``count`` ids to a command's answer, which has one *span* for each stretch of ids with
-    the same outcome. The last span is extended if it has the same answer. ``fence`` is that of a granted or lost
-    claim, or the number under which a reschedule may work on the task (``Turn`` in steering.py). ``detail`` depends
-    on the outcome: an attempt, a holder, or the ms to wait."""
+    """Appends a ``Span`` with these fields to a command's answer, or extends the last one if only its count
+    differs."""
     if spans:
         last = spans[-1]
         if last.outcome is outcome and last.fence == fence and last.detail == detail:

@@ -2,10 +2,12 @@
 
 A *claim* is the right to run some tasks. Its *fence* is the index of the Raft entry that has granted it. A handler
 can write a *mark* into a table of the user's database, in one transaction with its effect. If the node that runs
-the task is lost, a missing mark proves "no effect", but only if the table has been complete since the attempt
-began. The claim's time tells that even for a task that was submitted before the table was made.
+the task is lost, a missing mark proves "no effect", but only if the table has kept all marks since the attempt
+began. An attempt begins after its claim. So the claim's time can show that the table is old enough, even if the
+task was submitted before the table was made.
 
-Snapshots lack these notes, so a replica knows only the claims that it has applied itself.
+A *note* is a fence with such a time. Snapshots of the replicated state lack the notes, so a node knows only the
+claims whose Raft entries it has applied itself.
 """
 
 from __future__ import annotations
@@ -31,8 +33,8 @@ class ClaimTimes:
         self._last_fence = 0  # of the last claim, noted or not
 
     def note(self, fence: int, wall_ms: int) -> None:
-        """``wall_ms``: the clock of the node that asks. 0: unknown, or a recovery from a backup asks, whose claim
-        stands for earlier attempts. Fences must not decrease."""
+        """``wall_ms``: the clock of the node that asks for the claim; 0: unknown. A recovery from a backup passes
+        0, too, because it claims tasks whose attempts began earlier. Fences must not decrease."""
         is_same_entry = fence == self._last_fence  # then the earliest of its claims counts
         self._last_fence = fence
         if self._notes:

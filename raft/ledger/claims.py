@@ -9,9 +9,11 @@
 
 A *claim* is the right to run a task. A node asks for it in the name of its *session*, its registration in the
 *ledger* (the replicated record of tasks), and *settles* it with the result of the attempt. A *suspect* is a task of
-which nobody knows whether it took effect. A task's *past* is what the ledger remembers of its earlier attempts. A
-variable ``value`` is an id's state in the ledger; None if the id is new or executed. A task that was cancelled
-during its attempt becomes cancelled instead of waiting.
+which nobody knows whether it took effect. Its handler's *check* (a function that looks for the effect), its policy
+for doubts or a person may resolve that. A task's *past* is what the ledger remembers of its earlier attempts. A
+variable ``value`` is an id's state in the ledger; None if the id is new, executed, or a number that was never given
+out (``state.unknown`` tells which). A task that was cancelled during its attempt becomes cancelled instead of
+waiting.
 
 An answer is a list of *spans*, which ``put`` appends: (count of ids, outcome, fence, detail). The *detail* is the
 task's attempt for GRANTED and STALE (the command names another attempt), the holder for HELD (already claimed), and
@@ -112,11 +114,12 @@ def claim(state: LedgerState, command: Claim) -> Answered:
         # The node may start the tasks this long after it has asked, so a rate counts them for that much longer.
         check_number("start_within_ms", command.start_within_ms, 0, START_WITHIN_MS_MAX)
     if command.revision == ANY_REVISION and state.version >= FIRSTS_SINCE:
-        # A program that submits without Oncekeeper's client may choose a numeric id that is taken. Its tasks are
-        # claimed with a fingerprint (``_claim_parts``). So if the id was claimed without one, another task came
-        # first: nodes skip a repeat of it, and make a dead letter of anything else. But the recovery of a lost
-        # ledger, which alone names ANY_REVISION, claims all tasks without one. So note this index and time: nodes
-        # draw that conclusion only from later claims.
+        # A program that submits without Oncekeeper's client may choose a numeric id that is taken. Nodes claim such
+        # a program's tasks with a checksum (*fingerprint*, see ``_claim_parts``). So if a node reads one whose id
+        # was claimed without a fingerprint, it concludes that another task had the id first. It skips the new task
+        # if both are alike, and else makes it a dead letter. But a *recovery*, which rebuilds a lost ledger and
+        # alone names ANY_REVISION, claims all tasks without fingerprints. So note this index and time: nodes draw
+        # that conclusion only from later claims.
         state.firsts.note_unknown(state.index, state.wall_ms)
     # A check of a suspect may find no record of its effect. That proves something only if the records are complete
     # since the attempt, so note the claim's time. A recovery's claim stands for earlier attempts, so it notes 0
@@ -131,8 +134,8 @@ def claim(state: LedgerState, command: Claim) -> Answered:
 
 def _claim_limited(state: LedgerState, command: Claim, spans: list[Span]) -> None:
     """Claims under limits. Sessions that were refused wait in one queue, by their tasks' priority and age. A
-    ``Waiter`` is one pool of workers (``lane``) of a session, and its ``LimitTicket`` is its place. The ticket
-    expires unless the session claims again within TICKET_MS after the wait that LIMITED has named."""
+    ``Waiter`` is one pool of workers (``lane``) of a session, and its ``LimitTicket`` is its place in the queue.
+    The ticket expires unless the session claims again within TICKET_MS after the wait that LIMITED has named."""
     limits = state.limits
     if any(scope not in limits.by_scope for scope in command.scopes):
         reject("scopes must have a limit each")
@@ -158,10 +161,12 @@ class _Budget:
     left: int
     """How many more ids the limits allow."""
     wait_ms: int
-    """How long until their rates allow a start. 0: no rate was used up before this claim."""
+    """How long until the limits' rates (starts per time) allow a start. 0: no rate was used up before this
+    claim."""
     granted: int = 0
     """How many ids were granted under limits; 0 for a claim without scopes. A session that got only some of its ids
-    loses its place, and waits behind those of equal priority and age (before version 6: behind all)."""
+    loses its place in the queue for the limits, and waits behind those of equal priority and age (before version 6:
+    behind all)."""
     refused: int = 0
     """How many ids the limits have refused. Those that ``per`` holds back do not count."""
 
@@ -219,9 +224,9 @@ def _grant_within(
 
 
 def _claim_parts(state: LedgerState, command: Claim, budget: _Budget, spans: list[Span]) -> None:
-    """Answers for each id. Some ids may have several submits in the task log, as keys have on Kafka, and only one
-    of them may run. For those, a claim names a checksum (*fingerprint*) of each task; most other claims name none.
-    The first fingerprint *binds* the id, and a claim with another one is answered STALE."""
+    """Answers for each id. Some ids may have several submits in the task log, as when Kafka stores an idempotency
+    key twice, and only one of them may run. For those, a claim names a checksum (*fingerprint*) of each task; most
+    other claims name none. The first fingerprint *binds* the id, and a claim with another one is answered STALE."""
     # A short cut if all ids are new, have fingerprints, and are 16 bytes rather than numbers.
     if command.attempt <= 1 and bind_all_new(state, command.ids, command.fingerprints):
         _grant(state, command, budget, (command.ids, len(command.ids)), None, spans)
@@ -396,7 +401,7 @@ def _doubt(state: LedgerState, settlement: Settlement, ids: Ids, count: int, cla
         why="doubt",
         since_ms=state.now_ms,
         # The DOUBT is the testimony of the holder's present *incarnation*, which lasts until it registers anew.
-        # Each may testify once, and a later one may learn more from what the workers have left on disk.
+        # Each incarnation may testify once, and a later one may learn more from what the workers have left on disk.
         testified=(session.incarnation,),
     )
     state.move(ids, count, claim, suspect)

@@ -1,10 +1,10 @@
-"""Which of the application's versions is the newer one, and which node runs which. Ledger version 8.
+"""Which of the application's versions is the newer one, and which node runs which.
 
-A version is known by a digest of its handlers and its source, which for a node is called its *code*. A version that
-the *ledger*, the cluster's replicated state, sees for the first time is the newest, and gets the highest *rank*. It
-keeps its rank when its last node or remote worker has gone. So a node that restarts with old code in the middle of
-a deploy does not look like the next deploy. If running versions share a handler, the leader takes the schedules
-from the one with the higher rank (node/leader/declared_schedules.py).
+A version is known by a digest of its handlers and its source. For a node, that digest is called its *code*. A
+version that the *ledger*, the cluster's replicated state, sees for the first time is the newest, and gets the
+highest *rank*. It keeps its rank when its last node or remote worker has gone. So a node that restarts with old
+code in the middle of a deploy does not look like the next deploy. If nodes run several versions that share a
+handler, the leader takes the schedules from the one with the highest rank (node/leader/declared_schedules.py).
 
 ``state.code_of`` has each node's code, ``state.node_codes`` the handlers of each such code, and ``state.ranks`` the
 ranks of nodes' and workers' versions. A remote worker's ``code`` is a digest without the source, and is a key of
@@ -23,9 +23,9 @@ from oncekeeper.raft.ledger.records import NodeCode, WorkerLease
 from oncekeeper.raft.ledger.state import LedgerState
 
 RANKS_SINCE: Final = 8
-"""The first version of the ledger's rules that keeps ranks."""
+"""The ledger's rules have versions of their own, which are numbers. This is the first that keeps ranks."""
 RANKS_MAX: Final = 256
-"""The ranks of so many versions, the newest, are remembered after their nodes and workers have gone."""
+"""Of the versions that no node or worker runs any more, this many keep their ranks: the newest."""
 VERSION_BYTES: Final = 16  # of a version's digest
 CODE_BYTES_MAX: Final = 1 << 20  # of a version's encoded list of handlers
 
@@ -48,7 +48,8 @@ def declare(state: LedgerState, command: Declare) -> Done:
     rank = _rank(state, command.code)
     state.node_codes[command.code] = NodeCode(command.app, command.handlers, rank, command.handler_queues)
     # An application's newest version stays even if no node runs it, until its rank is forgotten (RANKS_MAX). Its
-    # nodes may only be restarting, so the leader must know its schedules, to set them aside.
+    # nodes may only be restarting. So if the leader deletes or changes that version's schedules meanwhile, it must
+    # keep their former state (``state.set_aside``).
     by_rank = sorted(state.node_codes.items(), key=lambda each: each[1].rank)
     newest = {code.app: digest for digest, code in by_rank if digest in state.ranks}
     kept = {*state.code_of.values(), *newest.values()}

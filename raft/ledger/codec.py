@@ -5,8 +5,9 @@ entry. A proposal is one version byte and then MessagePack, which is decoded str
 raft/ledger/commands.py. Bytes that are no well-typed ``Proposal`` raise ``CodecError``, which says why. Nothing is
 unpickled, the bytes contain no class names, and their size is checked against a limit before they are decoded.
 
-A snapshot is ``magic, version, length, CRC32C, body``. The version is that of the ledger in it
-(raft/ledger/versions.py), so that an older program refuses the whole snapshot instead of misreading a part of it.
+A snapshot is ``magic, version, length, CRC32C, body``, and its body is the ledger's whole state. The version is
+that of the rules which this ledger follows (raft/ledger/versions.py), so that an older program refuses the whole
+snapshot instead of misreading a part of it.
 """
 
 from __future__ import annotations
@@ -20,12 +21,12 @@ import msgspec
 from oncekeeper.dedup.byte_reader import ByteReader
 from oncekeeper.raft.ledger.commands import Proposal
 
-PROPOSAL_VERSION = 1
+PROPOSAL_VERSION = 1  # of a proposal's byte format, not of the ledger's rules
 PROPOSAL_BYTES_MAX = 32 * 1024 * 1024
 """Room for a claim of as many ids as one command may name: 1,048,576 hashed idempotency keys are 18 MiB."""
 
 _SNAPSHOT_MAGIC = b"OKsnap"
-_SNAPSHOT_HEAD = struct.Struct(">6sBQI")
+_SNAPSHOT_HEAD = struct.Struct(">6sBQI")  # magic, version, the body's length in bytes, CRC32C
 
 _VERSION_BYTE = bytes((PROPOSAL_VERSION,))
 _encoder = msgspec.msgpack.Encoder()
@@ -65,7 +66,8 @@ def decode_proposal(data: bytes) -> Proposal:
 
 
 def seal_pieces(version: int, pieces: Callable[[], Iterator[bytes]]) -> Iterator[bytes]:
-    """Yields a header, by which ``open_snapshot`` notices damage, and then the body, which may not fit into memory.
+    """Yields a *sealed* snapshot: a header, by which ``open_snapshot`` notices damage, and then the body. The body
+    comes in pieces, because it may not fit into memory.
 
     The header contains the checksum, so ``pieces`` is called twice, and must return equal bytes each time.
     """
