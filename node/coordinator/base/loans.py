@@ -37,8 +37,9 @@ Kind = tuple[str, str]
 def code_of(info: HandlerInfo) -> str:
     """Returns a text that is equal on two nodes if they may run each other's tasks of this handler.
 
-    During a deploy or an upgrade, the other node might refuse the arguments, ignore the handler's order or limit
-    for each customer (``per``), or drop an option of the message."""
+    During a deploy or an upgrade, the other node might refuse the arguments (``takes`` is a digest of their names
+    and types), ignore the handler's order or limit for each customer (``per``), or drop an option of the message
+    (``Header`` has a field for each)."""
     return f"{len(Header.__struct_fields__)} {info.takes} {info.per}"
 
 
@@ -65,14 +66,14 @@ class Offers(msgspec.Struct, frozen=True, array_like=True):
     """All that a node offers."""
 
     number: int
-    """Grows with each Offers of one node's session. They travel in heartbeats and in loans, which may overtake each
-    other, so the receiver keeps the highest."""
+    """Grows with each Offers that a node sends during one *session*, its registration in the cluster. Offers travel
+    in heartbeats and in loans, which may overtake each other, so the receiver keeps the one with the highest."""
     offers: tuple[Offer, ...] = ()
 
 
 class Wish(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     session: Annotated[int, Meta(description="of the node that has offered the tasks")]
-    """A *session* is a node's registration in the cluster. If the node has a new one by now, it lends nothing."""
+    """The number of that node's session when it made the offer. If it has a new one by now, it lends nothing."""
     queue: str
     handler: str
     code: Annotated[str, Meta(description="as in the offer")]
@@ -97,8 +98,9 @@ class LentTasks(msgspec.Struct, frozen=True):
     key_places: tuple[int, ...] = ()
     parents: Ids = NO_IDS
     """With ``key_places``: the parts of ``batch.after`` (the tasks that these wait for) that its encoding drops.
-    ``key_places`` restores the order in which those tasks were named: for each 16-byte id, how many runs of numeric
-    ids came before it; empty if all runs came first. ``parents`` are those whose children are awaited, too."""
+    An id is a number or 16 bytes, and the encoding puts all ranges of numbers first. ``key_places`` restores the
+    order in which the tasks were named: for each 16-byte id, how many ranges came before it; empty if all came
+    first. ``parents`` are the awaited tasks whose children (the tasks that they submit) are awaited, too."""
 
     @classmethod
     def of(cls, piece: TaskSlice, waited_ms: int) -> LentTasks:

@@ -16,7 +16,8 @@ These fields and words mean the same wherever they occur:
     ticket   a number that the coordinator gives to an effect. The event that answers the effect repeats it
     epoch    changes whenever this node gets ``partition`` anew. An answer for an earlier epoch is ignored
     number   as a field, names a Work: some tasks that were handed to a worker together
-    lane     a pool of workers, such as "io" or "cpu"
+    lane     a pool of workers, such as "io" or "cpu", with a *slot* for each task that it can run at once
+    parked   stored outside of the partitions, for a person: a *dead letter* (failed for good) or a task in doubt
     store    a table of waiting tasks beside the log, in which tasks have *rows*
     position of a partition: the offset at which its next owner would begin to read
     value    what ``per`` names, such as one customer. A task needs a *permit* for its value from the ledger
@@ -80,8 +81,8 @@ class SessionBegan(msgspec.Struct, frozen=True):
 
 
 class SessionLost(msgspec.Struct, frozen=True):
-    """The ledger has closed this node's session, or has confirmed no heartbeat before the node's lease ran out
-    (node/session/session.py). Nothing is claimed until the next SessionBegan."""
+    """The ledger has closed this node's session, or has confirmed no heartbeat for so long that the session may
+    have expired (node/session/session.py). Nothing is claimed until the next SessionBegan."""
 
 
 class Assigned(msgspec.Struct, frozen=True):
@@ -116,8 +117,8 @@ class HandlersKnown(msgspec.Struct, frozen=True):
     remote: frozenset[str] = frozenset()
     """Those of the handlers that only remote workers have."""
     without_spare: frozenset[str] = frozenset()
-    """A pool usually keeps its last slots for tasks that were measured as short (scheduling/learned_classes.py).
-    These are the lanes of ``slots`` that do not."""
+    """A pool usually keeps a tenth of its slots for tasks that were measured as short, so that these need not wait
+    behind long ones (node/coordinator/scheduling/lane.py). These are the lanes of ``slots`` that keep none."""
 
 
 class Offered(msgspec.Struct, frozen=True):
@@ -193,9 +194,10 @@ class PermitsFreed(msgspec.Struct, frozen=True):
 
 
 LOG_UNCONFIRMED = Rejected("the task log has not confirmed that it belongs to this ledger")
-"""The node asks the ledger for claims and permits only once the log has confirmed that it belongs to this ledger.
-After CLAIM_WAIT_S (node/session/generation.py) without that, it answers the request itself with this. It also does
-so for granted claims that it has given back, because the log did not confirm in that time that they may start."""
+"""A ledger that is an old copy, or that a recovery has replaced, would let tasks run again. So the node asks for
+claims and permits only once the log has confirmed that it belongs to this ledger. After CLAIM_WAIT_S
+(node/session/generation.py) without that, the node answers the request itself with this. It also does so for
+granted claims that it has given back, because the log did not confirm in that time that they may start."""
 
 
 class Answers(msgspec.Struct, frozen=True):
@@ -288,8 +290,9 @@ class Propose(msgspec.Struct, frozen=True):
     ticket: int
     commands: tuple[Command, ...]
     claimed: tuple[list[TaskSlice], ...] = ()
-    """The tasks of each Claim among the commands, in their order. The caller needs them to check that the granted
-    ones may start (node/session/reach.py)."""
+    """The tasks of each Claim among the commands, in their order. Before the granted ones start, the caller may
+    have to note in the log how far tasks have started, for a recovery from the loss of the ledger
+    (node/session/reach.py)."""
 
 
 class Ready(NamedTuple):
@@ -306,8 +309,8 @@ class Dispatch(msgspec.Struct, frozen=True):
     ready: Ready | None = None
     """None: that time is unknown, or the tasks ran before, or the worker only checks them, or ``is_adopted``."""
     seat: Seat | None = None
-    """The remote worker that gets the tasks, and whose lease holds the claim. None: this node's own workers get
-    them. Only a check, which needs no claim, may then go to any remote worker, if this node lacks the handler."""
+    """The remote worker that gets the tasks, and holds their claim. None: this node's own workers get them. A check
+    needs no claim, and always has None. If only remote workers have its handler, it goes to any of them."""
     is_adopted: bool = False
     """Whether the remote worker has the claim from earlier, usually through another node. Then it is only asked
     what became of the tasks."""
@@ -354,9 +357,13 @@ class Confirm(msgspec.Struct, frozen=True):
 
 
 class LookUpHandlers(msgspec.Struct, frozen=True):
-    """Ask the log which handlers these tasks have (node/coordinator/moved_keys.py). The answer is HandlersFound."""
+    """Ask the log which handlers these tasks have, which the ledger does not know. The answer is HandlersFound.
 
-    ids: tuple[bytes, ...]
+    A task's id is the hash of its queue and its idempotency key. So after a handler has moved to another queue, a
+    repeated submit gets a new id. It is a repeat only if the task with that key in the former queue has the same
+    handler (node/coordinator/moved_keys.py)."""
+
+    ids: tuple[bytes, ...]  # the ids that the keys have in the handler's other queues
 
 
 class FindArguments(msgspec.Struct, frozen=True):

@@ -20,14 +20,17 @@ class PartitionView(msgspec.Struct, frozen=True):
     frontier: int
     """The next offset to be read."""
     waiting: int = 0
-    """With the next three: how many of the tasks that were read from the log, or are ``in_hand``, are in each
-    state. Other tasks in the store are not counted. ``waiting``: for a worker, other tasks, a permit, a paused
-    queue or a node that can run them, or on disk for lack of room. ``delayed``: they wait for a time, as before a
-    retry. ``suspect``: they may or may not have run. ``running``: all other unsettled ones, also if they are being
-    claimed or settled, run on another node, or are being fetched from the store."""
+    """This field and the next three divide up the unfinished tasks that the node has read from the log, or has
+    ``in_hand``. Other tasks in the store are not counted. This one counts those that wait for a worker, other
+    tasks, a permit, a paused queue or a node that can run them, or on disk for lack of room."""
     delayed: int = 0
+    """Those that wait for a time, as before a retry, or that have their permit and wait for a limit of their value.
+    Also those that are being written to the store with a due time, or whose due time is being looked up there."""
     running: int = 0
+    """All that the other three do not count. They may also be being claimed or settled, run on another node, or be
+    on their way from the store."""
     suspect: int = 0
+    """Those whose attempt has no known result, so that they may or may not have taken effect."""
     in_hand: int = 0
     """How many tasks of the store the node has taken up because their wait there may be over, whether it has them
     in memory or not. Their rows are still there, so a count of the store includes them, too."""

@@ -11,7 +11,8 @@ class ValueSettings(msgspec.Struct, frozen=True):
     A task needs a *permit* for its value from the *ledger* (the cluster's replicated record of tasks). The tasks
     that wait for one are the value's *line*, which is *blocked* while no permit is free. Lines that do not fit into
     memory are in the *store*, a table of waiting tasks, and a *sweep* looks through the store for them. If a value
-    floods the log, its line keeps whole batches unopened, as its *overflow*."""
+    floods the log, its line keeps whole batches as they were read, as its *overflow*. With the options ``unique``
+    or ``debounce``, tasks of one value are *merged*: one of them runs for all."""
 
     tasks_max: int = 65_536
     """Tasks in memory in all lines. Beyond this, each line keeps one task, and a blocked line none."""
@@ -26,16 +27,17 @@ class ValueSettings(msgspec.Struct, frozen=True):
     """Tasks of one partition, handler and queue that have a permit, and were not claimed yet. At this number,
     the node asks for no further permits for them."""
     merging_max: int = 4_096
-    """The same with ``unique`` or ``debounce``, where a task holds its permit while others are merged into it."""
+    """Replaces ``admitted_max`` with ``unique`` or ``debounce``, where a task holds its permit while others are
+    merged into it."""
     sweep_rows: int = 128  # rows of one step of a sweep (node/coordinator/waiting/hash_range.py)
     sweep_ms: int = 15_000  # the least time between two periodic sweeps
     idle_ms: int = 5_000
-    """A blocked line goes to the store if it has got no permit for this long. And if a task has held a permit
-    for this long, the node takes it out of its line or fetches it from the store, in case it is stuck there. Also
-    how often the node looks for both."""
+    """A blocked line goes to the store if it has got no permit for this long. A task that has got its permit should
+    leave its line or the store, and run. If it has had the permit for this long, the node looks whether it is
+    still there, and takes it out. The node looks for both cases at this interval."""
     read_max: int = 512
     """Tasks of one read, if the partition's last read put at least half as many tasks into lines one by one. Each
-    may need a new line, and a large read would keep the event loop from Raft for too long."""
+    may need a new line, and a large read would block the event loop, which also replicates the ledger."""
     overflow_row: int = 16
     """A batch can go into an overflow if it has at least so many tasks, all of one value."""
     overflow_copies: int = 128
@@ -58,7 +60,9 @@ class CoordinatorSettings(msgspec.Struct, frozen=True):
     horizon_ms: int = 50
     """The node claims twice as many short tasks (under about 0.1 s) as its workers have lately finished in this
     time, or in the time that the ledger takes to answer, if longer (node/coordinator/scheduling/lane.py)."""
-    rerun_horizon_ms: int = 200  # the same for on_doubt="rerun", whose tasks in doubt just run again
+    rerun_horizon_ms: int = 200
+    """Replaces ``horizon_ms`` for handlers with ``on_doubt="rerun"``. Their tasks in doubt just run again, so it
+    does little harm if the node has claimed many when it crashes."""
     keeps_journals: bool = True
     """Whether workers' records of tasks survive a crash. False marks a container. There, a task in doubt whose
     handler this node lacks waits only about ``check_wait_ms`` for a node that has it. Then a person is asked."""
@@ -84,8 +88,8 @@ class CoordinatorSettings(msgspec.Struct, frozen=True):
     elsewhere. Beyond this, no new tasks of that partition are read. Overflows (``ValueSettings``) do not count."""
     held_look_ms: int = 100  # how often to look again at tasks that others hold, or after a refused claim
     testimony_wait_ms: int = 1_500
-    """How long a task in doubt waits for its former holder to come back and report on it, from when this node
-    meets the doubt. 0 in a container."""
+    """How long a task in doubt waits at most for its former holder to come back and report on it, from when this
+    node meets the doubt. 0 in a container."""
     check_wait_ms: int = 300_000
     """A handler's *check* looks whether a task in doubt took effect. If it cannot tell, it is asked again until
     this long after the start of the doubt, and at least for a tenth of this time. Then a person is asked."""
@@ -103,5 +107,7 @@ class CoordinatorSettings(msgspec.Struct, frozen=True):
     """An attempt that is lost with its worker or node need not use up a retry. So that this ends, a task gets at
     most ``1 + retries + lost_attempts_max`` attempts in all. Then it becomes a dead letter."""
     served: frozenset[str] = frozenset()  # the queues that this node's own workers serve; empty: all
-    tells_errors: bool = True  # whether texts of errors go into the ledger, which encrypts nothing
+    tells_errors: bool = True
+    """Whether the ledger gets the text of a check's error, when a task in doubt is left to a person. False if the
+    node has encryption keys, because the ledger is not encrypted."""
     values: ValueSettings = ValueSettings()

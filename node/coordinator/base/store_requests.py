@@ -7,13 +7,12 @@ of a due time, their rows have a number above all real times, which says what th
 The option ``per`` limits or orders the tasks of each *value*, such as one customer. Those that wait for a permit
 are the value's *line*. The number in its rows is made from a short hash of the value, which two values may share. A
 *sweep* goes through a range of such hashes, to find the lines that are not in memory. A *reservation* keeps the
-place of an ordered task in its line, while the task waits for a time or for other tasks.
+place of an ordered task in its line, while the task waits for a time or for other tasks. Later tasks of the line
+may overtake it only until that wait is over.
 
 ``epoch`` is the number of this node's ownership of the partition. An answer for an earlier one is ignored.
 ``ticket`` is a number that the coordinator gives to a request, and that the answer repeats. A partition's
 *position* is the offset at which its next owner would begin to read.
-
-*Pure*: this file must use no clock, I/O or randomness, so that the simulator can run the coordinator.
 """
 
 from __future__ import annotations
@@ -104,7 +103,7 @@ class LineWanted(msgspec.Struct, frozen=True, gc=False):
     """Asks for up to ``tasks_max`` tasks of the line with this ``short_hash``."""
 
     short_hash: int
-    offset: int  # from which tasks are wanted; ALL: none are, only reservations
+    offset: int  # tasks are wanted from this offset in the log on; ALL: none are, only reservations
     tasks_max: int
     end: int = 0
     """The offset above all tasks that the line has had in memory; 0: it has had none. Reservations are wanted
@@ -134,8 +133,9 @@ class LoadLines(msgspec.Struct, frozen=True):
     A row that waits for a time is wanted only if it is due by the time beside the id (wall clock). The node then
     makes it due at once. That time is:
 
-    - With ``unique`` or ``debounce``, unless the task waits for a retry: ALL. Nobody can reschedule a task between
-      its permit and its first attempt, so a node chose the row's time, perhaps by an old rule or a wrong clock.
+    - With ``debounce`` or ``unique`` (one task runs in place of several of its value), unless the task waits for a
+      retry: ALL. Nobody can reschedule a task between its permit and its first attempt, so a node chose the row's
+      time, perhaps by an old rule or a wrong clock.
     - For a retry with ``debounce``: the end of that debounce, plus 100 ms because rows' times are rounded up. A
       later time is the retry's own, or a person's choice, and must stay.
     - For all other tasks: 100, a time long past. So their rows are left to wait."""
@@ -238,8 +238,8 @@ class LookedUp(msgspec.Struct, frozen=True):
     ticket: int
     rows: tuple[WaitRow, ...]
     """The rows of these tasks at their places in the log, whatever their due time is. With ``LookUp.by_id``: all
-    rows from the first task's offset to the last one's, whichever tasks they have. After a Kafka topic was created
-    anew, these may be tasks of the old topic."""
+    rows from the first task's offset to the last one's, whichever tasks they have. A Kafka topic that was created
+    anew begins at offset 0 again, so these may be tasks of the old topic."""
     stored: Mapping[TaskId, bytes | None] = {}
     """With ``LookUp.by_id``: the ids that have a row anywhere in the store, be it in another partition or at the
     task's own place. Each has a checksum of the stored handler, arguments and options, which tells a mere repeat

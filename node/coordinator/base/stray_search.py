@@ -4,10 +4,13 @@ This finds *strays*. Tasks that must run in order, such as those of one customer
 stray was submitted without knowing that, so it may stand in any partition. A waiting task may have moved
 to the *store*, a table beside the log, so a search may read that, too.
 
-Usually there is no stray, but there may be millions of other tasks. So a search first looks only at the *rule* that
-each message carries (the option ``per``, as its submitter knew it), and reports nothing. If it meets a stray, it
-begins again at the *committed offsets*, below which all waiting tasks are in the store. It then reads the store,
-too, and reports all tasks of these handlers."""
+A handler's *rule* is its option ``per``, which says what a *value* is, such as a customer. With ``ordered``, the
+tasks of a value run in order. With ``debounce``, a newer task replaces a waiting one, so their order matters, too.
+Each message carries the rule as its submitter knew it.
+
+Usually there is no stray, but there may be millions of other tasks. So a search at first only tests each task
+(``has_strayed``), and reports nothing. If it meets a stray, it begins again at the *committed offsets*, below which
+all waiting tasks are in the store. It then reads the store, too, and reports all tasks of these handlers."""
 
 from __future__ import annotations
 
@@ -55,8 +58,9 @@ class DeclaredOrder(NamedTuple):
         return carried is None or not carried.is_like(self.rule_of(batch))
 
     def has_strayed(self, entry: Entry) -> bool:
-        """Whether the tasks are strays, or a node with another rule has put them into the store. Their row then has
-        another hash than their value has now, so that a load of the value's waiting tasks misses them."""
+        """Whether the tasks are strays, or count as such because a node with another rule has put them into the
+        store. The store finds a value's waiting tasks by a hash that depends on the rule (``row.line``). So a
+        load by the present rule would miss these."""
         batch = entry.item.batch
         if self.is_stray(batch):
             return True
@@ -82,7 +86,8 @@ class StraySearch(msgspec.Struct, frozen=True):
     """Whether this search, or an earlier one that it continues, has met a stray, or the caller expects some. Only
     then are tasks reported."""
     cursors: tuple[PageCursor[list[Entry]], ...] | None = None
-    """What is left to read; None before the first step."""
+    """What is left to read, in order: a cursor for each partition of the log, then for each one's rows in the
+    store. None before the first step, which only plans these. Empty: the search is over."""
     look_ups: tuple[LogPosition, ...] = ()
     """Places in the log of delayed tasks that may have been rescheduled since a search found them. The first step
     reads their rows in the store, which have the present due times."""
