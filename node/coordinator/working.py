@@ -1,9 +1,9 @@
 """What was handed to workers to run, and not reported on yet (no I/O).
 
 A worker gets tasks in a message, a *Work*, and answers with one or more *reports*. A *piece* is some neighbouring
-tasks of one batch; its *seat* names the remote worker that gets them, if any. A *claim* is the grant of the
-*ledger* (the cluster's replicated record of tasks) to run them, and a *fence* is its number. To *follow* tasks is
-to wait for their report, in order to tell the ledger how they ended.
+tasks of one batch of submits; its *seat* names the remote worker that gets them, and is None for this node's own
+workers. A *claim* is the grant of the *ledger* (the cluster's replicated record of tasks) to run them, and a
+*fence* is its number. To *follow* tasks is to wait for their report, in order to tell the ledger how they ended.
 
 The node claims short tasks (under about 0.1 s) ahead, so they queue at the workers. A handler is *stuck* if some of
 its tasks do not come back (``Working.stuck`` has the measure). The node then claims its tasks only for free
@@ -30,7 +30,7 @@ STUCK_MS: Final = 250
 class _Running(msgspec.Struct):
     """One Work that a worker has."""
 
-    piece: TaskSlice
+    piece: TaskSlice  # the tasks of ``work``, in the same order
     work: Work
     session: int
     """Who holds the tasks' claim: the ledger's number for this node (its *session*) or for a remote worker (its
@@ -72,7 +72,7 @@ class Working:
     ) -> Iterator[m.Dispatch]:
         """Splits a claimed piece into Works of up to ``chunk`` tasks, and yields the effect that sends each.
         ``whole``: one Work for all of it. ``session``: as in ``_Running``. At a first attempt, the effect also
-        tells the metrics since when the tasks could run, if that is known (``ready_ms`` is not 0)."""
+        tells the metrics since when the tasks could run, if that is known (``piece.ready_ms`` is not 0)."""
         for at in range(0, piece.count, chunk):
             part = piece.part(at, min(chunk, piece.count - at))
             part.enter(SliceState.RUNNING)
@@ -95,7 +95,8 @@ class Working:
         return m.Dispatch(work, None, piece.seat, is_adopted=True)
 
     def unfollow(self, event: m.Unfollowed) -> list[TaskSlice]:
-        """Stops following tasks on which their remote worker will not report to this node, and returns them."""
+        """Stops following tasks on which their remote worker will not report to this node, and returns them.
+        ``event.runs`` names them as ranges within their Work: (index of the first, count)."""
         running = self._running[event.number]
         running.remaining -= sum(count for _, count in event.runs)
         if running.remaining == 0:
@@ -151,8 +152,8 @@ class Working:
         ran = sum(part.count for part in report.parts if part.ended is not Ended.NOT_STARTED)
         claimed_ms = running.claimed_ms
         if running.piece.seat is not None and report.started_ms:
-            # If this node has taken the task over from another (``adopt``), the task began before this node knew of
-            # it.
+            # An adopted task (``adopt``) may have begun before this node knew of it. Then its start stands in for
+            # the time of the claim.
             claimed_ms = min(claimed_ms, report.started_ms)
         return [
             (

@@ -2,8 +2,8 @@
 
 The other limits on the coordinator's backlog count tasks, which is enough while they are small. A batch is *heavy*
 if its tasks have more than LIGHT_BYTES on average. The bytes of heavy batches are counted here, in whatever state
-their tasks are: ready, running, waiting for a retry, or in doubt. A *piece* is some neighbouring tasks of one
-batch.
+their tasks are, from the read until they leave the memory. A *batch* is tasks that were submitted together, and a
+*piece* is some neighbouring tasks of one batch; ``piece.weight`` is what ``weight_of`` returns for that batch.
 
 A *stream* is the tasks of one queue, handler and priority; delayed tasks form streams of their own. As with the
 number of tasks (node/coordinator/backlog.py), a stream has room while it has fewer bytes than are still unused. Its
@@ -63,7 +63,8 @@ class BodyRoom:
     def poll(self, in_hand: Callable[[], Iterable[TaskSlice]], now_ms: int) -> None:
         """Counts again, if the result may matter. ``in_hand`` yields all pieces that the node has in memory."""
         self.look_ms = None
-        if 3 * self.total <= self._bytes_max:  # no stream is held back, even if it has all these bytes
+        # Up to a third of the bound, ``wants`` is true even for a stream that has all these bytes.
+        if 3 * self.total <= self._bytes_max:
             return
         if now_ms < self._count_ms:
             self.look_ms = self._count_ms

@@ -69,7 +69,7 @@ class FlowState(NamedTuple):
     """A task whose children are unknown, so that nobody can tell whether the flow is over. Its list is missing or
     unreadable, or the record that would name its lead is unreadable. None: there is no such task."""
     inner: Ids = NO_IDS
-    """The inner tasks that have not ended."""
+    """The inner tasks that have neither been executed nor failed."""
     inner_failed: Ids = NO_IDS
     """The inner tasks that are dead or cancelled."""
     executed: int = 0
@@ -89,16 +89,16 @@ class FlowWalk:
         self._reads_failed = flow.if_fails == "run"
         """Whether the children of failed tasks count, too."""
         self._parents = _IdSet(parents_in(flow.after))
-        """The tasks with which the flow begins."""
+        """The tasks with which the flow begins: those in ``flow.after`` that were named ``with_children``."""
         self._seen = _IdSet(NO_IDS)
         """``_parents``, and all tasks that were found from them so far. A task may submit the idempotency key of
         its own ancestor, which makes a cycle. So each task is added only once."""
         self._inner = _IdSet(NO_IDS)
         """The tasks in ``_seen`` that wait for this flow themselves, or for a task that does."""
         self._open: list[Ids] = []
-        """A stack of the tasks whose end was not seen yet, except inner ones."""
+        """A stack of the open tasks, except inner ones and those in ``_failed``."""
         self._inner_open: list[Ids] = []
-        """The inner tasks whose end was not seen yet."""
+        """The open inner tasks, except those in ``_inner_failed``."""
         self._inner_failed: list[Ids] = []
         """The inner tasks that were dead or cancelled at the last look."""
         self._failed: list[Ids] = []
@@ -176,7 +176,7 @@ class FlowWalk:
         if first := [at for at, (after, _) in enumerate(groups) if self._makes_inner(after)]:
             self._inner.add(ids := _union(groups[at][1] for at in _with_followers(first, groups)))
             self._add(ids, inner)
-        self._add(_union(ids for _, ids in groups), self._open)  # the inner ones count as seen by now
+        self._add(_union(ids for _, ids in groups), self._open)  # this skips the inner ones: they are seen
 
     def _makes_inner(self, after: Ids) -> bool:
         return self._parents.has_any(parents_in(after)) or self._inner.has_any(after)
@@ -214,7 +214,7 @@ class Before(NamedTuple):
     unknown children. 0, which is no task's id: the flow must be walked first. None: the dependent may start, or is
     to be cancelled."""
     failed: TaskId | None
-    """One of the tasks that died or was cancelled; None: none is known. If ``awaited`` is None, such a failure
+    """One of these tasks that is dead or cancelled; None: none is known. If ``awaited`` is None, such a failure
     cancels the dependent, unless it has ``if_fails="run"``."""
 
     @property
@@ -321,7 +321,8 @@ def _union(parts: Iterable[Ids]) -> Ids:
 
 
 class _IdSet:
-    """A set of task ids. An id is a number or 16 bytes (a *key*), and a range of numbers takes one entry."""
+    """A set of task ids. An id is a number or 16 bytes (a *key*). A range of numbers (a *run*: first, count) takes
+    one entry."""
 
     def __init__(self, ids: Ids) -> None:
         self._runs: RunMap[bool] = RunMap()

@@ -26,13 +26,17 @@ Those that find no room stay in memory all the same, unless they were just read 
 @dataclass(slots=True)
 class LeftStream:
     """The tasks that one stream has left in one partition. From the offset ``first`` on, these are all of its tasks
-    that were read, except those whose message has the option ``per``, which are never left. If only the handler's
-    code has ``per``, its tasks from that offset on are left like the others."""
+    that were read, so a later read can take them all back without bringing any twice.
+
+    The exception is tasks whose message has the option ``per`` (limits or an order for each customer, say). They
+    are never left, and that read skips them. This does not apply if only their handler's code has ``per``."""
 
     since_ms: int
-    """Since when the first of them could run (wall clock), or an earlier time. After about a day they are moved to
-    the store. Otherwise the partition's next owner could read later tasks again when the cluster has forgotten that
-    they have run. 0: unknown, and then they are not moved."""
+    """Since when the first of them could run (wall clock), or an earlier time. 0: unknown.
+
+    The partition's next owner would begin to read at these tasks, and so read later ones again that have run. The
+    cluster remembers such runs only for some weeks. So about a day after this time, if it is known, the left tasks
+    are moved to the store."""
     tasks: int = 0
     """How many tasks were left, and are not back in memory yet."""
     ranges: deque[tuple[int, int]] = field(default_factory=deque)
@@ -48,7 +52,7 @@ class LeftTasks:
 
     def __init__(self) -> None:
         self.streams: dict[StreamName, LeftStream] = {}
-        """The streams that have left tasks here. The first one that wants tasks back is read again next."""
+        """The streams that have left tasks here. Of those that have room again, the first is read next."""
         self._size = 0
         """How many ranges all streams have."""
 
@@ -57,7 +61,7 @@ class LeftTasks:
         return sum(stream.tasks for stream in self.streams.values())
 
     def leave(self, name: StreamName, start: int, count: int, since_ms: int) -> None:
-        """Notes tasks that stand behind all others that were noted."""
+        """Notes ``count`` tasks from the offset ``start`` on, which stand behind all others that were noted."""
         stream = self.streams.get(name)
         if stream is None:
             stream = self.streams[name] = LeftStream(since_ms)

@@ -1,8 +1,11 @@
 """Keeps track of which offsets of a partition are *settled*: their tasks have ended or are stored elsewhere, and
 need not be read again (no I/O).
 
-Tasks settle out of order. The *position* is the lowest offset that is not settled. Tasks that stay in the log for
-lack of memory count as settled, too, until ``reopen``: partitions.py holds the position back for them."""
+Tasks settle out of order. The *position* is the lowest offset that is not settled.
+
+A node that lacks memory for some tasks leaves them in the log, to read them again later. Their offsets count as
+settled here, too, until ``reopen``. So this position may lie beyond them. partitions.py lists such tasks itself,
+and never commits an offset beyond the first of them."""
 
 from __future__ import annotations
 
@@ -10,7 +13,7 @@ from bisect import bisect_left
 
 
 class Offsets:
-    """The settled offsets of one partition. All offsets below the first ``position`` count as settled.
+    """The settled offsets of one partition. At first, these are the offsets below the given ``position``.
 
     It keeps the settled intervals above the position, merged: its size grows with the gaps, not with the tasks.
     """
@@ -51,6 +54,7 @@ class Offsets:
         return self.has_all(offset, offset + 1)
 
     def has_all(self, start: int, end: int) -> bool:
+        """Whether all offsets from ``start`` to ``end`` (exclusive) are settled."""
         at = bisect_left(self._ends, end)
         return end <= self.position or (at < len(self._starts) and self._starts[at] <= start)
 

@@ -3,7 +3,8 @@
 A *claim* is the grant of the *ledger* (the cluster's replicated record of tasks) to run a task, and its *fence* is
 a number that grows with time. A recovery from a backup claims the tasks that may have run since, and then *signs
 off*: it ends its registration in the ledger, and reports no results. So the tasks are *in doubt*: they may or may
-not have run. The fence of such a claim is new, but the attempts for which it stands may be as old as the tasks.
+not have run. The fence of such a claim is new, but the attempts for which it stands may be as old as the tasks. So
+a check for their effects must look back to their submit, and not only to the claim.
 """
 
 from __future__ import annotations
@@ -16,10 +17,13 @@ def may_be_of_recovery(ledger: LedgerReads, why: str, fence: int) -> bool:
     """Whether a recovery may have made the lost claim with this fence. ``why``: how it was lost; "left" means that
     its holder has signed off, which a crashed node never does.
 
-    This replica remembers when recent claims were asked for, but a recovery's claim has no such time. A node that
-    stops signs off, too, so its claim also gives True once its time is forgotten. From the ledger's version
-    FIRSTS_SINCE on, the upgrade to that version and each claim of a recovery move ``unknown_until`` to their own
-    place among the fences. So no higher fence is a recovery's."""
+    A node that is shut down signs off, too. The claim's time tells the two apart: this node's copy of the ledger
+    remembers when recent claims were asked for (``claimed_not_before_ms``), but has 0 for a recovery's claim. It
+    also has 0 once it has forgotten the time, so an old claim of a stopped node may give True as well.
+
+    From the ledger's version FIRSTS_SINCE on, ``firsts.unknown_until`` is the fence of the last claim of a
+    recovery. If there was none since the upgrade to that version, no fence from before the upgrade exceeds it.
+    So no higher fence is a recovery's."""
     if ledger.version >= FIRSTS_SINCE and fence > ledger.firsts.unknown_until:
         return False
     return why == "left" and not ledger.claimed_not_before_ms(fence)

@@ -34,10 +34,11 @@ from oncekeeper.node.coordinator.base.timed_waits import TimedWaits
 from oncekeeper.raft.ledger.answers import Outcome
 
 _WAITING = {Outcome.HELD: SliceState.HELD, None: SliceState.ELSEWHERE}
-"""The state of a piece that waits, by the ``why`` of ``Partitions.wait``. For other reasons it is TIMED."""
+"""The state of a piece that waits, by the ``why`` of ``Partitions.wait``. HELD: for the end of a claim. ELSEWHERE:
+for a node that can run it. With any other ``why``, the state is TIMED."""
 READ_AGAIN_MIN = 256
 """A second read asks for at least this many tasks, because most of them may belong to other streams. The free room
-and ``read_max`` can still make it smaller."""
+in memory, and the setting ``read_max``, can still make it smaller."""
 
 
 @dataclass(slots=True)
@@ -175,7 +176,7 @@ class Partitions:
         return offset < partition.next_offset and not partition.offsets.has(offset)
 
     def are_passed(self, number: int, stream: StreamName, start: int, end: int) -> bool:
-        """Whether the position may pass all tasks from ``start`` to ``end``, which are of this stream."""
+        """Whether the position may pass all tasks from ``start`` to ``end`` (exclusive), all of this stream."""
         partition = self._owned[number]
         left = partition.left.streams.get(stream)
         return (left is None or end <= left.first) and partition.offsets.has_all(start, end)
@@ -219,13 +220,16 @@ class Partitions:
     def wait(self, piece: TaskSlice, until_ms: int, why: Outcome | None, value: bytes = b"") -> None:
         """Lets the piece wait in memory until ``until_ms`` (monotonic clock). One of an earlier epoch is dropped.
 
-        ``why`` names the reason by an answer of the ledger. HELD: a node or remote worker may have their *claim*,
-        the sole right to run them, or we cannot tell, because the ledger has refused our whole request without
-        looking at them, as when this node's registration had ended. EARLY: the ledger gives that right only later,
-        because of a retry's delay or a *reschedule*, a change of their due time (its command ``Hold`` leads to
-        EARLY, not to HELD). NEW: they wait for their due time, a limit of their value, or a *debounce* (a time in
-        which a newer task may replace them). None: this node does not serve their queue, or its code lacks their
-        handler or has refused their arguments.
+        ``why`` names the reason by an answer of the ledger:
+
+        - HELD: a node or remote worker may have the tasks' *claim*, the sole right to run them. Or the ledger has
+          refused our whole request without looking at them, as when this node's registration had ended.
+        - EARLY: the ledger grants the claim only later, because of a retry's delay or a *reschedule*, a change of
+          their due time.
+        - NEW: they wait for their due time, a limit of their value, or a *debounce* (a time in which a newer task
+          may replace them).
+        - None: this node does not serve their queue, or its code lacks their handler or has refused their
+          arguments.
 
         ``value``: the *key* (a hash) of their value, if ``take_freed`` may end the wait early."""
         piece.enter(_WAITING.get(why, SliceState.TIMED))
@@ -396,8 +400,9 @@ class Partitions:
         in_hand: Mapping[int, int],
         further_ready: Mapping[int, int],
     ) -> list[PartitionView]:
-        """Counts the tasks of each partition. Left tasks, and those in the state ELSEWHERE, count as ready.
-        Unsettled ones that are not ready, delayed or in doubt count as running, also those that wait as HELD.
+        """Counts the tasks of each partition. ``ready`` and ``further_ready`` count as waiting, and so do left
+        tasks and those in the state ELSEWHERE. ``doubted`` count as suspect. Unsettled tasks that are not waiting,
+        delayed or suspect count as running, also those that wait as HELD.
 
         ``kept``: tasks that count as delayed, because they are being stored with a due time, looked up in the
         store, or checked for a cancel that came while they were stored. ``in_hand``: by partition, how many tasks

@@ -17,7 +17,8 @@ T = TypeVar("T")
 
 
 def divided(piece: TaskSlice, spans: Iterable[tuple[int, T]]) -> Iterator[tuple[TaskSlice, T]]:
-    """Yields a part of the piece for each (count, value), with the value."""
+    """Cuts the piece into consecutive parts, and yields each with its value. ``spans``: for each part in order,
+    (how many tasks it has, a value that holds for all of them)."""
     at = 0
     for count, value in spans:
         yield piece.part(at, count), value

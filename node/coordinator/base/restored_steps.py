@@ -2,17 +2,19 @@
 
 A *run* is one call of a workflow, and its *steps* are the tasks that it starts. After a restore from a backup, a
 run goes on from an older state, and may start steps that it has started before. The restored *ledger* (the
-cluster's replicated record of tasks) has no trace of these, only a time (raft/ledger/run_doubts.py). If a run, or
-the run that has started it, was submitted before that time, the node puts its steps *in doubt* (it is unknown
-whether they took effect) instead of starting them, unless they are safe to repeat (``on_doubt="rerun"``). That ends
-when a person *trusts* the runs (``oncekeeper workflow trust``).
+cluster's replicated record of tasks) has no trace of these. So the restore notes a time there, before which all
+such runs were submitted (``run_doubt.before_ms``, wall clock; raft/ledger/run_doubts.py). If a run, or the run that
+has started it, was submitted before that time, the node puts its steps *in doubt* (it is unknown whether they took
+effect) instead of starting them, unless they are safe to repeat (``on_doubt="rerun"``). That ends when a person
+*trusts* the runs (``oncekeeper workflow trust``).
 
 Such a step may get another id than before. Its id is the hash of its *key*, which has the step's number and the
 run's *birth*: the second of the run's submit, and a random part. A run that begins again has another birth, and on
 another path through the workflow the same number belongs to another step.
 
-A handler's *check* looks whether a task in doubt took effect. With ``stops_repeats`` or ``checks_by_id``, it looks
-by the task's id. Then a wrong "no" would repeat an effect, and a wrong "yes" lose one, so a person must decide.
+A handler's *check* looks whether a task in doubt took effect. Some ready-made checks look by the task's id
+(``stops_repeats`` or ``checks_by_id`` in ``HandlerInfo``), so they may miss the step's effect, or find another
+step's. A wrong "no" would repeat an effect, and a wrong "yes" lose one, so a person must decide.
 """
 
 from __future__ import annotations

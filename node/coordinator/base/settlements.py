@@ -62,8 +62,8 @@ class Closing:
     """The number of the Work that had the tasks. The worker's journal, which records starts and ends, keeps that
     Work until the ledger has the settlement. 0: there was no Work, or the journal was told to forget it already.
 
-    0 also means that the tasks have not run, and still take up room in their pool of workers. The dispatcher then
-    frees that room when the ledger has answered. With any other number, it has freed the room at the report."""
+    With 0, the tasks have never started, and still count as taking room in their pool of workers. The node frees
+    that room when the ledger has answered. With any other number, it has freed the room at the worker's report."""
     number_at: int = 0
     """The index of the first of these tasks in that Work."""
     start_by_ms: int = 0
@@ -79,15 +79,16 @@ class Closing:
     run them. Before ``ended`` is called: that time as the worker has reported it. If that is 0, a retry gets the
     usual backoff (``retry_delay_ms``)."""
     culprit: Culprit = Culprit.ITSELF
-    """If the worker was lost or a time limit was hit: what may be to blame. These tasks, any task in their process,
-    the node, or a later task, which began after these had returned and before their outcome was reported."""
+    """If the worker was lost or a time limit was hit: what may be to blame. ITSELF: these tasks. ANY_TASK: any task
+    in their process. NODE: the node. LATER_TASK: one that began after these had returned, and before their outcome
+    was reported."""
     ran_on: bool = False
     """Whether the tasks still ran a second or more after the end of ``grace_ms``, as on a frozen machine. The
     ledger is told, because it may have let them run again meanwhile."""
     doubt: Lost = Lost.STARTED
     """Why the tasks are in doubt, if ``result`` is DOUBT. STARTED: their end is unknown. SHARED: any task in their
-    process may be to blame, so from now on each gets its own. RAN_ON: ``ran_on``. UNKNOWN: nobody knows whether
-    they ever started."""
+    process may be to blame, so from now on each gets its own process. RAN_ON: they ran beyond ``grace_ms``
+    (``ran_on``). UNKNOWN: nobody knows whether they ever started."""
 
     def ended(self, result: Result, delay_ms: int = 0) -> Closing:
         self.result = result
@@ -107,8 +108,8 @@ class Closing:
         return replace(self, piece=self.piece.part(at, count), results=results, number_at=self.number_at + at)
 
     def for_history(self, node: str, late: bool) -> list[Attempt]:
-        """Returns the rows for the history. ``late``: the ledger has not answered SETTLED, as when the claim or its
-        holder's session had ended by then."""
+        """Returns the rows for the history. ``late``: the ledger has not accepted the settlement, as when the claim
+        or its holder's session had ended by then."""
         batch = self.piece.batch
         ending = Ending.LAPSED if late else _ENDINGS[self.result]
         cause = None
@@ -245,7 +246,8 @@ def is_unfit(closing: Closing, ended: Ended, info: HandlerInfo) -> bool:
 def end_before_start(attempt: int, past: Past, info: HandlerInfo, lost_attempts_max: int) -> str:
     """Returns why a task that was granted this attempt is settled as DEAD instead; "" if it may run.
 
-    ``past.is_given_up``: its last allowed attempt has failed, but was in doubt first, so no node has ended it."""
+    ``past.is_given_up``: the task's last allowed attempt was in doubt, and has then turned out to have failed. The
+    ledger does not know how many retries a handler allows, so the node that claims the task next must end it."""
     if past.is_given_up(info.retries):
         how = "its handler gave up" if past.gave_up else "it failed, and had no retry left"
         return f"{how}; the error was lost with the node"

@@ -51,9 +51,13 @@ class SliceState(Enum):
     READY = "has read it, and claims it when a worker is free"
     LENT = "has read it, and has lent it to a node with a free worker"
     CLAIMING = "is claiming it"
+    """Also after the grant, while the node asks the log whether the task's idempotency key was used in another
+    queue of its handler."""
     RUNNING = "has handed it to a worker"
     SETTLING = "is telling the ledger how it ended"
     TIMED = "keeps it until its time has come"
+    """It waits in memory for its due time, a retry's delay, or a limit of its value. Or for the end of a
+    *debounce*: a wait in which a newer task may replace it."""
     HELD = "has read it, and waits until the node that claimed it has settled it"
     """A remote worker may have the claim, too, or this node for another copy of the task. Also the short wait after
     the ledger has refused a request for claims as a whole."""
@@ -83,7 +87,8 @@ _LEFT: Final = frozenset({_S.ELSEWHERE, _S.FORWARDING})  # the tasks are left to
 _LINKED: Final = frozenset({_S.BLOCKED, _S.WALKING, _S.CONFIRMING, _S.IN_LINE})
 """The tasks wait for other tasks or a permit, or the node is finding out whether they may run."""
 MOVES: Final[Mapping[SliceState, frozenset[SliceState]]] = {
-    # To itself: sorting may begin anew, as when our replica has caught up and shows a task in doubt, not parked.
+    # To itself: sorting may begin anew. For example, the node has waited for its replica of the ledger
+    # (CONFIRMING), which then shows that the task is in doubt, and was not parked yet.
     _S.SORTING: _LEFT
     | _LINKED
     | {_S.SORTING, _S.READY, _S.TIMED, _S.HELD, _S.IN_DOUBT, _S.STORING, _S.PARKING, _S.PASSED},
@@ -123,7 +128,7 @@ class Seat(NamedTuple):
 
     lease: int
     """The number of the worker's *lease*, its registration in the ledger, under which it holds its claims."""
-    name: str  # the worker's
+    name: str  # the worker's name, for people
     lane: str
     """The name of the worker's *pool* (its threads or processes for one kind of handler) in which the tasks run,
     such as "io" or "cpu". Never empty."""
@@ -168,8 +173,7 @@ class TaskSlice(msgspec.Struct, eq=False):
     retry is queued, it gets a placeholder that means "as if submitted now".
 
     The time is when this node queued them. Under a limit of rate or concurrency, except for retries, it is
-    ``ready_ms`` (if 0: the submit or due time), converted to that clock. After a *debounce* (a wait in which a
-    newer task may replace them), it is when that ended.
+    ``ready_ms`` (if 0: the submit or due time), converted to that clock. After a debounce, it is when that ended.
 
     Each level of urgency subtracts more than any wait can make up for. Priority counts first, then the order of
     queues in Celery's workers, then whether the tasks go ahead of the others in their queue, as most delayed ones
@@ -178,16 +182,19 @@ class TaskSlice(msgspec.Struct, eq=False):
     """If the level was raised: the tasks' own level, and the raised one. ``sort_key`` has only the second, and a
     debounced task gets a new key each time that it comes back. Means nothing without a ``sort_key``."""
     overtaking: tuple[int, float, object] | None = None
-    """The tasks' progress towards a ``lift`` when they were taken for a claim or a borrower, so that they need not
-    earn it again if they come back: (since when more urgent tasks pass them, in the time of ``sort_key``; their
-    credit, in microseconds of those tasks' running, which earns the lift at 0; what identifies the last that
-    passed, so that they count only once). None: none had passed, or the piece is queued again. Means nothing
-    without a ``sort_key``."""
+    """Tasks that more urgent ones keep passing earn credit towards a ``lift``. This saves that progress while they
+    are being claimed or are lent, so that they need not earn it again if they come back. Its parts:
+
+    1. since when the first passing task had been ready (ms, monotonic clock);
+    2. the credit, in microseconds of the passing tasks' running. It begins below 0, and earns the lift at 0;
+    3. a value that identifies the tasks that passed last, so that those count only once.
+
+    None: no task had passed them, or the piece is queued again. Means nothing without a ``sort_key``."""
     is_sure: bool = False
     """Whether our replica of the ledger was confirmed to be up to date for these tasks. Only then does the node
-    believe that they, or those that they wait for, are dead or cancelled: somebody may have retried them. It also
-    waits for this if the replica may be wrong about a permit. For example, a task that was cancelled and retried
-    has lost its permit, and would overtake its line by using it. The flag holds until the next sorting."""
+    believe that they, or those that they wait for, are dead or cancelled: somebody may have retried them. The node
+    also confirms its replica if that may be wrong about a permit. For example, a task that was cancelled and
+    retried has lost its permit, and would overtake its line by using it. The flag holds until the next sorting."""
     is_apart: bool = False
     """Whether each task needs a process of its own, because it may have killed a shared one. It is set before the
     piece waits for a claim."""
@@ -203,8 +210,9 @@ class TaskSlice(msgspec.Struct, eq=False):
     _fingerprints: Sequence[bytes] = ()
     """A cache of ``fingerprints``."""
     may_be_repeat: bool = False
-    """Whether the node has found an earlier submit of the same ids. That one may have been claimed before this one
-    was submitted, so ``first_submit_ms`` is unknown. In a JoinedSlice, each member has its own flag."""
+    """Whether the node has found an earlier submit of the same ids. The ids may then have been claimed before
+    ``batch.submitted_ms``, so ``first_submit_ms`` ignores these tasks. In a JoinedSlice, each member has its own
+    flag."""
 
     def enter(self, state: SliceState) -> None:
         if self.checks_moves and state not in MOVES[self.state]:

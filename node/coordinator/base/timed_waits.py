@@ -18,10 +18,12 @@ class TimedWaits:
         self._serials = itertools.count(1)
         """Gives each waiting piece a number."""
         self._pieces: dict[int, tuple[TaskSlice, Outcome | None, bytes]] = {}
-        """By that number: the piece, why it waits (only handed back; ``Partitions.wait`` lists the reasons,
-        including None), and the *key* (a hash) of the value that may end its wait early (empty: none)."""
+        """By that number: the piece, why it waits, and the *key* (a hash) of the value that may end its wait early
+        (empty: none). This class only hands the reason back. It is EARLY for a retry's delay, for example, and None
+        if the tasks wait for a node that can run them (``Partitions.wait`` lists all)."""
         self._times: list[tuple[int, int]] = []
-        """A heap of (until when it waits, its number). A piece that is taken out early leaves its entry behind."""
+        """A heap of (until when a piece waits, the piece's number). A piece that is taken out early leaves its
+        entry behind, which is skipped later."""
         self._by_value: dict[bytes, dict[int, None]] = {}
         """For each value's key: an ordered set of the numbers of the pieces that wait for it."""
 

@@ -1,4 +1,4 @@
-"""The tasks that wait for one pool of workers, and which of them is next (pure: no I/O, no clock).
+"""The tasks that wait for one pool of workers, and which of them is next (no I/O).
 
 A *slot* is the room for one running task in the pool, and *slot time* is how many microseconds tasks take it up. A
 *piece* is some neighbouring tasks of one batch. To *claim* tasks is to ask the cluster for the right to run them. A
@@ -69,15 +69,17 @@ class Stream(msgspec.Struct, eq=False):
     level: int  # the level that its tasks have, unless they are lifted
     pieces: deque[TaskSlice] = msgspec.field(default_factory=deque)
     overtaking: Overtaking | None = None
-    """The first task's credit towards a lift, in slot time. The slot time of a passing task is shared among the
-    streams that it passes. The credit begins at -PASSES (-9) times the first such share. Once the passing has gone
-    on for 10 s per step of priority (urgency.py), each further share is added. At 0 the first task is lifted, and
-    the next one begins at -PASSES times the lifted tasks' slot time. So the passed tasks get about a tenth of the
-    slot time. None: no task has passed the stream since it began, or since it got a turn without a lift."""
+    """The first task's credit towards a lift, in slot time. It gives tasks that are always passed about a tenth of
+    the slot time. None: no task has passed the stream since it began, or since it was served without a lift.
+
+    The slot time of a passing task is shared among the streams that it passes. The credit begins at -PASSES (-9)
+    times the first such share. A short burst earns nothing: further shares are added only once the passing has gone
+    on for 10 s for each step of priority between the tasks (urgency.py). At 0 the first task is lifted, and the
+    next one begins at -PASSES times the lifted tasks' slot time."""
 
     @property
     def sort_key(self) -> SortKey:
-        """The first task's sort key; lower is more urgent. It is by this node's clock, so others cannot use it."""
+        """The first task's sort key; lower is more urgent. Its time is by this node's monotonic clock."""
         return _sort_key_of(self.pieces[0])
 
     def passed(self, by: SortKey, slot_time: float, tasks: object = None) -> None:
@@ -107,7 +109,7 @@ class StreamCounts:
     """How many tasks wait, by StreamName and by partition. All pools of a node share one."""
 
     def __init__(self) -> None:
-        self._counts: dict[StreamName, dict[int, int]] = {}
+        self._counts: dict[StreamName, dict[int, int]] = {}  # by name, then by partition; no count is 0
 
     def __iter__(self) -> Iterator[StreamName]:
         return iter(self._counts)
@@ -148,8 +150,9 @@ class FairQueues:
         """The slot time of the last task that was taken for this pool; 1 before the first. Tasks that another node
         borrows are assumed to take as long."""
         self._numbers = itertools.count()
-        """Orders the pieces that come in the same millisecond. A key that is made from ``since_ms`` is compared
-        between nodes, and has the piece's first numeric id instead, or else its offset."""
+        """Gives out the second part of a sort key, which orders the pieces that come in the same millisecond. Under
+        a limit (``since_ms`` of ``push``), keys are compared between nodes, where this counter means nothing. Such
+        a key has the piece's first id instead if that is a number, or else its offset in the log."""
 
     def __bool__(self) -> bool:
         """Whether tasks may wait. It can be True without any, because ``_queues`` keeps some empty queues."""
@@ -355,8 +358,8 @@ def _among_queues(stream: Stream) -> tuple[int, float]:
 def _goes_ahead(piece: TaskSlice, since_ms: int | None) -> bool:
     """Whether the piece goes ahead of the tasks with the same priority in its queue, by one level. Delayed tasks do
     when they are due. So do those of ``_has_waited_for_queue``, except under a limit, where ``since_ms`` gives
-    their real age. A piece with a sort key keeps what it had here before. Retries and debounced tasks come with
-    a new key, and do not go ahead."""
+    their real age. For a piece that has a sort key already, the level in that key decides. Retries and debounced
+    tasks come with a key of level 0, and so do not go ahead."""
     if piece.sort_key is not None:
         # A lifted key has the level of the tasks that passed the piece.
         return goes_ahead(level_of(piece.sort_key) if piece.lift is None else piece.lift[0])

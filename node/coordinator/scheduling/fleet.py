@@ -48,7 +48,8 @@ AHEAD_US: Final = 20_000
 """A slot gets as many short tasks as run for about this long together."""
 REST_MS: Final = 200  # how long a worker that has refused tasks gets no more
 ROTATE_MS: Final = 1_000
-"""The slots that cannot be shared equally go to other nodes after so long."""
+"""If a worker's slots do not divide evenly among the hungry nodes, some nodes get one more. After this time, the
+extra slots move on to other nodes."""
 HUNGRY_LOOK_MS: Final = 250  # how often a hungry node looks for room again
 WORKERS_A_LOOK: Final = 64
 """How many workers get tasks of one lane in one look. A claim for thousands of workers would keep every node busy
@@ -87,8 +88,8 @@ def _share(slots: int, nodes: int, place: int) -> int:
 
 class Fleet:
     def __init__(self, ledger: LedgerReads, node: str) -> None:
-        self._ledger = ledger
-        self._node = node
+        self._ledger = ledger  # only for its clock, which all nodes share
+        self._node = node  # this node's name
         self.workers: dict[int, RemoteWorker] = {}
         """The workers that this node reaches, by their leases."""
         self.by_queue: Counter[str] = Counter()
@@ -117,8 +118,8 @@ class Fleet:
         self._refused: RunMap[frozenset[str]] = RunMap()
         """During a deploy, workers may have a handler with different parameters. For each task's id: the texts for
         the parameter types (``_Group.takes``) of the workers that have refused its arguments, be they remote or
-        this node's own. The task then goes to a worker with other types. Emptied when the number of groups
-        falls."""
+        this node's own. The task then goes to a worker with other types. This is emptied when the number of groups
+        falls, because the workers with those other types may be gone."""
         self._now_ms = 0
         """The time of the last ``begin`` (monotonic clock)."""
 
@@ -237,8 +238,8 @@ class Fleet:
         """Returns a seat for the first tasks of the piece, and how many get it; None if no worker has room,
         or this look has reached WORKERS_A_LOOK. ``parts``: of a slot, for each task.
 
-        ``reserved``: for each queue, how many slots of each worker that serves it long tasks of other queues must
-        not take. ``beyond_share``: the tasks may also take free slots of other nodes' shares."""
+        ``reserved``: how many slots each queue has reserved on every worker that serves it. Long tasks of other
+        queues must not take these. ``beyond_share``: the tasks may also take free slots of other nodes' shares."""
         if len(self._seated[lane]) >= WORKERS_A_LOOK:
             return None
         queue = piece.batch.queue
@@ -294,7 +295,8 @@ class Fleet:
         them. ``kept``: the slots that other queues have reserved, which long tasks must not take. But long tasks
         may use one slot even if all are reserved."""
         slots = worker.rooms[lane]
-        # The rivals' order begins at ``first``, which rotates. ``before``: the nodes ahead of this one.
+        # The rivals' order begins at the index ``first``, which rotates with time, and depends on the worker, so
+        # that no node is first everywhere. ``before``: the nodes ahead of this one.
         first = -(worker.lease + self._ledger.now_ms // ROTATE_MS) % len(rivals)
         before = (rivals[first:] + rivals[:first])[: (rivals.index(self._node) - first) % len(rivals)]
         share = _share(slots, len(rivals), len(before))
