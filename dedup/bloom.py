@@ -155,7 +155,8 @@ class BloomFilter:
 
     @classmethod
     def restore(cls, data: ByteReader, length: int) -> BloomFilter:
-        """Reads the filter whose view had the next ``length`` bytes. Raises ValueError if they are damaged."""
+        """Reads the filter whose view had the next ``length`` bytes. Raises ValueError if the header is impossible
+        or does not fit that length. Damage to the bits is not noticed here."""
         if not _SNAPSHOT.size <= length <= len(data):
             raise ValueError(f"a Bloom filter of {length} bytes is shorter than its header, or ends early")
         size, capacity, probes, added = data.unpack(_SNAPSHOT)

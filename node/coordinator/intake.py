@@ -426,6 +426,8 @@ class Intake:
         if rule.merges or any(map(self._partitions.may_have_run, pieces)):
             # With ``unique`` or ``debounce`` (``merges``), a task gets its permit even if a limit of its value
             # still holds it back. A debounced task must also wait for its time, and may have been replaced already.
+            # Tasks whose run the ledger may have forgotten (``may_have_run``) must not be joined with others,
+            # because the node judges that once for a whole piece.
             self.sort_now(pieces)
             return
         for piece in join_admitted(pieces, self.line_up.may_join):

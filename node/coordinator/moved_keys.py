@@ -8,7 +8,8 @@ declared for the handler.
 
 A node looks at the twins when it has got the *claim* (the ledger's grant) for a task's first attempt. Its replica
 then has all earlier claims, so of two twins that race, the later one always sees the earlier. A claim's *fence* is
-the index of the ledger's entry that granted it.
+the index of the ledger's entry that granted it. A node looks again before it decides a doubt about a first attempt
+(suspects.py), so the twins count even if the node with the claim was lost.
 
 The ledger does not know a twin's handler, so the node asks the task *log*, which has the submitted messages. If the
 twin belongs to another handler, the task runs. Otherwise it is put *in doubt* (its effect may have happened
@@ -91,7 +92,7 @@ class MovedKeys:
         declared = self._ledger.queues_of(info.name)
         if info.queue not in declared:  # this node has new code, and has not told the ledger yet
             declared = (*declared, info.queue)
-        # A later attempt comes only after the first has run, or a person has allowed it.
+        # A later attempt comes only after the first has passed this check, or a person has allowed it.
         if len(declared) == 1 or own not in declared or attempt > 1:
             return []
         if any(rule and rule.merges for rule in map(parse_rule, (piece.batch.per, info.per))):

@@ -32,7 +32,8 @@ class Stops:
 
     def poll(self) -> None:
         """Forgets the tasks whose claim has ended, so that the ledger no longer has them as HELD (claimed). Call it
-        at each event."""
+        at each event. A task is added only when our replica shows its cancel, so the replica has the claim by then,
+        even if the claim's answer has not come."""
         self._stopped = {
             task_id
             for task_id in self._stopped

@@ -48,8 +48,8 @@ def declare(state: LedgerState, command: Declare) -> Done:
     rank = _rank(state, command.code)
     state.node_codes[command.code] = NodeCode(command.app, command.handlers, rank, command.handler_queues)
     # An application's newest version stays even if no node runs it, until its rank is forgotten (RANKS_MAX). Its
-    # nodes may only be restarting. So if the leader deletes or changes that version's schedules meanwhile, it must
-    # keep their former state (``state.set_aside``).
+    # nodes may only be restarting. The leader reads that version's schedules from this table. If it deletes or
+    # changes one of them meanwhile, it has the ledger keep the former state (``state.set_aside``).
     by_rank = sorted(state.node_codes.items(), key=lambda each: each[1].rank)
     newest = {code.app: digest for digest, code in by_rank if digest in state.ranks}
     kept = {*state.code_of.values(), *newest.values()}

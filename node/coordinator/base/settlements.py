@@ -83,8 +83,8 @@ class Closing:
     in their process. NODE: the node. LATER_TASK: one that began after these had returned, and before their outcome
     was reported."""
     ran_on: bool = False
-    """Whether the tasks still ran a second or more after the end of ``grace_ms``, as on a frozen machine. The
-    ledger is told, because it may have let them run again meanwhile."""
+    """Whether the tasks still ran a second or more after the end of ``grace_ms``, as on a frozen machine. With
+    DOUBT the ledger is told, because it may have let them run again meanwhile."""
     doubt: Lost = Lost.STARTED
     """Why the tasks are in doubt, if ``result`` is DOUBT. STARTED: their end is unknown. SHARED: any task in their
     process may be to blame, so from now on each gets its own process. RAN_ON: they ran beyond ``grace_ms``
