@@ -47,7 +47,7 @@ class ValueRule(msgspec.Struct, frozen=True, array_like=True, cache_hash=True, d
     while no node has claimed the earlier one for a run ("waiting"), or while it has not ended ("unfinished")."""
     debounce_ms: _Time = 0
     """A task waits this long after its submit, or after it became ready if that was later, as with a delay. A newer
-    task of its value replaces it meanwhile."""
+    task of its value replaces it until a node has claimed it."""
     debounce_max_ms: _Time = 0
     """Each newer task begins that wait anew. But the wait ends at the latest this long after the first task began
     to wait. This must be at least ``debounce_ms``, so a debounce always has such a bound."""
@@ -83,14 +83,16 @@ class ValueRule(msgspec.Struct, frozen=True, array_like=True, cache_hash=True, d
         return 1 if self.keeps_order else self.concurrency
 
     def is_like(self, other: ValueRule) -> bool:
-        """Whether the rules have the same values and promises: they agree in ``per``, ``ordered``, ``unique``,
-        and in whether they debounce. If so, a deploy may replace one by the other in a waiting task's permit."""
+        """Whether the rules agree in ``per``, ``ordered``, ``unique``, and in whether they debounce. If so, a
+        deploy may replace one by the other in a waiting task's permit. ``defaults`` and ``call`` are not compared,
+        although they may give a task another value."""
         kinds = [(rule.per, rule.ordered, rule.unique, bool(rule.debounce_ms)) for rule in (self, other)]
         return kinds[0] == kinds[1]
 
     @property
     def grouping(self) -> str:
-        """The parts of the rule that decide which tasks must keep their order among each other, as one text."""
+        """``per`` and ``ordered`` as one text. They decide which tasks must keep their order among each other. A
+        change of ``defaults`` or ``call`` does not show here."""
         return f"{self.per} {self.ordered}"
 
     @property

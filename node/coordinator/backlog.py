@@ -140,7 +140,8 @@ class Backlog:
 
     def _share(self, stream: StreamName, partition: int) -> tuple[int, int]:
         """Returns how many tasks the stream may keep in memory, and how many it has. For a slow stream both numbers
-        are of this partition, else of the whole node."""
+        are of this partition, else of the whole node. Tasks that ``_copies`` is still looking up count only for
+        their own partition."""
         unused = self._unused()
         counts = self._lanes.counts
         coming = self._copies.looked_up_of(stream, partition)

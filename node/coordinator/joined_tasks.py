@@ -50,7 +50,8 @@ equals the limit of a log entry with several tasks, because one message to a wor
 _options_of = attrgetter("queue", "handler", "ttr_ms", "then", "attempt", "tracestate", "priority", "per")
 """The options that all tasks of a slice must have in common. ``ttr_ms`` is the time limit. ``then`` says what a
 delayed task does when it is due: run, or go to the end of its queue. ``per`` is the handler's rule as the submitter
-knew it, not a value such as one customer. So a slice may have tasks of several values."""
+knew it, not a value such as one customer. So a slice may have tasks of several values. ``attempt`` is 1 for a new
+task; the ledger counts the attempts."""
 
 
 class _Group(msgspec.Struct):

@@ -18,7 +18,8 @@ not fire.
 
 A firing is *missed* if it is overdue by more than ``late_ms``, because there was no leader for so long. Then
 ``catch_up`` decides about all overdue firings of the schedule: none runs, or the latest, or all (at most the
-latest ``BACKLOG_MAX``). After a shorter gap, such as the death of a leader, all of them fire late.
+latest ``BACKLOG_MAX``). After a shorter gap, such as the death of a leader, all of them fire late,
+unless they are more than ``BACKLOG_MAX``.
 
 Nothing fires while the whole cluster stops. Its nodes may wait an hour for their last tasks, and start no others.
 The firings of that time would all run after the next start, whatever ``catch_up`` says.

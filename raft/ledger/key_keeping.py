@@ -31,7 +31,8 @@ forgets."""
 KEEP_MS_MAX = 3650 * DAY_MS
 _SHRINK_MS = 5 * DAY_MS
 """The time in force shrinks exponentially, with this time constant: by 18 % a day. A key is due for renewal at half
-of the time in force. So renewals may fail for about two days before the shrinking time falls to the key's age."""
+of the time in force. So renewals may fail for about two days, or longer, before the shrinking time falls to the
+key's age."""
 
 
 def with_wish(keeping: KeyKeeping, command: KeepKeys) -> KeyKeeping:

@@ -74,9 +74,9 @@ class Session(msgspec.Struct, frozen=True, array_like=True):
 
 class WorkerLease(msgspec.Struct, frozen=True, array_like=True):
     """The lease of a remote worker (raft/ledger/leases.py). Its first five fields are named as those of a Session,
-    and mean the same, so that the ledger can treat both alike as holders of tasks."""
+    and have the same roles, so that the ledger can treat both alike as holders of tasks."""
 
-    session: int  # the lease's number
+    session: int  # the lease's number; counted up from LEASES_FROM, so above that of any session
     node: str  # the worker's name
     incarnation: int  # grows with each lease that the worker loses
     timeout_ms: int
@@ -151,14 +151,16 @@ class Access(msgspec.Struct, frozen=True, array_like=True):
 
 
 class HandlerClass(msgspec.Struct, frozen=True, array_like=True):
-    """What the nodes have learned about the tasks of a handler."""
+    """What the nodes have learned about the tasks of a handler, or what its code declares."""
 
     kind: str
-    """"cpu" or "io". A handler on threads becomes "cpu" if its tasks need much processor time on average, however
-    long they also wait. If the node has processes for such handlers, its tasks then run there."""
+    """"cpu" or "io". A handler on threads without a declared ``kind`` becomes "cpu" if its tasks need much
+    processor time on average, however long they also wait (node/coordinator/scheduling/learned_classes.py has the
+    thresholds). If the node has processes for such handlers, its tasks then run there."""
     length: str
-    """Whether they run for a "short" or a "long" time. Long: over 100 ms on average. Short: under 50 ms. In
-    between, the class stays. A node takes a long task only for a worker slot that no other long task has."""
+    """Whether they run for a "short" or a "long" time. Long: declared so, or over 100 ms on average. Short: under
+    50 ms. In between, the class stays. A node takes a long task only for a worker slot that no other long task
+    has."""
 
 
 class Schedule(msgspec.Struct, frozen=True, array_like=True):

@@ -19,12 +19,13 @@ import msgspec
 class Timetable(msgspec.Struct, frozen=True, array_like=True):
     """When a schedule fires, and the task that each firing submits.
 
-    The ledger only checks the sizes and names, and does not interpret the rest."""
+    The ledger checks sizes, names, ``ttr_ms`` and ``catch_up``. It does not interpret ``when``, ``zone`` or
+    ``body``."""
 
     when: str  # a cron line, or "every 10s" (oncekeeper/schedules.py)
     zone: str  # the IANA name of the time zone; "": UTC, or an interval, which needs none
     handler: str
-    queue: str
+    queue: str  # never "": the handler's queue is filled in before the schedule is put
     body: bytes  # the task's arguments, as JSON, which may be encrypted
     ttr_ms: int = 0  # the task's time limit; 0: the handler's own
     catch_up: str = "latest"
@@ -52,7 +53,8 @@ class PutSchedule(msgspec.Struct, frozen=True, array_like=True, tag="P"):
     sets_aside: bool = False
     """If this command gives the schedule other times, or deletes it: whether the ledger keeps its former form for a
     day. The code that declared it may come back, as in a rollback. The schedule then goes on where it was, and
-    ``catch_up`` decides about the times since. Version 8."""
+    ``catch_up`` decides about the times since. Only the next PutSchedule of this name can bring it back; a pause, a
+    resume or a move drops it. Version 8."""
 
 
 class DeleteSchedule(msgspec.Struct, frozen=True, array_like=True, tag="D"):
@@ -82,7 +84,7 @@ class MoveSchedule(msgspec.Struct, frozen=True, array_like=True, tag="MS"):
 class PauseSchedule(msgspec.Struct, frozen=True, array_like=True, tag="U"):
     """Pauses a schedule, or resumes it from ``now_ms`` on.
 
-    Firings that were due during the pause do not count as missed, so ``catch_up`` does not bring them back."""
+    Rejected if there is no such schedule. After a resume no earlier time fires, whatever ``catch_up`` says."""
 
     name: str
     paused: bool

@@ -140,7 +140,8 @@ def change_rule(state: LedgerState, command: ChangeRule) -> Done:
 
 
 def forget_leads(state: LedgerState, command: ForgetLeads) -> Done:
-    """Forgets the leads of these merged tasks that have ended, because the task log has them now."""
+    """Forgets the leads of these merged tasks that have ended: the task log has them now, or they have submitted
+    no tasks."""
     state.check_ids("ids", command.ids)
     state.values.ended.remove(command.ids)
     return Done()
@@ -180,7 +181,11 @@ def note_lost_merges(state: LedgerState, command: NoteLostMerges) -> Done:
 def note_strays(state: LedgerState, command: NoteStrays) -> Done:
     """Notes until when nodes must search all partitions for *strays*: ordered or debounced tasks that may stand
     outside of their value's partition, because their submitter did not know the rule. ``command.order``: the name
-    in the rule's ``ordered``, or else the handler's. The search lasts for at least ``command.ms`` from now on."""
+    in the rule's ``ordered``, or else the handler's. The search lasts for at least ``command.ms`` from now on; 0
+    only records that a search has found none. Until an order has such a record, nodes must search.
+
+    ``command.rules``: each handler's ``per`` and ``ordered`` in the sender's code. A node whose code has other ones
+    cannot rely on the record, and searches itself."""
     check_text("order", command.order)
     check_number("ms", command.ms, 0, state.settings.retry_delay_ms_max)
     until_ms = state.values.strays_until_ms
@@ -261,7 +266,8 @@ def _give_permits(state: LedgerState, command: Admit, ids: Ids, at: int) -> list
 
 
 def _queue_of(state: LedgerState, command: Admit) -> str:
-    """Returns the queue under which the command's permits are counted; "": the ledger's version counts none."""
+    """Returns the queue under which the command's permits are counted; "": the ledger's version counts none.
+    Nodes bound each queue's unclaimed permits, so that a paused queue does not use up the room of another."""
     return command.queue if state.version >= SUBMITS_SINCE else ""
 
 
@@ -286,8 +292,9 @@ def _admit_one(state: LedgerState, command: Admit, task_id: TaskId, at: int) -> 
     # for their first worker.
     permit.was_claimed = isinstance(task_state, Suspect | Dead)
     if rule.debounce_ms:
-        # The permit's wait ends after ``debounce_max_ms`` of ledger time, and a margin, at the latest. After an
-        # outage that clock may be about to catch up. ``note_work`` keeps the jump from cutting the wait short.
+        # The permit's wait ends after ``debounce_max_ms`` of ledger time, and a margin, at the latest. On nodes
+        # without disks, that clock stands still in an outage, and then jumps ahead (standstills.py). After
+        # ``note_work``, the jump adds only the time since now, so it does not cut the wait short.
         state.note_work()
         permit.first_ms = permit.last_ms = command.times_ms[at]
     submit = _submit_of(state, command, at, task_id)

@@ -21,7 +21,7 @@ class RemoteWorker(msgspec.Struct, frozen=True):
     """What this node knows of a remote worker that it reaches."""
 
     lease: int
-    name: str
+    name: str  # "host/hash", for people and the history; the coordinator knows the worker by its lease
     queues: frozenset[str]  # the queues that it serves; empty: all
     code: bytes
     """A digest of its handlers. Workers with equal digests and queues take the same tasks."""

@@ -22,7 +22,8 @@ class ValueSettings(msgspec.Struct, frozen=True):
     ready_max: int = 4_096
     """Lines of one partition, handler and queue that wait in memory to ask for a permit. Further ones go to the
     store. Reading the log also pauses while more of the node's lines than this are new, and have not yet looked
-    for their earlier tasks in the store."""
+    for their earlier tasks in the store. So does a partition's, while over a 16th of this many lines wait for a
+    search of the other partitions."""
     admitted_max: int = 512
     """Tasks of one partition, handler and queue that have a permit, and were not claimed yet. At this number,
     the node asks for no further permits for them."""
@@ -34,12 +35,14 @@ class ValueSettings(msgspec.Struct, frozen=True):
     idle_ms: int = 5_000
     """A blocked line goes to the store if it has got no permit for this long. A task that has got its permit should
     leave its line or the store, and run. If it has had the permit for this long, the node looks whether it is
-    still there, and takes it out. The node looks for both cases at this interval."""
+    still there, and takes it out. The node looks for both cases at this interval. A line that is not blocked, but
+    has not yet had its chance to ask, usually stays in memory 120 times as long."""
     read_max: int = 512
     """Tasks of one read, if the partition's last read put at least half as many tasks into lines one by one. Each
     may need a new line, and a large read would block the event loop, which also replicates the ledger."""
     overflow_row: int = 16
-    """A batch can go into an overflow if it has at least so many tasks, all of one value."""
+    """A batch can go into an overflow if it has at least so many tasks, all of one value and with small
+    arguments, and that value's line is long already."""
     overflow_copies: int = 128
     """Tasks of overflows that go to the store in one step, if the store needs a copy of each, as on Kafka."""
     overflows_bytes_max: int = 256 << 20
@@ -65,7 +68,8 @@ class CoordinatorSettings(msgspec.Struct, frozen=True):
     does little harm if the node has claimed many when it crashes."""
     keeps_journals: bool = True
     """Whether workers' records of tasks survive a crash. False marks a container. There, a task in doubt whose
-    handler this node lacks waits only about ``check_wait_ms`` for a node that has it. Then a person is asked."""
+    handler this node lacks waits only about ``check_wait_ms`` for a node that has it. Then a person is asked.
+    With True, it waits as long as another node may have the handler."""
     has_links: bool = True
     """Whether this node reaches the remote workers that are connected to other nodes. Containers do not. If it
     does, it borrows another node's tasks for a remote worker only if they are more urgent than its waiting ones."""

@@ -9,10 +9,10 @@ make the level, and the first one that differs decides:
 3. whether it goes ahead of its queue, as a delayed task does when it is due. So may a task that has waited on
    disk for a pause to end, or for room in memory.
 
-Within a level, the task that has been ready for longest is next. The key is a pair: the time at which the task
-became ready (monotonic clock), less LEVEL_MS for each level, and a number that breaks ties. So plain comparison of
-keys respects the levels. Where nodes queue up for a limit of rate or concurrency (raft/ledger/limit_queue.py), they
-first convert their keys to the wall clock.
+Queues of one level share the workers by their weights. Within a queue and level, the task that has been ready for
+longest is next. The key is a pair: the time at which the task became ready (monotonic clock), less LEVEL_MS for
+each level, and a number that breaks ties. So plain comparison of keys respects the levels. Where nodes queue up for
+a limit of rate or concurrency (raft/ledger/limit_queue.py), they first convert their keys to the wall clock.
 
 Levels alone would let a steady stream of urgent tasks starve all others. So tasks that are passed again and again
 get a share of the workers (``Overtaking``). It is counted in *slot time*: how long tasks take up a worker's room.

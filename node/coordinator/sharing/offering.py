@@ -10,7 +10,8 @@ a steady backlog.
 
 A handler's tasks count as *short* or *long* by how long they run (node/coordinator/scheduling/learned_classes.py).
 To *claim* a task is to ask the cluster for the right to run it. An offer's ``waited_ms`` is its urgency: how long
-its first task has waited. A higher priority adds far more than any real wait, and a lower one subtracts as much.
+its first task has waited. Each *level* adds far more than any real wait, and a negative one subtracts as much. The
+level comes from the task's priority, its queue's rank, and whether it is a delayed task that is due.
 """
 
 from __future__ import annotations
@@ -53,7 +54,7 @@ class Offering:
         """Numbers the offers, so that other nodes can tell which are newer."""
         self._told: dict[Kind, int] = {}
         """What the last heartbeat has offered, or the one that ``has_news`` has just asked for. Each kind has the
-        time since which its first task is ready (monotonic clock), made earlier by a priority. So lower is more
+        time since which its first task is ready (monotonic clock), made earlier by a higher level. So lower is more
         urgent."""
         self._is_outdated = False
         """Whether ``for_loan`` has found the last heartbeat outdated: one of its offers has ended, or is less

@@ -9,9 +9,9 @@ partition, handler, queue, and whether they need a new permit (``adds``).
 
 A *proposal* is the commands that the node sends to the ledger together. A *settlement* tells the ledger how a task
 has ended, which may free its permit; a *closing* is one that waits to be proposed. After a success, the request for
-the next task's permit can go into the same proposal. If a worker is free and the rule does not merge, so can its
-*claim*, the request to run it (node/coordinator/claimer.py). Then the next task of an account starts just one entry
-of the ledger after the task before it has ended.
+the next task's permit can go into the same proposal. So can its *claim*, the request to run it
+(node/coordinator/claimer.py), if the rule does not merge, the node has no remote workers, and one of its own is
+free. Then the next task of an account starts just one entry of the ledger after the task before it has ended.
 """
 
 from __future__ import annotations
