@@ -42,7 +42,8 @@ class _LentAt(NamedTuple):
 
     ms: int  # by the monotonic clock
     applied_index: int
-    """The last entry of the ledger that our replica had applied. A claim from a later entry came after the loan."""
+    """The last entry of the ledger that our replica had applied. If an attempt that a later entry has granted
+    fails, it counts as the borrower's (``_take_back``)."""
 
 
 class Lender:
@@ -151,7 +152,7 @@ class Lender:
             self._intake.sort_now((piece,))
         else:
             # A task that has run loses its place in the order of the waiting tasks, as it does when it runs here.
-            # One that nobody has claimed keeps it.
+            # One that nobody has claimed keeps it, unless it waits for a retry after a failure before the loan.
             if span.outcome is not Outcome.NEW or any(each for _, each in self._ledger.retries(piece.ids)):
                 piece.sort_key = None
             self._take_back(piece, lent)

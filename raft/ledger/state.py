@@ -204,10 +204,12 @@ class LedgerState:
         a node next declares one."""
         self.ranks: dict[bytes, int] = {}
         """For each version of the application, by a digest of handlers and source: a number that grows in the order
-        in which nodes and remote workers first ran them. The highest is the newest."""
+        in which nodes and remote workers first ran them. The highest is the newest. Of the versions that nobody
+        runs, only the newest are remembered (code_versions.py)."""
         self.handler_queues: dict[str, tuple[str, ...]] = {}
         """For each handler, the queues that versions of the application have declared for it. Handlers and queues
-        are in the order in which they were last declared (handler_queues.py)."""
+        are in the order in which they were last declared. If there are too many, the first ones are forgotten
+        (handler_queues.py)."""
         self.states = TaskStates()
         """The state of each task that is neither new nor executed."""
         self.steering = Steering()
@@ -220,8 +222,8 @@ class LedgerState:
         their handler has ``on_doubt="rerun"`` (run_doubts.py)."""
         self.firsts = FirstSubmits()
         """For ids of which the task log may have several submits: a checksum of the first that asked to run, so
-        that a submit with other arguments or options cannot run. A person's retry replaces the checksum by that of
-        the retried message."""
+        that a submit with another checksum cannot run. It covers the handler, the arguments and a few options. If
+        the log stores every submit, a person's retry replaces the checksum by that of the retried message."""
         self.executed = ExecutedSet(bloom_seed, settings.keyed_retention_ms)
         """The ids of the executed tasks. Keys are forgotten after their retention, range ids never."""
         self.key_keeping = KeyKeeping()

@@ -44,7 +44,9 @@ class _Check(NamedTuple):
 class StrayTimes:
     """The checks for one index. Each call must be given that same ``index``."""
 
-    _ledger: LedgerReads  # the cluster's record of tasks, which tells whether a head still waits to start
+    _ledger: LedgerReads
+    """The cluster's record of tasks. It tells whether a head still *waits*: the head has not ended, and has never
+    got the *permit* that it needs to run."""
 
     _open: OrderedDict[_Line, _Check] = field(factory=OrderedDict, init=False)
     """The checks that have not ended. The next search serves the first ones."""
@@ -74,7 +76,7 @@ class StrayTimes:
     def rescheduled(self, index: StrayIndex) -> None:
         """Repeats the checks that have ended.
 
-        Lines take turns to ask the ledger for the *permit* to run their head (``ValueLines.ready``), and that queue
+        Lines take turns to ask the ledger for the permit to run their head (``ValueLines.ready``), and that queue
         may be long. A line that still needs a check when its turn comes must queue again. So if it were checked
         only then, it would lose its place after every reschedule."""
         for line, head in self._checked.items():

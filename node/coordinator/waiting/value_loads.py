@@ -77,7 +77,7 @@ class ValueLoads:
     """When the node next checks whether it still has the absent tasks (monotonic clock)."""
 
     def _running(self) -> list[OwnedLines]:
-        """Returns the partitions that have any work on lines, except those that belong to a paused queue."""
+        """Returns the partitions that have any work on lines, except those that a paused queue has to itself."""
         used = (
             each
             for each in self._lines.owned.values()
@@ -200,7 +200,8 @@ class ValueLoads:
                 continue
             # ``crowded`` has each (handler, queue) whose lines have ever lacked room in memory. ``heavy``: the last
             # such line came since the last step, and memory for its large arguments was short. The True in the
-            # tuple selects the lines whose next task needs a permit of its own, and does not share another task's.
+            # tuple selects the lines whose next task needs a permit of its own. With ``unique`` or ``debounce``, it
+            # may instead be merged with a task that has one, so that only one of them runs.
             if not all(
                 has_room((owned.partition, *names, True), heavy)
                 for names, heavy in hash_range.crowded.items()
@@ -208,8 +209,8 @@ class ValueLoads:
                 if now_ms < self._crowded_sweep_ms:
                     continue
                 self._crowded_sweep_ms = now_ms + CROWDED_SWEEP_MS
-                # The partitions take turns for these steps, because a paused queue's lines may leave each of them
-                # without room until the queue is resumed.
+                # The partitions take turns for these steps. If queues share partitions, a paused queue's lines may
+                # leave each of them without room until the queue is resumed.
                 self._lines.owned[owned.partition] = self._lines.owned.pop(owned.partition)
             hash_range.crowded = dict.fromkeys(hash_range.crowded, False)
             owned.hash_ranges[first] = owned.hash_ranges.pop(first)  # the hash ranges take turns
