@@ -33,7 +33,7 @@ class AnswerRouter:
         self._claimed_ids = state.claimed_ids  # the ids that this node has claimed or is claiming
         self._gate = state.gate  # says how much the limits of queues and handlers let this node claim
         self._intake = intake  # gets the tasks that were not granted, and decides where they wait next
-        self._line_up = intake.line_up  # queues tasks for a later claim
+        self._line_up = intake.line_up  # queues tasks for a later claim; without a permit, in their line
         self._dispatcher = dispatcher
         """Gets the granted tasks for the workers, and the answers to settlements."""
 
@@ -59,7 +59,7 @@ class AnswerRouter:
         for admitting, answer in (*early, *late):
             if not admitting.is_claimed:
                 self._admit_answered(admitting, answer)
-        if ticket.declares:
+        if ticket.declares:  # the proposal also sets or removes limits that the application declares
             self._gate.declared()
 
     def _admit_answered(self, admitting: Admitting, answer: object) -> None:

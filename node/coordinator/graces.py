@@ -33,6 +33,7 @@ def grace_ms_of(state: CoordinatorState, piece: TaskSlice, scopes: Scopes, rule:
     # With ``on_doubt="hold"``, a task in doubt would only wait for a person. So it may as well get its whole time
     # limit (``ttr_ms``; 0: none) to finish, up to ``grace_ms_max``. Not under a limit of concurrency (the rule's,
     # or a scope's ``running``), where a dead node's task would keep others from starting for that long.
+    # ``ordered`` or ``debounce`` alone is no such limit: there a task in doubt holds the later ones back anyway.
     if info.on_doubt != "hold" or (rule is not None and rule.concurrency):
         return settings.grace_ms
     if scopes and any(ledger.limits.by_scope[scope].running for scope in scopes):

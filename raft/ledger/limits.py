@@ -201,9 +201,9 @@ class LimitTable:
     # --- questions --------------------------------------------------------------------------------------------
 
     def free(self, scope: str, now_ms: int) -> tuple[int, int]:
-        """Returns (count, wait_ms): how many tasks the scope's limit allows to start now, and how long it takes at
-        least until its rate allows one again. ``wait_ms`` is 0 if the rate is not used up, even if the count is
-        0."""
+        """Returns (count, wait_ms): how many tasks the scope's limit allows to start now, and about how long it
+        takes until its rate allows one again: until the oldest grant is forgotten. ``wait_ms`` is 0 if the rate is
+        not used up, even if the count is 0."""
         limit = self.by_scope.get(scope)
         if limit is None:
             return NO_LIMIT, 0
@@ -215,12 +215,12 @@ class LimitTable:
         return max(0, min(free, left)), _wait_ms(used.grants[0], limit, now_ms) if left <= 0 else 0
 
     def wait_ms(self, scopes: Scopes, now_ms: int) -> int:
-        """Returns how long it takes until the rates of all these scopes allow a start."""
+        """Returns about how long it takes until the rates of all these scopes allow a start (see ``free``)."""
         return max((self.free(scope, now_ms)[1] for scope in scopes), default=0)
 
     def room(self, waiter: Waiter, sort_key: SortKey, now_ms: int, version: int) -> tuple[int, int]:
         """Returns (count, wait_ms): how many tasks the waiter may start now. If that is none, ``wait_ms`` is the
-        time until the rates allow a start; otherwise it is 0.
+        estimated time until the rates allow a start; otherwise it is 0.
 
         If both numbers are 0, no rate is used up: running tasks or earlier tickets are in the way.
         """

@@ -202,7 +202,9 @@ class _Body(msgspec.Struct, frozen=True, array_like=True):
     clock; 0: there was no restore) may repeat a *step*, one of its tasks. Nodes put the first attempts of their
     steps in doubt, unless these have ``on_doubt="rerun"``. A person ends that for all workflows at once."""
     handler_queues: tuple[tuple[str, tuple[str, ...]], ...] = ()
-    """For each handler, the queues that its code has declared, in the order in which they were last declared."""
+    """For each handler, the last few queues that its code has declared. Handlers and queues are in the order in
+    which they were last declared. A key's id depends on the queue, so after a handler has moved, a node needs these
+    to find the key's former ids."""
 
 
 _FIELDS = {

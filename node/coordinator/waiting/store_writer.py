@@ -213,6 +213,7 @@ class StoreWriter:
             if not self._partitions.is_ours(piece):
                 self.tasks -= piece.count
                 continue
+            # This ignores a row that waits for anything but a time, so the way given here does not matter for it.
             self._due_queue.stored(
                 (WaitRow(due_ms, piece.partition, piece.offset, piece.count, _way(piece.batch)),)
             )

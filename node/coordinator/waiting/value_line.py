@@ -174,7 +174,9 @@ class ValueLine(msgspec.Struct, eq=False, gc=False):
         return self.known_to >= self.overflow[0].piece.offset
 
     def needs_load(self) -> bool:
-        """Whether the store must be asked before the line can know its next task."""
+        """Whether the store must be asked before the line can know its next task. Deal with ``needs_overflow``
+        first. If the first listed task is absent, the line waits for it anyway, and loads only if the store may
+        have an earlier one (``known_to``)."""
         for offset, entry in self.in_order():
             return offset > self.known_to if entry is None else self.head() is None
         return self.known_to != ALL
