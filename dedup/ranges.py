@@ -140,8 +140,8 @@ class Container:
     def _add_to_bounds(self, low: int, high: int) -> int:
         bounds = self.bounds
         # The new run replaces all bounds in [low, high]. Bounds at an even index are starts, at an odd index ends.
-        # If ``first`` is even, low lies outside of all runs and becomes a start; if it is odd, low lies in a run or
-        # touches its end, and that run is extended. The same holds for ``last`` and high.
+        # If ``first`` is odd, a run that starts before low reaches or touches it, and is extended; if it is even,
+        # low becomes a start. Likewise, high becomes an end only if ``last`` is even.
         first = bisect_left(bounds, low)
         last = bisect_right(bounds, high)
         if first % 2 and last == first + 1:  # the usual case: a run grows at its end

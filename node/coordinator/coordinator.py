@@ -358,7 +358,9 @@ class Coordinator:
 
     @property
     def awaits_other_nodes(self) -> bool:
-        """Whether tasks wait here for others (``after``) that another node may run."""
+        """Whether tasks wait here for others (``after``) that another node may well run, so that this node should
+        hear of ends quickly. Tasks in memory that wait only for those just before them in their partition do not
+        count."""
         return self._state.dependents.awaits_other_nodes
 
     def awaits_any(self, ids: Ids) -> bool:
@@ -447,8 +449,9 @@ class Coordinator:
 
     def partition_views(self) -> list[PartitionView]:
         """Counts the tasks of each partition by state, for people. ``ready`` and ``further`` count as waiting, and
-        ``kept`` as delayed. *In hand* here means the tasks of the store that this node has taken up, in memory or
-        not. *Untimed* ones wait in the store for something other than a time, such as a paused queue."""
+        ``kept`` as delayed. *In hand* here means the tasks of the store that this node has taken up because their
+        wait there may be over, whether it has fetched them yet or not. *Untimed* ones have waited there for
+        something other than a time, such as a paused queue."""
         ready = [piece for holder in self._queued for piece in holder.pieces()]
         for ticket in self._claimer.tickets.values():
             ready += [piece for admitting in ticket.admits for piece in admitting.unclaimed()]

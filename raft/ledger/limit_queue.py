@@ -25,8 +25,8 @@ from typing import Final
 import msgspec
 
 TICKET_MS: Final = 2_000
-"""A ticket lasts until the rate limits of its scopes allow a start again, plus this time. To keep its place, the
-session must claim again by then."""
+"""How long a ticket lasts. If the limits allowed its claim no task at all, the wait until the rates of its scopes
+allow a start again is added. To keep its place, the session must claim again by then."""
 
 Scopes = tuple[str, ...]
 SortKey = tuple[int, int]

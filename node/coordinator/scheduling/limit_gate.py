@@ -53,7 +53,7 @@ its client's clock, counts as at most this far in the future."""
 def declared_limits(handlers: Mapping[str, HandlerInfo]) -> dict[str, Limit]:
     """Returns the limits that the application declares, by scope. A rate allows ``starts`` tasks in each
     ``window_ms``. A queue's limit also has its weight and its reserved slots. ``owner="code"`` tells these limits
-    from those that a person has set, and ``by`` names the application."""
+    from those that a person has set. For a queue, ``by`` names the application."""
     found: dict[str, Limit] = {}
     for name, info in handlers.items():
         if info.starts or info.concurrency:
@@ -114,13 +114,15 @@ class LimitGate:
     # --- what the code declares -------------------------------------------------------------------------------
 
     def declare(self, handlers: Mapping[str, HandlerInfo]) -> None:
-        """Notes what to propose: the application's limits, and the removal of those that it no longer declares."""
+        """Notes what to propose: the application's limits, and the removal of those that it no longer declares.
+        Only those are removed that our replica shows at this call."""
         declared = declared_limits(handlers)
         apps = {info.app for info in handlers.values()}
 
         def is_ours(scope: str, limit: Limit) -> bool:
-            """Whether this application has declared the limit. Other nodes may run another application, or newer
-            code with further handlers, and their limits must stay."""
+            """Whether code has declared the limit for a handler that we have, or our application has declared it
+            for a queue. Other nodes may run another application, or newer code with further handlers, and their
+            limits must stay. So the limit of a handler that was deleted stays, too."""
             kind, _, name = scope.partition(":")
             return limit.owner == "code" and (name in handlers if kind == "handler" else limit.by in apps)
 

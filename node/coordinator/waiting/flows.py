@@ -44,8 +44,8 @@ round is sure to look at all tasks. FRESH_MS has two uses:
 - A dependent that is checked asks for a new round if the flow's last round, full or not, is this old. It does not
   if the flow is over without a failure.
 
-Dependents in the store of waiting tasks are checked at longer intervals (RELOAD_MS in delays.py). So these checks
-find a failure even if nothing else causes a round."""
+Dependents in the store of waiting tasks are checked every RELOAD_MS (delays.py), which is longer than FRESH_MS. So
+if nothing else causes a round, each such check causes a full one, which finds any failure."""
 KEPT_MS = 60_000
 """If a flow has had no round for so long, its state and its walk are forgotten at the next WalkFlows."""
 FLOWS_AT_ONCE = 256  # in one WalkFlows
