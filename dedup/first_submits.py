@@ -127,8 +127,8 @@ class FirstSubmits:
         that record was stored and due by this time, it may be the one that ran. Otherwise the node searches the log
         for the first submit."""
         self.bound = dict(row.bound)
-        """The fingerprint of each bound id, until its task is executed or forgotten. raft/ledger/fingerprints.py
-        also adds keys directly, without ``bind``."""
+        """The fingerprint of each bound id, until its task is executed or *forgotten*: the ledger keeps a dead or
+        cancelled task only for a time. raft/ledger/fingerprints.py also adds keys directly, without ``bind``."""
         self.numbers: RunMap[bool] = RunMap()
         """All range ids that were ever bound; the value is always True. Nodes send fingerprints for these, so the
         record for which the cluster gave out the number is compared, too, however late it comes. If another

@@ -30,8 +30,8 @@ class SubmitTimes(msgspec.Struct, frozen=True, array_like=True, gc=False):
     node has copied it there when it was due. Then its offset does not tell when it was submitted."""
     passes: bool = False
     """Whether this task may be overtaking an earlier one of its value, which still waits for its time or for other
-    tasks. With ``debounce`` the ledger then remembers which task of the value was executed last, so that the
-    earlier task does not run after it."""
+    tasks. With ``debounce`` the ledger remembers for a while which task of a value was executed last, so that an
+    earlier one does not run after it. This flag makes it remember that for longer (raft/ledger/last_runs.py)."""
 
 
 class SubmitOrder(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -47,11 +47,13 @@ tasks may wait for ended ones, and the leader must be able to renew their memory
 
 def catch_up(state: LedgerState, command: Advance) -> None:
     # ``state.database_ms`` is the database's clock at the previous Advance (0: none yet), and ``after_ms`` is what
-    # the proposer last saw there. If they differ, this command has waited for the database, and is outdated.
+    # the proposer last saw there. If they differ, another Advance has come between, and this command's time
+    # is outdated. It then makes only an ordinary step.
     if state.version < STANDSTILLS_SINCE or not command.database_ms or command.after_ms != state.database_ms:
         return
     away_ms = command.database_ms - state.database_ms if state.database_ms else 0  # by the database's clock
-    # The first two rules above. ``wall_ms`` is the proposer's wall clock, and ``worked_ms`` that at the last work.
+    # The first two rules above. ``wall_ms`` is the proposer's wall clock, and ``worked_ms`` that at the last work
+    # or Advance.
     passed_ms = min(away_ms, state.wall_ms - state.worked_ms)
     state.database_ms = command.database_ms
     state.worked_ms = state.wall_ms
@@ -83,7 +85,8 @@ def time_at(state: LedgerState, wall_ms: int) -> int:
 def _leap_ms(state: LedgerState, passed_ms: int) -> int:
     settings = state.settings
     most_ms = min(settings.keyed_retention_ms, settings.closed_retention_ms) // RETENTION_PARTS
-    return max(0, min(passed_ms, most_ms) - settings.advance_ms_max)  # the Advance adds that last step
+    # Leave room for the ordinary step of the Advance, which adds at most ``advance_ms_max``.
+    return max(0, min(passed_ms, most_ms) - settings.advance_ms_max)
 
 
 def _prolong_holders(state: LedgerState, by_ms: int) -> None:

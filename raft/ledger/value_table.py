@@ -80,8 +80,8 @@ FOR_EVER = -1
 these were executed."""
 LEAD_FAILED = "the failure of task "
 """A merged task is cancelled if its lead dies or is cancelled. People see this text and the lead's id in place of
-the name of who has cancelled it."""
-EXPIRED = "its expiry"  # shown to people in place of the name of who cancelled the task
+the name of who has cancelled it. Code recognises the cause by this text, so it must not change."""
+EXPIRED = "its expiry"  # the same for a task that has expired, without an id
 
 
 class Permit(msgspec.Struct, array_like=True, gc=False):
@@ -94,7 +94,9 @@ class Permit(msgspec.Struct, array_like=True, gc=False):
     handler: str
     rule: ValueRule
     partition: int  # with ``offset``: where the task stood in the log when it got the permit
-    offset: int  # 0 is a real offset, but also what a recovery names: its tasks stand in no partition
+    offset: int
+    """0 is a real offset, but a recovery names it, too. Its tasks stand in no partition, so it names one as a
+    substitute."""
     since_ms: int
     """When the permit was given (ledger time). With debounce, a newer task that replaces this one takes over this
     time."""
@@ -219,8 +221,8 @@ class ValueTable:
         generation (ledger time), and range ids under FOR_EVER."""
         self.ended: RunMap[TaskId] = RunMap()
         """A task may wait for another and for all that its handler submits. If that other task was merged, the
-        handler ran only for its lead. So this has the lead of each merged task that has ended, until the cluster's
-        leader has stored that in the task log."""
+        handler ran only for its lead. So this has the lead of each merged task that has ended in any way, until
+        the cluster's leader has stored that in the task log, or has found that the lead has submitted no task."""
         for ids, lead in row.ended:
             self.ended.set(ids, lead)
         self.starts = RecentStarts(row.starts)

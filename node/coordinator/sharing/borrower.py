@@ -56,8 +56,8 @@ from oncekeeper.raft.ledger.limit_queue import SortKey
 _NEVER: Final = 2**62  # a ``waited_ms`` that no offer reaches
 TINY_US: Final = 1_000
 TINY_LOOK_MS: Final = 20
-"""While only tasks that run for less than TINY_US wait here, slots become free all the time. Going through the
-offers for each slot would cost more than the tasks, so it is done only once in this time."""
+"""While tasks wait here, and all of them run for less than TINY_US, slots become free all the time. Going through
+the offers for each slot would cost more than the tasks, so it is done only once in this time."""
 
 
 @dataclass(slots=True)

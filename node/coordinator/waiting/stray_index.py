@@ -5,9 +5,10 @@ its value from the *ledger* (the cluster's replicated record of tasks) to run; t
 waiting tasks in one partition are a *line*. A *dependent* waits for other tasks. A *flow* is a task with all its
 descendants, and a *walk* finds out whether it is over.
 
-An *order* is a rule under which a value's tasks start as they were submitted. The index is needed while there are
-*strays*: tasks of an order whose submitter did not know the rule, and so may have put them into any partition. A
-task that waits for a time or for other tasks is kept aside, and takes its place when that wait is over.
+An *order* is a rule (``ordered`` or ``debounce``) under which a value's tasks start as they were submitted. The
+index is needed while there are *strays*: tasks of an order whose submitter did not know the present rule, and so
+may have put them into any partition, also the right one. A task that waits for a time or for other tasks is kept
+aside, and takes its place when that wait is over.
 
 Waiting tasks may have *rows* in the *store*, a table beside the log. A person may *reschedule* a delayed task,
 which *moves* its due time. Its row then has the new time, but its message does not.
@@ -51,7 +52,8 @@ class _Neighbours(msgspec.Struct, frozen=True, gc=False):
     each task the time at which the log stored it."""
     ids: Ids
     strayed_from: str
-    """For strays: the name of their order, which handlers may share (``ordered="name"``). Else ""."""
+    """For strays: the name of their order, which handlers may share (``ordered="name"``); with a debounce, the
+    handler's name. Else "". Tasks that a node has put into the store under another rule count as strays, too."""
     dependent: TaskBatch | None
     """Their message without the arguments, if they may be waiting for other tasks. Else None."""
     due_ms: int  # by the wall clock; 0: they wait for no time
@@ -143,8 +145,8 @@ class StrayIndex:
         self.strays = Counter[str]()
         """For each order: how many of its ``_Neighbours`` are strays. While there are any, the index is needed."""
         self.tasks = 0
-        """How many tasks the index has, also those that have had their turn and are not forgotten yet. The more it
-        has, the longer the node keeps it before it searches anew."""
+        """How many tasks the index has, also those that have had their turn and are not forgotten yet. If a line
+        waits very long, the node makes the index anew. That is slow for a large one, so it is done less often."""
         self._newly_added = 0
         """Tasks that were added since the last ``tidy``. To keep up, the next one adds this to TIDY_KEPT_MAX."""
         self.reschedules = 0
