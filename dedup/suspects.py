@@ -70,9 +70,9 @@ class Suspect(msgspec.Struct, frozen=True, array_like=True, tag="s"):
     node waits for a testimony (at most for its setting ``testimony_wait_ms``) before it applies the policy or
     check."""
     held_by: str = ""
-    """Who has decided that only a person may resolve this suspect; empty if nobody has. "policy:hold": a node, for
-    any reason, such as the handler's policy or a check that cannot tell. "restore" or HELD_WITHOUT_MESSAGE: a
-    recovery from a backup."""
+    """Who has left this suspect to a person; empty if nobody has. "policy:hold": a node, for any reason, such as
+    the handler's policy or a check that cannot tell. "restore" or HELD_WITHOUT_MESSAGE: a recovery from a backup.
+    Testimony can still close a held suspect."""
     held_reason: str = ""
     """Why a person must decide, in words for people; empty while the suspect is not held."""
 

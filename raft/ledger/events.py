@@ -39,6 +39,8 @@ class SessionOpened(msgspec.Struct, frozen=True, array_like=True, tag="so"):
 
 
 class SessionClosed(msgspec.Struct, frozen=True, array_like=True, tag="sc"):
+    """A session has ended for good. One that has only become absent causes ``ReachChanged`` instead."""
+
     session: int
     node: str
     incarnation: int
@@ -196,4 +198,5 @@ class Effects(msgspec.Struct, frozen=True):
     """What the commands have changed. Only the proposer waits for the answers, but all nodes act on these."""
     repeated: bool = False
     """Whether this same proposal was, or may have been, applied before. Then nothing has changed. ``answers`` are
-    those of the first time, or Rejected if these are forgotten or were for another number of commands."""
+    those of the first time, or Rejected if these are forgotten or were for another number of commands. But once
+    the ledger has forgotten the proposer itself, it takes a repeat for a new proposal, and applies it again."""

@@ -2,7 +2,7 @@
 
 A *proposal* is a batch of commands, and one Raft entry. Its sender is its *proposer*. A *claim* is the right to run
 a task, held by the *session* of a node or the *lease* of a remote worker. A task's id is a number (a *range id*),
-or the hash of an idempotency key (a *keyed id*). Durations are by the ledger's own clock."""
+or 16 bytes (a *keyed id*): the hash of an idempotency key, or random. Durations are by the ledger's own clock."""
 
 from __future__ import annotations
 
@@ -39,9 +39,10 @@ class LedgerSettings(msgspec.Struct, frozen=True, array_like=True):
     """How many queues may ever have been paused or resumed."""
     classes_max: int = 65_536
     """How many handlers may have a learned class (whether their tasks compute, and are long). The same number
-    bounds two other tables, each by itself. One has the limits of queues and handlers. The other has the *orders*
+    bounds three other tables, each by itself. One has the limits of queues and handlers. One has the *orders*
     (handlers' options ``ordered`` and ``debounce``) for which nodes have reported a search for *strays*: tasks in a
-    wrong partition of the task log, whose submitter did not know the order."""
+    wrong partition of the task log, whose submitter did not know the order. The third has the handlers that these
+    reports name, and forgets the oldest when it is full."""
     schedules_max: int = 10_000  # at the same time
     schedule_bytes_max: int = 65_536
     """The largest size of the arguments of a schedule's task."""
@@ -53,7 +54,7 @@ class LedgerSettings(msgspec.Struct, frozen=True, array_like=True):
     a ledger in a database catches up after a time in which no node reached it (raft/ledger/standstills.py)."""
     retry_delay_ms_max: int = 400 * 86_400_000
     """The longest delay of a retry. It also bounds other waits, such as the time for which a silent node's tasks
-    may run on."""
+    may run on. A command that asks for more is rejected."""
     keyed_retention_ms: int = 35 * 86_400_000
     """How long keyed ids are remembered after they were executed; then they count as new. The time begins anew
     while another task waits for them (``after``). The nodes can change it (raft/ledger/key_keeping.py)."""

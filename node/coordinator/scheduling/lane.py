@@ -136,8 +136,8 @@ class Lane:
     """How many of the slots run nothing, and only hold a task that is claimed ahead, so that it is ready when a
     process becomes free. Only the lane for I/O handlers that turned out to compute has such slots."""
     number: int = 0
-    """Identifies the lane in the ledger. The ledger keeps a queue of those whose claims a limit of rate or
-    concurrency has refused, and each lane has its own place in that queue."""
+    """Tells the lanes of one node apart in the ledger; they count from 0. The ledger keeps a queue of those whose
+    claims a limit of rate or concurrency has refused, and each lane has its own place in that queue."""
 
     name: str = field(default="", kw_only=True)
     """The kind of the pool, such as "io" or "cpu". The lane of a pulled handler is named after that handler."""
@@ -173,7 +173,7 @@ class Lane:
     def room(self, name: str, rerun: bool, now_ms: int, reserved: int = 0) -> int:
         """How many tasks of the handler ``name`` may be claimed now; 0 or less: none. ``rerun``: it has
         ``on_doubt="rerun"``. ``reserved``: slots that long tasks must not take, because other queues have reserved
-        them."""
+        them. One slot is left to long tasks all the same."""
         # A pulled handler has a lane to itself. Its slots are the tasks that outside programs run or ask for, and
         # may be 0.
         if self.name == pulled_lane(name):

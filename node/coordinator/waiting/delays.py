@@ -173,7 +173,8 @@ class Delays:
 
     @property
     def is_idle(self) -> bool:
-        """Whether only time, or an answer of the store, can give ``poll`` or ``fetch_left`` something to do."""
+        """Whether only time, or an answer of the store, can give ``poll`` or ``fetch_left`` something to do. Also
+        False while loaded rows wait for their time."""
         if self._writer.to_defer or self._writer.to_move or self._look_ups.to_look:
             return False
         if self._to_reload or self._dependents.due:

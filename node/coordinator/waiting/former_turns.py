@@ -6,7 +6,9 @@ letter. The ledger finds a permit by the value's *key*, a hash of the value and 
 changes that name or ``per``, the same customer gets another key, and the ledger would give a second task its turn.
 The name is the text of ``ordered="name"``; with ``ordered=True`` it is made from ``per``.
 
-A permit is *former* if its rule makes other keys than the ordered rule that its handler has in this node's code.
+A permit is *former* if its rule has another ``per`` or order than the ordered rule that its handler has in this
+node's code. Other changes that can alter a key, such as a new default of an argument, are not noticed.
+
 Before the first task of a *line* (the waiting tasks of one value) asks for a permit, the node computes the key that
 this task would have under each such rule. If a former permit has that key, the line waits. Other values go on.
 During a rolling deploy the nodes with the old code do the same for the permits of the new rule.

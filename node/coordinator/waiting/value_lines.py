@@ -212,8 +212,8 @@ class ValueLines:
             self.open(self.owned[partition], key)
 
     def wake(self, line: ValueLine) -> None:
-        """Adds the line to ``changed``. If it was moving to the store, that is called off (OPEN). A line that is
-        queued to ask for a permit, or awaits the answer, stays ASKING."""
+        """Adds the line to ``changed``. If it was leaving the memory, it stays (OPEN), but tasks that were sent to
+        the store still go there. A line that is queued to ask for a permit, or awaits the answer, stays ASKING."""
         if line.state is not ASKING:
             line.state = OPEN
         self.changed[line] = None
@@ -261,7 +261,8 @@ class ValueLines:
                     self._finish(owned, key, offset)
                 continue
             line = self.open(owned, key)
-            # A spare is a task that the line does not keep in memory, such as a second copy. It goes to the store.
+            # A spare goes to the store. It is a task with ``joins_in_store``, or the copy that the line does not
+            # keep if the node has got a task twice, as from the log and from the store.
             spare = line.put(offset, None) or entry if joins_in_store else line.put(offset, entry)
             if spare is None:
                 self.tasks += 1
@@ -465,7 +466,7 @@ class ValueLines:
     def may_replace(self, permit: Permit) -> bool:
         """With ``debounce``, a newer task replaces the one that has the permit. Returns whether that may happen
         soon: the permit's task can still be replaced (``is_open``), the longest wait (``debounce_max_ms``) is not
-        over, and the value's line may have further tasks, in memory or in the store."""
+        over, and the value's line is in memory and knows of further tasks, there or perhaps in the store."""
         left_ms = permit.first_ms + permit.rule.debounce_max_ms - self.wall_ms
         if not (permit.is_open and 0 < left_ms <= permit.rule.debounce_max_ms):
             return False
