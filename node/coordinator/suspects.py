@@ -9,9 +9,9 @@ to read. Evidence is gathered in this order:
 
 1. *The crash report* (*testimony*): workers note the start and end of each task in a file, their *journal*. The
    lost node starts again, reads these, and tells the ledger "never started", "finished" or "failed", which closes
-   the suspect, or "started". This node waits ``testimony_wait_ms`` for that, or less if the report has come. The
-   task is not running any more: a node that is cut off kills its tasks before they are put in doubt, and a
-   restarted one reads a journal only when the old worker's lock on it is gone. (A frozen machine is the exception:
+   the suspect. A report such as "started" or "unknown" leaves it open. This node waits for a report for at most
+   ``testimony_wait_ms``. It then assumes that the task is not running any more: a node that is cut off kills its
+   tasks before they are put in doubt, and workers die with their node. (A frozen machine is an exception:
    raft/ledger/late_reports.py.) But an outside program that has *pulled* the task runs on without its node. So such
    a task waits until the program's time to run it is over.
 2. *The handler's policy*: ``rerun`` and ``skip`` rule at once; ``check`` runs the user's check in a worker.
@@ -31,8 +31,8 @@ to read. Evidence is gathered in this order:
 Each ruling names the fence of the claim that was lost, so it can never decide about a later claim.
 
 A task may be the cause of its own loss. So its next attempt waits for the handler's retry delay, if it was in a
-shared process that crashed, or if it was lost more than once. After such a crash its check also runs in a process
-of its own.
+shared process that crashed or was blocked, or if it was lost more than once. In the first case its check also runs
+in a process of its own.
 """
 
 from __future__ import annotations

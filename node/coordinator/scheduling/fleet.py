@@ -11,14 +11,14 @@ other how many slots they use, and for which queues they find no room: for those
 - A node takes any slot that it knows to be free. Two nodes may take the same one, because their news is a moment
   old. The worker queues the extra tasks, unless long ones fill all its slots. Then it refuses them, and their node
   leaves it alone for REST_MS.
-- While several nodes are hungry, each takes only its share of a worker's slots. Otherwise the node whose task has
-  just ended would always be first, and the tasks of the other partitions would wait. The shares rotate with the
-  ledger's clock, so that a worker with one slot serves all nodes, too.
+- While another node is hungry for a worker, this one takes only its share of the slots. Otherwise the node whose
+  task has just ended would always be first, and the tasks of the other partitions would wait. The shares rotate
+  with the ledger's clock, so that a worker with one slot serves all nodes, too.
 - A node with room may *borrow* waiting tasks from another node. Its share may rotate away before they arrive. So
   these tasks, and no others, may take free slots beyond its share (``SlotFinder.seat_guest``).
 
-A handler's tasks become *short* below an average of 50 ms, and *long* above 100 ms; in between they stay what they
-were (learned_classes.py). They also count as long if they are declared so, are not measured yet, or must run alone
+A handler's tasks are *long* above an average of 100 ms, and else *short*; long ones become short only below 50 ms
+(learned_classes.py). They also count as long if they are declared so, are not measured yet, or must run alone
 after a crash. And they count as long while one of them is *stuck*: a worker got it at least 250 ms ago, and since
 then later ones have overtaken it, or none has come back for that long (``Working.stuck``). A long task takes a
 whole slot. A short one takes a part, so that the worker has the next ones at hand. A wrong guess about room only

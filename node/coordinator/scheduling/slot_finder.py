@@ -7,13 +7,13 @@ and concurrency allow. A *piece* is some neighbouring tasks of one batch, and a 
 queue, handler and level of urgency (urgency.py).
 
 Tasks for which the node's own pool has no room go to remote workers, if there are any (fleet.py). The rest are
-*crowded*, and may be offered to the other nodes (node/coordinator/sharing/offering.py). That excludes tasks that a
-program outside of the cluster pulls, those of unknown handlers, and those in the lane APART, which run alone in a
-process.
+*crowded*, and may be offered to the other nodes (node/coordinator/sharing/offering.py). Some tasks never count as
+crowded: those that a program outside of the cluster pulls, those of unknown handlers, and those in the lane APART,
+which run alone in a process.
 
 A *guest* is a task that this node has borrowed from another one; its ``epoch``, which otherwise tells under
 which assignment of its partition a piece was read, is GUEST. A *seat* names the remote worker that gets a task. A
-queue counts as *paused* if a person has paused it, or no live node serves it.
+queue counts as *paused* if a person has paused it, or neither this node nor the owner of any partition serves it.
 """
 
 from __future__ import annotations
@@ -35,8 +35,8 @@ from oncekeeper.worker.messages import APART
 
 
 class RemoteSlots(Enum):
-    """Which slots of remote workers a node may take for some tasks. While several nodes lack room, a worker's slots
-    are divided among them, and each node's part is its *share* (fleet.py)."""
+    """Which slots of remote workers a node may take for some tasks. While other nodes lack room, a worker's slots
+    are divided among them and this one, and each node's part is its *share* (fleet.py)."""
 
     NONE = auto()
     SHARE = auto()  # free ones, but no more than its share while other nodes lack room, too

@@ -58,7 +58,8 @@ class Forwarder:
 
     def may_receive(self, queue: str) -> bool:
         """Whether another node may forward tasks of this queue to this one: this node serves the queue, and some
-        owner of a partition does not, or once did not."""
+        owner of a partition does not, or once did not. Such a task may arrive before this node's copy of the
+        cluster's state shows what the other node has done for it, so the caller may have to catch up first."""
         return bool(self._choices) and any(queue not in each for each in self._choices) and self.serves(queue)
 
     def assign(self, owners: Mapping[int, frozenset[str]]) -> None:
