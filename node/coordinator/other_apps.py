@@ -58,7 +58,7 @@ class OtherApps:
         self.unfit: RunMap[bool] = RunMap()
         """The tasks whose arguments a worker here has refused, perhaps because its code is older or newer. True:
         they wait while another node may have other code. False: none has, so they are tried here again, and the
-        next refusal makes them dead letters."""
+        next refusal makes them dead letters. A task that ends otherwise stays here until ``forget_unfit``."""
 
     def leaves(self, ids: Ids) -> bool:
         """Call it when a worker has refused the arguments of these tasks. Returns whether they are left to other

@@ -96,7 +96,8 @@ class TaskState(msgspec.Struct, frozen=True):
     by: str = ""
     """Who cancelled or closed the task, or what did, such as "its expiry"."""
     testified: tuple[int, ...] = ()
-    """For a suspect: the incarnations of ``node`` that have reported that it was started, or may have been."""
+    """For a suspect: the incarnations of ``node`` that have reported that it was started, or may have been; at
+    most the first eight."""
     held_by: str = ""
     """With ``held_reason``: who ruled that a person must decide about the suspect, and why."""
     held_reason: str = ""
@@ -200,7 +201,8 @@ class LedgerReads:
         return MappingProxyType(self._state.codes)
 
     def queues_of(self, handler: str) -> tuple[str, ...]:
-        """Returns the queues that present and former codes have declared for the handler."""
+        """Returns the last eight queues that present and former codes have declared for the handler. Empty before
+        version 8."""
         return self._state.handler_queues.get(handler, ())
 
     def declared_by(self, node: str) -> tuple[tuple[str, str], ...]:
@@ -339,8 +341,11 @@ class LedgerReads:
 
     def lost_fence(self, task_id: TaskId) -> int | None:
         """Returns the fence of the task's first claim that was put in doubt or given back. None if there was none,
-        or if the task was since executed, forgotten, or retried by a person. It goes into the idempotency key of a
-        dead letter's notice, so that the application is told only once (lost_fences.py)."""
+        or if the task was since executed, forgotten, or revived after its end.
+
+        A node may die after it has sent the application the notice of a dead letter. The task may then fail again
+        under a new fence. Both notices have this fence in their idempotency key, so only one runs
+        (lost_fences.py)."""
         return self._state.lost_fences.get(task_id)
 
     def retries(self, ids: Ids) -> list[tuple[int, bool]]:
@@ -412,7 +417,8 @@ class LedgerReads:
 
     def rescheduled_to_ms(self, task_id: TaskId) -> int:
         """Returns the time (wall clock) before which no copy of the waiting task may start; 0: none. A reschedule
-        sets it, and so does a person's retry of a task whose due time is still ahead."""
+        sets it. If the task log stores every submit of an id, as Kafka does, so does a person's retry of a task
+        whose due time is still ahead."""
         return self._state.steering.due_times.get(task_id) or 0
 
     def _claimed_in(self, cancels: RunMap[str], holder: int) -> tuple[TaskId, ...]:
@@ -579,8 +585,8 @@ class LedgerReads:
         return MappingProxyType(self._state.schedules)
 
     def overlap(self, schedule: str) -> Overlap:
-        """Returns the schedule's last task, and its option ``overlap``: whether it leaves out firings while that
-        task has not ended."""
+        """Returns the schedule's last task, and its option ``overlap``: "allow", or "skip" if it leaves out
+        firings while that task has not ended."""
         return overlap_of(self._state, schedule)
 
     def held_schedules(self) -> dict[str, Overlap]:

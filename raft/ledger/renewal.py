@@ -3,7 +3,8 @@
 The *ledger* is the replicated record of tasks. After a time, their *retention*, it forgets dead and cancelled
 tasks, and executed ones that have an idempotency key. It does not know which tasks wait for these. So the leader
 names the awaited ids again and again in ``Renew``, which restarts a retention that is half over
-(node/leader/memory_renewer.py).
+(node/leader/memory_renewer.py). It also names ended tasks whose messages are still unread, as in a paused queue.
+If those were forgotten, they would start when they are read.
 
 A renewal never changes the state of an id. An id that the ledger does not know stays unknown.
 """

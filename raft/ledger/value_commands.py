@@ -28,7 +28,8 @@ class Admit(msgspec.Struct, frozen=True, array_like=True, tag="AD"):
 
     SETTLED: the task is new or waits, and has a permit, now or from before. LIMITED: its value has none free.
     MERGED: another task stands for it. Other tasks get their state, such as HELD (it runs), SUSPECT (in doubt) or
-    DEAD. If one of the last two must hold back its value's later tasks, it also gets a permit, or else LIMITED.
+    DEAD. If one of the last two must hold back its value's later tasks, it also gets a permit. A dead letter, or a
+    suspect that waits for a person, gets it even if none is free. Any other suspect gets LIMITED then.
 
     A debounced task may ask late, as after a delay. It gets EXECUTED if a newer one has run in its place, and HELD
     (ask again) while a newer one, cancelled as it ran, has not ended."""

@@ -6,8 +6,9 @@ at once. Before a task runs, the node *claims* it in the *ledger* (the cluster's
 urgency (urgency.py). *Pulled* tasks are fetched and run by a program outside of the cluster. A *seat* names the
 remote worker that gets a task.
 
-An I/O handler that turns out to compute moves to the lane COMPUTING, if the node has that lane, and moves back when
-it stops computing. Its tasks move with it, those that wait and those that run. So their counts stay right.
+A handler without ``kind`` or ``isolate`` that is no coroutine begins in the I/O lane. If it turns out to compute,
+it moves to the lane COMPUTING, if the node has that lane, and moves back when it stops computing. Its tasks move
+with it, those that wait and those that run. So their counts stay right.
 
 A task that was in a shared process when that crashed may be the cause, so it runs alone in a process from then on.
 Such tasks have the lane APART, because there are few such processes. Otherwise they would take the slots of other

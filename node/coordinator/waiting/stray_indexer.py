@@ -31,9 +31,12 @@ from oncekeeper.node.coordinator.waiting.stray_index import StrayIndex
 class StrayIndexer:
     _ledger: LedgerReads  # the cluster's record of tasks, which tells the index which ones still wait
     _partitions: Partitions  # the partitions that this node owns, and how far it has read each
-    _flows: Flows  # tells the index whether a listed task still waits for another task and its descendants
+    _flows: Flows
+    """Tells the index whether a listed task still waits for another task and its descendants. While it does, later
+    tasks of its value may overtake it."""
 
-    orders: Mapping[str, DeclaredOrder] = field(factory=dict, init=False)  # by the handler's name
+    orders: Mapping[str, DeclaredOrder] = field(factory=dict, init=False)
+    """What each handler with ``ordered`` or ``debounce`` declares, by its name. Both count as orders."""
     index: StrayIndex | None = None
     """The waiting tasks of all partitions, by value; empty unless ``_has_met_stray``. None before the first
     search, and after the index was dropped because it is outdated or no longer needed."""
