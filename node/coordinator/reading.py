@@ -71,9 +71,10 @@ class Reading:
                 batch = item.batch
                 stored_ms = item.stored_ms  # when the log got the tasks (wall clock); 0: unknown
                 if 0 < stored_ms < old_ms:
-                    # The ledger may forget the idempotency keys of executed tasks after ``kept_ms``, so it cannot
-                    # tell whether these tasks have run. ``kept_ms`` is 0 if it has forgotten none yet. Up to this
-                    # place in the log, a due task whose key the ledger does not know is put in doubt, and not run.
+                    # The ledger may forget the 16-byte ids (hashed idempotency keys, or random) of executed tasks
+                    # after ``kept_ms``, so it cannot tell whether these tasks have run. ``kept_ms`` is 0 if it has
+                    # forgotten none yet. Up to this place in the log, a due task with such an id is put in doubt,
+                    # and not run, if the ledger does not know it.
                     self._partitions.distrust_up_to(item)
             else:
                 batch = batch_of(item)

@@ -87,8 +87,8 @@ _LEFT: Final = frozenset({_S.ELSEWHERE, _S.FORWARDING})  # the tasks are left to
 _LINKED: Final = frozenset({_S.BLOCKED, _S.WALKING, _S.CONFIRMING, _S.IN_LINE})
 """The tasks wait for other tasks or a permit, or the node is finding out whether they may run."""
 MOVES: Final[Mapping[SliceState, frozenset[SliceState]]] = {
-    # To itself: sorting may begin anew. For example, the node has waited for its replica of the ledger
-    # (CONFIRMING), which then shows that the task is in doubt, and was not parked yet.
+    # To itself: sorting may begin anew. For example, the node sorts a task after CONFIRMING, and finds that it is
+    # in doubt and was not parked yet. It then sorts the task again from the start.
     _S.SORTING: _LEFT
     | _LINKED
     | {_S.SORTING, _S.READY, _S.TIMED, _S.HELD, _S.IN_DOUBT, _S.STORING, _S.PARKING, _S.PASSED},
