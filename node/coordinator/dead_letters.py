@@ -156,7 +156,8 @@ def notices(
     waits: bool = False,
 ) -> tuple[TaskBatch, ...]:
     """Returns tasks that tell the application of dead letters or held suspects, if it wants to be told. Most dead
-    steps of workflows get none (``_left_to_runs``).
+    steps of workflows get none (``_left_to_runs``). Nor do entries that cannot be decoded, because their
+    application is unknown.
 
     ``kind``: "dead" or "suspect". ``occasions``: from ``occasions_of``. A notice whose body would have more than
     ``bytes_max`` comes without the task's arguments. ``waits``: from ``may_wait``.

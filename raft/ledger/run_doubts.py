@@ -5,7 +5,8 @@ the task log. If that log was restored from a backup (a *recovery*), the run sta
 before. Such a step should be *in doubt*: it does not run until it is decided whether it took effect. But the backup
 lacks these steps. So the recovery notes a time in the *ledger* (the cluster's replicated state) instead. If a run
 was submitted before that time, nodes put each of its steps in doubt when they are about to run its first attempt,
-unless it has ``on_doubt="rerun"`` (node/coordinator/base/restored_steps.py).
+unless the step has ``on_doubt="rerun"`` (node/coordinator/base/restored_steps.py). A run that another run has
+started counts as being as old as that one.
 
 Nothing tells how far a run had come. Even a step that left no effect may have been tried: it may have failed, and
 the run may have gone on to later ones. So the doubt stays *open* until a person *trusts* the runs. The ledger notes

@@ -20,7 +20,8 @@ So a timeout alone never frees a task for another attempt. With ``on_doubt="reru
             --testimony: started, unknown, ran on--> suspect
 
 "Gave up" (the handler said that a retry is useless) counts as "failed". A task becomes cancelled instead of waiting
-if its further attempts were cancelled, or if it was cancelled while it ran and was not held for a person since.
+if somebody has made this attempt its last (``Cancel.after_attempt``). So does one whose holder was told to stop it
+(``Cancel.running``), unless it was held for a person since.
 
 Only the holder can testify (a remote worker through a node), in the incarnation that had the claim or a later one.
 Each incarnation can testify once about a suspect; its later testimonies change nothing. (The ledger checks this

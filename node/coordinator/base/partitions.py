@@ -406,9 +406,9 @@ class Partitions:
 
         ``kept``: tasks that count as delayed, because they are being stored with a due time, looked up in the
         store, or checked for a cancel that came while they were stored. ``in_hand``: by partition, how many tasks
-        of the store this node has taken up and not finished with, in memory or not. Their offsets do not count
-        them, so they are added to the unsettled ones. ``further_ready``: by partition, how many tasks wait behind
-        others of their value, or in the store to be read into memory. Those in the store are a part of ``in_hand``.
+        of the store this node is dealing with, because their wait there may be over. It need not have fetched them
+        yet. Their offsets do not count them, so they are added to the unsettled ones. ``further_ready``: by
+        partition, how many tasks wait behind others of their value, or are ``in_hand`` and wait to be fetched.
         """
         early = [piece for piece, why in self._waiting if why in (Outcome.EARLY, Outcome.NEW)]
         elsewhere = [piece for piece, _ in self._waiting if piece.state is SliceState.ELSEWHERE]

@@ -407,7 +407,8 @@ def _earlier(head: FirstOfValue, firsts: Mapping[int, FirstOfValue], has_waited:
     own = firsts.get(head.partition)
     if own is not None and own.offset <= head.offset:
         # If the index has an earlier task in the head's own partition, wait for that one. The line may not know it:
-        # a line keeps a place for a waiting task only if that task was submitted with the rule.
+        # a task that waits in the store for a time or for other tasks has its place in the line reserved only if it
+        # was submitted with the rule.
         earliest = min(firsts.values()) if own.id == head.id else own
         return None if earliest.id == head.id else earliest.id
     if not has_waited:
