@@ -79,8 +79,9 @@ class Dead(msgspec.Struct, frozen=True, array_like=True, tag="d", gc=False):
     attempt: int
     at_ms: int
     """When it was given up, at first. The ledger forgets a dead letter ``closed_retention_ms`` (weeks) after this
-    time. To keep it longer, the ledger sets this to the present time: if another task still waits for it
-    (raft/ledger/renewal.py), or if it holds back later tasks that must run in order (raft/ledger/retention.py)."""
+    time. To keep it longer, the ledger sets this to the present time: if another task still waits for it or its
+    message is still unread (raft/ledger/renewal.py), or if it holds back later tasks that must run in order
+    (raft/ledger/retention.py)."""
 
 
 class Cancelled(msgspec.Struct, frozen=True, array_like=True, tag="x", gc=False):
@@ -95,7 +96,8 @@ class Cancelled(msgspec.Struct, frozen=True, array_like=True, tag="x", gc=False)
     raft/ledger/value_table.py)."""
     at_ms: int
     """When it was cancelled, at first. The ledger forgets the task ``closed_retention_ms`` after this time, and its
-    id then counts as new. While another task waits for it, the ledger keeps moving this to the present time."""
+    id then counts as new. While another task waits for it, or its message is still unread (as in a paused queue),
+    the ledger keeps moving this to the present time."""
 
 
 class Closed(Cancelled, frozen=True, array_like=True, tag="z", gc=False):

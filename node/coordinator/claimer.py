@@ -361,11 +361,11 @@ class Claimer:
             part.enter(SliceState.CLAIMING)
             self._lanes.claimed(part)
             self._gate.claimed(lane, scopes, part.count)
-            # The log may have several submits of one id (``is_compared``). Then the claim names a checksum
-            # (*fingerprint*) of each task. The ledger keeps the first one that it gets, and refuses any other.
-            # Tasks that Oncekeeper has numbered itself usually need none (``has_fingerprints`` is False). Then the
-            # ledger only checks that it knows no fingerprint for their ids
-            # (node/coordinator/waiting/later_submits.py).
+            # Any log may have several submits of one range id, and Kafka of any id (``is_compared``). Then the
+            # claim names a checksum (*fingerprint*) of each task. The ledger keeps the first one that it gets, and
+            # refuses any other. But tasks that Oncekeeper has numbered itself usually need none
+            # (``has_fingerprints`` is False). Their claim has an empty tuple, so the ledger only checks that it
+            # knows no fingerprint for their ids. Without ``is_compared`` it has None, and nothing is compared.
             is_compared = later_submits.is_compared(part)
             has_fingerprints = is_compared and later_submits.needs_fingerprints(part)
             alike = lane, scopes, is_keyed(part), lease, window_ms, grace_ms, is_compared, has_fingerprints

@@ -225,8 +225,9 @@ def _grant_within(
 
 def _claim_parts(state: LedgerState, command: Claim, budget: _Budget, spans: list[Span]) -> None:
     """Answers for each id. Some ids may have several submits in the task log, as when Kafka stores an idempotency
-    key twice, and only one of them may run. For those, a claim names a checksum (*fingerprint*) of each task; most
-    other claims name none. The first fingerprint *binds* the id, and a claim with another one is answered STALE."""
+    key twice, and only one of them may run. For those, a claim names a checksum (*fingerprint*) of each task. The
+    first fingerprint *binds* the id, and a claim with another one is answered STALE. Most other claims name none:
+    with an empty ``command.fingerprints`` a bound id is STALE, too, and with None nothing is compared."""
     # A short cut if all ids are new, have fingerprints, and are 16 bytes rather than numbers.
     if command.attempt <= 1 and bind_all_new(state, command.ids, command.fingerprints):
         _grant(state, command, budget, (command.ids, len(command.ids)), None, spans)

@@ -7,9 +7,10 @@ log). A claim's *fence* is a number that tells it from the task's earlier claims
 that it knows.
 
 ``effects = ledger.apply(index, payload)``. Replicas that apply the same entries have the same state and give the
-same answers; ``digest`` compares them. The ledger has no clock, no I/O and no randomness: its time moves only by
-the command ``Advance``, and the fence of a claim is the index of its log entry, which only grows (Gray & Cheriton,
-Leases, SOSP 1989, for the sessions; Kleppmann, How to do distributed locking, 2016, for why a lease needs a fence).
+same answers; ``digest`` compares them. The ledger reads no clock, and has no I/O or randomness: its time moves only
+by the command ``Advance``, and the fence of a claim is the index of its log entry, which only grows (Gray &
+Cheriton, Leases, SOSP 1989, for the sessions; Kleppmann, How to do distributed locking, 2016, for why a lease needs
+a fence).
 
 What can go wrong: Bytes or commands that break a rule are answered ``Rejected`` and not carried out. An id that a
 command cannot act on gets an outcome that names the id's state. A broken invariant raises ``LedgerCorrupt``, and

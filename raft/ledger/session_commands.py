@@ -6,8 +6,8 @@ a node's name. Both hold *claims*, the rights to run tasks.
 
 A session or lease is *live* while it is renewed within its ``timeout_ms``, and *lapses* otherwise. A claim may let
 its task run on for an extra time (``grace_ms``). Until the last such time is over, the session or lease is only
-*absent*, and can come back. When it closes, its claimed tasks become *suspects*: nobody knows whether they took
-effect. *Ledger time* is the ledger's own clock, which the leader moves.
+*absent*, and can come back. A claimed task becomes a *suspect* when its own extra time is over, or its session or
+lease closes: nobody knows whether it took effect. *Ledger time* is the ledger's own clock, which the leader moves.
 
 raft/ledger/commands.py lists all commands. "Version N" says from which version of the ledger's rules on a command
 or field counts.
@@ -80,8 +80,9 @@ class Enlist(msgspec.Struct, frozen=True, array_like=True, tag="EN"):
     """Whether the worker's program is able to go on under a lease that has become absent. The present program
     always says so. An older one has killed its tasks by then, so its absent lease is closed. Version 7."""
     handler_queues: tuple[tuple[str, str], ...] = ()
-    """Pairs of (handler, queue): a queue that this worker or earlier code declares for the handler
-    (raft/ledger/handler_queues.py). A renewal ignores them. Version 8."""
+    """Pairs of (handler, queue): the queues that the cluster knows for the worker's handlers, and then those that
+    the worker declares. The ledger remembers them, so that an idempotency key is still recognised after its handler
+    has moved to another queue (raft/ledger/handler_queues.py). A renewal ignores them. Version 8."""
 
 
 class Keep(msgspec.Struct, frozen=True, array_like=True, tag="KP"):

@@ -163,10 +163,10 @@ def advance(state: LedgerState, command: Advance) -> Advanced:
         takes_over = state.timekeeper != ""
         state.timekeeper = command.timekeeper
         if takes_over and state.now_ms == before:
-            # A rate limit allows N starts in a window of time. It counts a start's age only from the second step of
-            # the clock after the grant. The timekeeper may have read its clock for the first step before the grant,
-            # so the second step may still add time from before it. This Advance adds no time, but it counts as a
-            # step, because the next one measures from here. ``limits`` has the rates of queues and handlers, and
+            # A rate limit allows N starts in a window of time. The first two steps of the clock after a grant do
+            # not count for its window, because both may add time from before the grant: the timekeeper may have
+            # read its clock for the first one before it. This Advance adds no time, but it counts as one of those
+            # steps, because the next one measures from here. ``limits`` has the rates of queues and handlers, and
             # ``values`` those for each value of a handler's option ``per``, such as for each customer.
             state.limits.tick(state.now_ms, state.sessions)
             state.values.tick(state.now_ms)

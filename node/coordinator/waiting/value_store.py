@@ -39,6 +39,8 @@ def load_lines(store: WaitReads, load: LoadLines) -> LinesLoaded:
     stored = store.lines(load.partition, [*(ends | swept)])
     rows: list[WaitRow] = []
     # For each hash: the offset up to which its reservations are read. 0: none is, as for a hash of the sweep alone.
+    # A reservation can hold back only later tasks, so those behind the line's known tasks are not needed yet.
+    # ``LineWanted.end`` is the offset above all tasks that the line has had in memory.
     reached = dict.fromkeys(swept, 0) | {each.short_hash: each.end for each in load.lines}
     for wanted in load.lines:
         if (short_hash := wanted.short_hash) in stored.with_rows and wanted.offset != ALL:
