@@ -6,8 +6,8 @@ workers. A *claim* is the grant of the *ledger* (the cluster's replicated record
 *fence* is its number. To *follow* tasks is to wait for their report, in order to tell the ledger how they ended.
 
 The node claims short tasks (under about 0.1 s) ahead, so they queue at the workers. A handler is *stuck* if some of
-its tasks do not come back (``Working.stuck`` has the measure). The node then claims its tasks only for free
-workers, as it does for long tasks."""
+its tasks do not come back (``Working.stuck`` has the measure). Its tasks then count as long ones, of which the
+node claims only as many as the workers can run at once."""
 
 from __future__ import annotations
 

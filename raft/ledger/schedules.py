@@ -21,12 +21,13 @@ raft/ledger/overlaps.py).
 From version 8 of the ledger's rules on, a deletion or a change of its times (``when`` or ``zone``) may *set a
 schedule aside*, because the code that declares it may come back. If the next ``PutSchedule`` comes within
 ``ASIDE_MS`` and has the former owner and times, the schedule goes on where it was, or after its last firing if it
-has fired meanwhile. Its option ``catch_up`` decides which of the missed times still fire.
+has fired meanwhile. Its option ``catch_up`` decides which of the missed times still fire. But if the schedule is
+paused, resumed or moved in between, what was set aside is dropped.
 
 A schedule's last time (``last_ms``) is the later of ``fired_ms``, the last time that has fired or was left out, and
-``since_ms``, when it got its times, was resumed, or where it was moved. These times are by the wall clock. An
-*entry* is one batch of commands in Raft's log. The answer ``Stale`` means that a command rests on an outdated view
-of the schedule, and has changed nothing.
+``since_ms``: when it got its times or was resumed, or the time to which the leader has *moved* it after a jump of
+the clock. These times are by the wall clock. An *entry* is one batch of commands in Raft's log. The answer
+``Stale`` means that a command rests on an outdated view of the schedule, and has changed nothing.
 """
 
 from __future__ import annotations

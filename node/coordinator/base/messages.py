@@ -130,7 +130,7 @@ class Offered(msgspec.Struct, frozen=True):
 
 
 class Borrowed(msgspec.Struct, frozen=True):
-    """The answer to Borrow; None if the node has not answered."""
+    """The answer to Borrow; None if the node has given no readable answer."""
 
     ticket: int
     loan: Loan | None
@@ -237,7 +237,7 @@ class ArgumentsFound(msgspec.Struct, frozen=True):
 
     checksums: Mapping[TaskId, set[bytes]]
     """For each id that was asked for: the checksums of handler and arguments of the tasks that may have run under
-    it. An id is left out if the log has no such task any more."""
+    it. An id is left out if the log has no such task any more, or if the search has given up before finding one."""
 
 
 class FlowsWalked(msgspec.Struct, frozen=True):
@@ -251,8 +251,8 @@ class Tick(msgspec.Struct, frozen=True):
 
 
 class EconomyChanged(msgspec.Struct, frozen=True):
-    """``saves``: whether settlements may wait a moment, to share a proposal and its disk write. That holds while
-    proposals come steadily, and no node waits for a task's end (raft/consensus/economy.py)."""
+    """``saves``: whether settlements may wait a moment, to share a proposal and its disk write. That needs
+    steady proposals, and that no node waits for another's, as for a task's end (raft/consensus/economy.py)."""
 
     saves: bool
 

@@ -5,9 +5,9 @@ refuse a second submit of a key, but some (Kafka) store each one. Until a task i
 node asks to run it, the log tells which of its submits is the first (second_copies.py). From then on the *ledger*
 (the cluster's replicated record of tasks) does, because the claim names a *fingerprint*: a checksum of the submit's
 handler, arguments and four options (time limit, priority, ``after`` and ``if_fails``). The ledger *binds* the id to
-the first fingerprint that it gets. A later submit that differs only in these options is skipped, as the other logs
-would leave it out. One with another handler or other arguments becomes a dead letter, where those logs would raise
-KeyConflict, unless its submitter accepts that conflict.
+the first fingerprint that it gets; only a person's retry may bind it anew. A later submit that differs only in
+these options is skipped, as the other logs would leave it out. One with another handler or other arguments becomes
+a dead letter, where those logs would raise KeyConflict, unless its submitter accepts that conflict.
 
 In any log, a *foreign* producer (one that is not Oncekeeper's client) may have invented a task's number. Then two
 unrelated tasks have one id, and the one that comes second becomes a dead letter. Tasks that Oncekeeper has numbered
