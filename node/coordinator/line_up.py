@@ -18,8 +18,8 @@ task that another node has lent), because its owner has it, too. A node that doe
 *forwards* it: it appends a copy to a partition whose owner does. A *proposal* is the commands that a node sends to
 the ledger together.
 
-``may_have_run`` says that tasks are so old that the ledger may have forgotten their run. It forgets only tasks with
-an idempotency key or a random id.
+``may_have_run`` says that tasks are so old that the ledger may have forgotten their run. It forgets a run only if
+the task has an idempotency key or a random id.
 """
 
 from __future__ import annotations

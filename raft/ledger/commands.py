@@ -14,7 +14,7 @@ These fields mean the same wherever they occur:
     session      the number of a node's registration in the ledger (*session*), or of a remote worker's (*lease*)
     node         the name of that node or worker; ``incarnation`` grows each time that it registers anew
     fence        the index of the entry that granted a claim; it names that claim
-    by, reason   who has asked for it, and why, in words for people
+    by, reason   who has asked for it, and why, in words for people (but see ``Rule``)
 
 A *claim* is the right to run a task, and its *holder* is the session or lease that has it. To *settle* is to close
 a claim with a result. A *suspect* is a task in doubt, because its holder was lost, or does not know the result.
@@ -79,7 +79,8 @@ class Fact(IntEnum):
     FAILED = 4  # the handler raised an exception, which means that the task did not take effect
     GAVE_UP = 5  # as FAILED, and a retry is useless: the handler said so, or the task is invalid. Version 6
     UNKNOWN = 6  # the journal is lost or proves nothing, so the task may have started. Version 6
-    # As STARTED, and it still ran a second after it should have been killed, as on a frozen machine. Version 8
+    # As STARTED, and it still ran a second after its silent holder should have killed it (``Claim.grace_ms``), as
+    # on a frozen machine. So it may have taken effect after a resolution "not executed" (``Dismiss``). Version 8
     RAN_ON = 7
 
 
@@ -188,8 +189,8 @@ class Claim(msgspec.Struct, frozen=True, array_like=True, tag="C"):
 
 
 class Expire(msgspec.Struct, frozen=True, array_like=True, tag="EX"):
-    """Cancels tasks that have not started within their handler's ``expires``, as the proposer has found. A task is
-    not cancelled if it stands for one that has not expired. Version 8."""
+    """Cancels tasks that still wait, for a first attempt or a retry, after their handler's ``expires``, as the
+    proposer has found. A task is not cancelled if it stands for one that has not expired. Version 8."""
 
     ids: Ids
     before_ms: int
@@ -255,6 +256,9 @@ class Rule(msgspec.Struct, frozen=True, array_like=True, tag="R"):
     It is only about the claim with this fence. ``fence`` 0 means the present suspect, whatever its fence. Who
     decides is usually the handler's *check* (a function that looks for the task's effect), its *policy* for doubts
     (``on_doubt``), or a person.
+
+    Send HELD only after the task's message was parked, because nodes then skip it in the task log. The exception is
+    a recovery that lacks the message: it says so with ``by`` HELD_WITHOUT_MESSAGE (dedup/suspects.py).
     """
 
     ids: Ids
@@ -360,10 +364,10 @@ class Hold(msgspec.Struct, frozen=True, array_like=True, tag="O"):
     ids: Ids
     hold_ms: int
     due_ms: int = 0
-    """The task's new due time (wall clock); 0: none. When the hold ends (``hold_ms`` 0), the task log has this
-    time, and the ledger lets no copy of the task start before it. While the hold lasts, the reschedule may still
-    fail. So then this only lowers a time that the ledger has noted before, and sets none otherwise
-    (raft/ledger/steering.py). Version 8."""
+    """The task's new due time (wall clock); 0: any earlier reschedule stays in force. When the hold ends
+    (``hold_ms`` 0), the task log has this time, and the ledger lets no copy of the task start before it. While the
+    hold lasts, the reschedule may still fail. So then this only lowers a time that the ledger has noted before, and
+    sets none otherwise (raft/ledger/steering.py). Version 8."""
     turn: int | None = None
     """Reschedules of one task take turns. 0 asks for a turn: the answer has its number as the fence, or is HELD if
     another reschedule is at work. Another one may take the turn when two thirds of the latest ``hold_ms`` have
@@ -423,7 +427,7 @@ class PutAccess(msgspec.Struct, frozen=True, array_like=True, tag="E"):
 
     name: str
     role: str = ""
-    digest: bytes = b""  # of its key, which no node stores
+    digest: bytes = b""  # 32 bytes, of its key, which no node stores; required unless the role is empty
     expires_ms: int = 0  # wall clock; 0: never
     by: str = ""
 

@@ -123,8 +123,8 @@ class TimingWheel(Generic[T]):
         return found[2] if found is not None else None
 
     def advance(self, now_ms: int) -> list[T]:
-        """Takes out and returns what is due, in due order.
-        Items of the same millisecond keep their insertion order."""
+        """Takes out and returns what is due, in due order. Items of the same millisecond keep their insertion
+        order, but an item in ``_behind`` that is inserted again for the same time may keep its old place."""
         fired: list[T] = []
         behind = self._behind
         while behind and behind[0][0] <= now_ms:
