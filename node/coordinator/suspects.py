@@ -188,7 +188,7 @@ class Suspects:
         """``fence``: the claim that was lost. ``is_old``: the tasks are known to be so old that the ledger may have
         forgotten an earlier run. ``may_be_old``: that, or their age is unknown."""
         piece.enter(SliceState.IN_DOUBT)
-        if not (self._undecided or self._rulings):
+        if not (self._undecided or self._checking or self._rulings):  # ``drop`` leaves checks running
             self._submitted_ms.clear()
             self._forgotten.clear()
         if is_old:

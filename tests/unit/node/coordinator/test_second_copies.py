@@ -23,7 +23,7 @@ from oncekeeper.node.operations.reschedule import Rescheduled
 from oncekeeper.raft.ledger.commands import Cancel, PutLimit, RaiseVersion, Revive
 from oncekeeper.raft.ledger.limits import Limit
 from oncekeeper.raft.ledger.versions import NEWEST
-from oncekeeper.worker.messages import Mode
+from oncekeeper.worker.messages import Ended, Mode, Part, Report
 from tests.support.coordinated import PARTITIONS, FakeNode, RescheduleCaller, World, handler, settle_all
 
 DAY_MS = 86_400_000
@@ -346,6 +346,39 @@ def test_a_check_is_told_the_time_of_the_claim_or_else_that_of_the_submit(monkey
     checks = [(Mode.CHECK, of_first_ms), (Mode.CHECK, submitted_ms)]
     assert [(each.mode, each.claimed_ms) for each in told] == checks
     assert [each.covers_older for each in told] == [forgotten == "perhaps a run"] * 2
+
+
+def test_a_check_is_told_of_a_forgotten_run_also_after_its_partition_has_left(monkeypatch) -> None:
+    """The node still rules on that task. Without ``covers_older``, checks.sql would take a mark that was deleted
+    long ago for "no effect"."""
+    world = ByQueue(1, {"mail": handler("mail")}, slots={"cpu": 8})
+    world.start("n1")
+    told = []
+    monkeypatch.setattr(FakeNode, "work_one", lambda node, *_: told.append(node.works.popleft()[0]))
+    old = submit(world, "a")
+    work(world)
+    submit(world, "c")
+    work(world)
+    of_old, of_other = [partition_of_key(each.ids.keys[0], PARTITIONS) for each in told]
+    assert of_old != of_other
+    monkeypatch.setattr(Partitions, "may_have_run", lambda _, piece: old in piece.ids)
+    world.nodes["n1"].kill()
+    monkeypatch.setattr(FakeNode, "assign", lambda _: None)
+    node = world.start("n2")
+
+    def own_only(partition: int) -> None:
+        node.feed(m.Assigned({partition: 0}, node.queues, {}, costs=node.costs))
+        for _ in range(10):
+            world.pass_time(1_000)
+            work(world)
+
+    own_only(of_old)
+    first = told[-1]
+    own_only(of_other)
+    node.feed(m.Reported((Report(first.number, (Part(0, 1, Ended.NOT_STARTED),), 0, 0, 0, 0),)))
+    own_only(of_other)
+    checks = [(each.covers_older, each.claimed_ms) for each in told[2:] if old in each.ids]
+    assert checks == [(True, first.claimed_ms)] * 2
 
 
 def test_a_check_is_not_told_the_time_of_a_repeat_while_the_first_submit_is_in_the_store(
