@@ -92,6 +92,9 @@ class LimitGate:
         """How far the wall clock is ahead of the monotonic one, to within CLOCKS_DIFFER_MS (see ``set_clocks``)."""
         self._unconfirmed: dict[str, PutLimit] = {}
         """By scope: the commands that set or remove the application's limits, until the ledger has answered."""
+        self._new_handlers: Mapping[str, HandlerInfo] | None = None
+        """The application's handlers, from ``declare`` until the limits that they lack were looked up for removal;
+        else None. That waits for the next proposal: a node loads its code while its replica still catches up."""
         self._declaring: dict[str, PutLimit] = {}
         """The commands of ``_unconfirmed`` as they were proposed, until the ledger answers; else empty."""
         self._session = 0
@@ -114,9 +117,13 @@ class LimitGate:
     # --- what the code declares -------------------------------------------------------------------------------
 
     def declare(self, handlers: Mapping[str, HandlerInfo]) -> None:
-        """Notes what to propose: the application's limits, and the removal of those that it no longer declares.
-        Only those are removed that our replica shows at this call."""
-        declared = declared_limits(handlers)
+        """Notes what to propose: the application's limits, and the removal of those that it no longer declares."""
+        self._unconfirmed = {
+            scope: PutLimit(scope, limit) for scope, limit in declared_limits(handlers).items()
+        }
+        self._new_handlers = handlers
+
+    def _removals(self, handlers: Mapping[str, HandlerInfo]) -> dict[str, PutLimit]:
         apps = {info.app for info in handlers.values()}
 
         def is_ours(scope: str, limit: Limit) -> bool:
@@ -126,20 +133,24 @@ class LimitGate:
             kind, _, name = scope.partition(":")
             return limit.owner == "code" and (name in handlers if kind == "handler" else limit.by in apps)
 
-        known = self._ledger.limits.by_scope
-        gone = [scope for scope, limit in known.items() if is_ours(scope, limit) and scope not in declared]
-        self._unconfirmed = {scope: PutLimit(scope, limit) for scope, limit in declared.items()}
-        self._unconfirmed |= {scope: PutLimit(scope, None, "code") for scope in gone}
+        return {
+            scope: PutLimit(scope, None, "code")
+            for scope, limit in self._ledger.limits.by_scope.items()
+            if is_ours(scope, limit) and scope not in self._unconfirmed
+        }
 
     @property
     def has_business(self) -> bool:
-        """Whether there are limits to propose, or tasks that a limit has held back."""
-        return bool(self._unconfirmed) or self.look_ms is not None
+        """Whether there may be limits to propose, or there are tasks that a limit has held back."""
+        return bool(self._unconfirmed) or self._new_handlers is not None or self.look_ms is not None
 
     def declarations(self) -> list[PutLimit]:
-        """Returns what to propose now."""
-        if not self._unconfirmed or self._declaring or self._ledger.version < LIMITED_SINCE:
+        """Returns what to propose now. Call it only once the node has a session, and so has caught up."""
+        if self._declaring or self._ledger.version < LIMITED_SINCE:
             return []
+        if self._new_handlers is not None:
+            self._unconfirmed |= self._removals(self._new_handlers)
+            self._new_handlers = None
         self._declaring = self._unconfirmed
         return list(self._unconfirmed.values())
 

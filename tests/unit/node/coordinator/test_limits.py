@@ -102,6 +102,37 @@ def test_limits_of_changed_code_are_declared_also_if_the_ledger_has_not_answered
     assert gate.declarations() == [put(5)]
 
 
+def test_a_removed_limit_ends_also_if_the_replica_is_behind_when_the_code_is_loaded() -> None:
+    """A node starts its workers while it catches up, and a new disk has nothing of the ledger."""
+    older, newer = App("ours"), App("ours")
+    older.task(name="send", on_doubt="hold", concurrency=1)(lambda: None)
+    newer.task(name="send", on_doubt="hold")(lambda: None)
+    driver = Driver()
+    gate = LimitGate(driver.ledger)
+    gate.declare(_infos(newer))
+    driver.raise_version(2)
+    _declare(driver, older)
+    assert (gate.has_business, gate.declarations()) == (True, [PutLimit("handler:ours.send", None, "code")])
+    gate.declared()
+    assert (gate.has_business, gate.declarations()) == (False, [])
+
+
+def test_a_removed_limit_ends_also_if_the_ledger_had_not_answered_its_declaration() -> None:
+    older, newer = App("ours"), App("ours")
+    older.task(name="send", on_doubt="hold", concurrency=1)(lambda: None)
+    newer.task(name="send", on_doubt="hold")(lambda: None)
+    driver = Driver()
+    driver.raise_version(2)
+    gate = LimitGate(driver.ledger)
+    gate.declare(_infos(older))
+    (put,) = gate.declarations()
+    gate.declare(_infos(newer))
+    assert gate.declarations() == []
+    driver.do(put)
+    gate.declared()
+    assert gate.declarations() == [PutLimit("handler:ours.send", None, "code")]
+
+
 def _declare(driver: Driver, app: App) -> list[PutLimit]:
     """Does what a node does when it starts with the application, and returns its commands."""
     gate = LimitGate(driver.ledger)
