@@ -125,7 +125,7 @@ class Intake:
         self._gate.declare(event.handlers)
         self._state.strays.know(event.handlers, self._state.wall_ms)
         self._lines.former.know(event.handlers)
-        self._other_apps.forget_unfit()
+        self._other_apps.code_changed()
         self._suspects.handlers = self._lanes.handlers
         for piece in waiting:
             self.back(piece)

@@ -53,6 +53,8 @@ class OtherApps:
         """The handlers for the next question."""
         self._asking: frozenset[str] = frozenset()
         """The handlers of the question that is under way. Empty: there is none."""
+        self._is_outdated = False
+        """Whether this node's code has changed since that question was asked. Its answer then does not count."""
         self._last_look_us: dict[str, int] = {}
         """For each handler, the latest time for which a look at one of its tasks is planned."""
         self.unfit: RunMap[bool] = RunMap()
@@ -80,8 +82,14 @@ class OtherApps:
         return wait_ms
 
     def forget_unfit(self) -> None:
-        """Call it when the application has changed, or partitions have left. The tasks are tried here again."""
+        """Call it when partitions have left. The tasks are tried here again."""
         self.unfit = RunMap()
+
+    def code_changed(self) -> None:
+        """Forgets the refusals and the answers, because both compare arguments with those of the former code."""
+        self.forget_unfit()
+        self._answers = {}
+        self._is_outdated = bool(self._asking)
 
     def wait_ms(self, handler: str, now_ms: int) -> int:
         """How long a task of this handler waits until it is looked at again; 0: no other node has the handler. A
@@ -116,6 +124,9 @@ class OtherApps:
     def answered(self, known: Mapping[str, bool | None], now_ms: int) -> None:
         """Takes the answer to the question of ``to_ask``. The values are as in ``_Answer.known``."""
         self._asking = frozenset()
+        if self._is_outdated:
+            self._is_outdated = False
+            return
         self._last_look_us = {name: us for name, us in self._last_look_us.items() if us > 1000 * now_ms}
         # Forget old answers. Otherwise the ``unsure_since_ms`` of a node that was silent long ago would shorten the
         # wait for a node that is silent now.

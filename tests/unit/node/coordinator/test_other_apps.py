@@ -81,6 +81,22 @@ def test_many_tasks_that_wait_for_long_are_looked_at_in_turn() -> None:
     assert others.wait_ms("other", 0) == KNOWN_LOOK_MS, "tasks of other handlers have turns of their own"
 
 
+@pytest.mark.parametrize("answer_comes", ["before", "after"])
+def test_an_answer_about_the_former_code_does_not_count_for_the_new_one(answer_comes: str) -> None:
+    """The others had the same arguments as this node. They may now be the only ones that take a task."""
+    others = OtherApps()
+    others.wait_ms("pay", 0)
+    assert others.to_ask() == {"pay"}
+    if answer_comes == "before":
+        others.answered({"pay": False}, 0)
+    others.code_changed()
+    if answer_comes == "after":
+        others.answered({"pay": False}, 0)
+    assert (others.wait_ms("pay", 1) > 0, others.to_ask()) == (True, {"pay"})
+    others.answered({"pay": False}, 2)
+    assert others.wait_ms("pay", 3) == 0
+
+
 class OldNode(FakeNode):
     """A node whose neighbours run a newer application with more handlers."""
 
