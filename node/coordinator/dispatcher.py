@@ -343,7 +343,9 @@ class Dispatcher:
         # every queue takes.
         bytes_max = self._partitions.costs.sure_body_bytes
         occasions = occasions_of(put, fence, self._ledger)
-        waits = may_wait(kind, self._ledger)  # whether each notice waits until its task has ended
+        # A notice may have to wait until the ledger shows how the parked task has ended. If this node crashes
+        # before it has settled the task as dead, the task may still end well.
+        waits = may_wait(kind, self._ledger)
         told = notices(
             kind, piece, occasions, reason, self._lanes.handlers, self._state.wall_ms, bytes_max, waits
         )

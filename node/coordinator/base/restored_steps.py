@@ -9,8 +9,9 @@ effect) instead of starting them, unless they are safe to repeat (``on_doubt="re
 *trusts* the runs (``oncekeeper workflow trust``).
 
 Such a step may get another id than before. Its id is the hash of its *key*, which has the step's number and the
-run's *birth*: the second of the run's submit, and a random part. A run that begins again has another birth, and on
-another path through the workflow the same number belongs to another step.
+run's *birth*: the second of the run's submit, and a random part. A run that begins again has another birth, unless
+another run has started it: then its birth follows from its own key. And on another path through the workflow the
+same number belongs to another step.
 
 A handler's *check* looks whether a task in doubt took effect. Some ready-made checks look by the task's id
 (``stops_repeats`` or ``checks_by_id`` in ``HandlerInfo``), so they may miss the step's effect, or find another
@@ -63,6 +64,6 @@ def may_have_other_id(
 
 
 def _is_doubted(ledger: LedgerReads, fence: int, attempt: int, info: HandlerInfo) -> bool:
-    # A later attempt comes only after the doubt about the first one was decided. A handler with "rerun" may run
-    # twice.
+    # Before a later attempt, the doubt about the first one was decided, or the backup had the step already. A
+    # handler with "rerun" may run twice.
     return ledger.run_doubt.covers(fence) and attempt <= 1 and info.on_doubt != "rerun"

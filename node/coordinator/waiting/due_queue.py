@@ -358,7 +358,8 @@ class DueQueue:
 
         Tasks that were moved or deleted in the store meanwhile are missing in ``found``, and are no longer busy. If
         that hit only some tasks of a row, ``found`` has the rest in parts, each as a row of its own. A row
-        whose encryption key is missing is left out, too. It stays in the store, and a later load finds it.
+        whose encryption key is missing is not in ``found`` either. It stays in the store, and is found again after
+        the caller's periodic ``reload``.
 
         The answer to an EnqueueDue comes here, too. Then ``found`` has only the entries that could not be decoded,
         and so were not appended. The other tasks are no longer busy.

@@ -56,9 +56,10 @@ def answer_of_store(
             return m.DueFetched(FetchDue(rows[:count]), tuple(found), rows[count:])
         case m.LoadLines():
             return load_lines(store, effect)
-        # Do these ids have rows at any place? Also name all rows from the first task's offset to the last's
-        # (``store.standing`` returns the rows at some places). Those rows may hold other tasks (see ``_standing``).
-        # The store keeps one task for each place, so ours must then be appended again before they can be stored.
+        # Were these ids submitted before, so that they have rows at any place? Also name all rows from the first
+        # task's offset to the last's (``store.standing``), whichever tasks they hold (see ``_standing``). The store
+        # keeps one task for each place, so at those offsets it may have to append ours again to store them. The
+        # coordinator must not skip such a copy as a repeated submit.
         case m.LookUp(ticket, read, by_id=True):
             whole = LogPosition(read[0].partition, read[0].base, read[-1].end - read[0].base)
             stored = store.having_rows([task_id for tasks in read for task_id in tasks.batch.ids])
