@@ -280,7 +280,7 @@ class LineUp:
     def ready_at_once(self, pieces: list[TaskSlice]) -> list[TaskSlice]:
         """These tasks of one partition and handler are asking for permits. Prepares them for a claim in the same
         proposal, and returns them. Returns none of them if one may have to wait for more than its permit."""
-        if self._other_apps.unfit or any(map(self._partitions.may_have_run, pieces)):
+        if any(self._other_apps.is_unfit(each.ids) or self._partitions.may_have_run(each) for each in pieces):
             return []
         joined = join_admitted(pieces, self.may_join)
         if any(piece.batch.after or not self._is_plain(piece) for piece in joined):
@@ -291,7 +291,9 @@ class LineUp:
 
     def may_go_next(self, piece: TaskSlice) -> bool:
         """Whether a dependent waits for nothing but the tasks before it, not even for a worker."""
-        if self._other_apps.unfit or self._lanes.rule_of(piece) is not None or not self._is_plain(piece):
+        if self._other_apps.is_unfit(piece.ids):
+            return False
+        if self._lanes.rule_of(piece) is not None or not self._is_plain(piece):
             return False
         return self._state.slot_finder.takes_now([piece], self._gate, self._state.now_ms)
 

@@ -71,6 +71,10 @@ class OtherApps:
         self.unfit.set(ids, True)
         return True
 
+    def is_unfit(self, ids: Ids) -> bool:
+        """Whether a worker here has refused the arguments of any of these tasks."""
+        return bool(self.unfit) and any(waits is not None for _, waits in self.unfit.spans(ids))
+
     def unfit_wait_ms(self, handler: str, ids: Ids, now_ms: int) -> int:
         """As ``wait_ms``, for tasks of a handler that this node has. Returns 0 unless they are unfit and another
         node may have other code. All ``ids`` must have the same value in ``unfit``."""

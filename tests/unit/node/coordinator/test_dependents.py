@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 
 import pytest
+from msgspec.structs import replace
 
 from oncekeeper.dedup.ids import Ids, ids_of, united
 from oncekeeper.node.coordinator.base import messages as m
@@ -24,7 +25,7 @@ from oncekeeper.raft.ledger.commands import (
     Settlement,
     Verdict,
 )
-from oncekeeper.worker.messages import Mode
+from oncekeeper.worker.messages import Ended, Mode, Part, Report
 from tests.support.coordinated import FakeNode, World, handler, run_schedule, settle_all
 from tests.support.searches import tries
 
@@ -232,6 +233,26 @@ def chain_of_two() -> tuple[World, FakeNode, Ids, Ids]:
 
 def test_a_dependent_is_claimed_in_the_entry_that_settles_the_task_before_it() -> None:
     _, node, _, sent = chain_of_two()
+    node.work_one()
+    node.answer_one()
+    assert [work.ids for work, _ in node.works] == [sent]
+
+
+def test_that_holds_also_after_a_worker_has_once_refused_another_task() -> None:
+    world = WorldOfDependents(1, {**HANDLERS, "pay": replace(HANDLERS["pay"], takes="some types")})
+    node = begin(world)
+    while world.ledger.version < AFTER_SINCE:
+        world.raise_version()
+    refused = submit(world, "pay", 1)
+    world.read()
+    node.answer_all()
+    node.feed(m.Reported((Report(node.works.popleft()[0].number, (Part(0, 1, Ended.INVALID),), 0, 0, 0, 0),)))
+    for _ in range(5):
+        world.work_for_a_moment()
+    assert world.effects == dict.fromkeys(refused, 1)
+    sent = submit(world, "send", 1, submit(world, "pay", 1))
+    world.read()
+    node.answer_all()
     node.work_one()
     node.answer_one()
     assert [work.ids for work, _ in node.works] == [sent]
