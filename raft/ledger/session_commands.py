@@ -27,7 +27,7 @@ class Join(msgspec.Struct, frozen=True, array_like=True, tag="J"):
     incarnation: int  # grows with each start of the node, and when it joins anew after losing its session
     timeout_ms: int  # the session lapses after so much ledger time without a heartbeat, or by ``Lapse``
     consumes: bool = True  # whether the node may own partitions of the task log, and so takes tasks
-    http: str = ""  # the address of its HTTP API, for the other nodes
+    http: str = ""  # host:port of its HTTP API. Only stored: nodes get addresses from the cluster roster
     speaks: int = 1
     """The highest version of the ledger's rules that the node's program knows. The Join is rejected if the ledger
     has a higher one."""
@@ -45,7 +45,8 @@ class Heartbeat(msgspec.Struct, frozen=True, array_like=True, tag="H"):
     """A digest of its ledger, by which the nodes notice if their ledgers differ."""
     queues: tuple[str, ...] = ()  # as in Join
     offers: bytes = b""
-    """The node's ready tasks that other nodes may run for it, encoded. The ledger only passes this on."""
+    """The node's ready tasks that other nodes may run for it, encoded. The ledger only passes this on. Empty:
+    no news. An encoded empty list withdraws the earlier offers."""
 
 
 class Leave(msgspec.Struct, frozen=True, array_like=True, tag="L"):
@@ -55,7 +56,11 @@ class Leave(msgspec.Struct, frozen=True, array_like=True, tag="L"):
 
 
 class Enlist(msgspec.Struct, frozen=True, array_like=True, tag="EN"):
-    """Gives a remote worker a lease, or renews the one that it ``continues``. Version 6."""
+    """Gives a remote worker a lease, or renews the one that it ``continues``. Version 6.
+
+    A new lease closes that of a lower incarnation. If that one had lapsed already, and was only kept for its tasks,
+    the answer is ``Gone``, and the worker must ask again. It is also ``Gone`` if a higher incarnation has a lease.
+    """
 
     name: str  # no other worker or node ever has it
     incarnation: int  # grows with each lease that the worker loses

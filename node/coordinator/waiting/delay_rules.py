@@ -68,10 +68,11 @@ def due_by_message(piece: TaskSlice) -> int:
 
 def expires_from_ms(piece: TaskSlice) -> int:
     """Returns from when the handler's ``expires``, the longest wait before a task is cancelled, counts for these
-    tasks (wall clock); 0 if their message has no time."""
+    tasks (wall clock); 0 if their message has no time. That is the submit or the due time, whichever is later. If
+    the message has a due time, a later time in the row counts."""
     since_ms = max(piece.batch.submitted_ms, piece.batch.due_ms)
     if piece.batch.due_ms and piece.row is not None and piece.row.reason is WaitsFor.TIME:
-        return max(since_ms, piece.row.due_ms)  # they may have been rescheduled
+        return max(since_ms, piece.row.due_ms)  # from a reschedule, or from a long retry, debounce or limit
     return since_ms
 
 
