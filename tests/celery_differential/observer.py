@@ -9,7 +9,7 @@ import signal
 import subprocess
 import sys
 import threading
-from collections import defaultdict
+from collections import Counter, defaultdict
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -58,9 +58,18 @@ class Observer:
         for task_id, _, what in self._notes():
             if what == "after_task_publish":
                 self.ended(task_id)
+        self.until("each repeated message has started", self._have_repeats_started)
         self.heard(self.send("return", part="last"), "task-succeeded")
         self.worker.terminate()
         self.see(exit_code=self.worker.wait(WAIT_S), files=sorted(map(str, Path().glob("*.pid"))))
+
+    def _have_repeats_started(self) -> bool:
+        """After a hard time limit, Celery's main process sends each errback twice under one id. The id's state
+        shows only the first. And a later task of another handler may pass the second, if that needs more room."""
+        notes = self._notes()
+        sent = Counter(each for each, place, what in notes if (place, what) == ("main", "after_task_publish"))
+        started = Counter(each for each, _, what in notes if what == "task_prerun")
+        return all(started[each] >= count for each, count in sent.items() if count > 1)
 
     def kill(self) -> None:
         for each in self._workers:
