@@ -139,7 +139,9 @@ def the_nodes_go_back_and_the_log_knows_of_later_reschedules(cluster: ServedClus
     for task, delay in (ran, "0s"), (sooner, "3h"), (later, "7h"):
         move(task, delay)
     eventually("the task has run", lambda: cluster.state(ran) == "executed")
-    eventually("its row is deleted", lambda: cluster.api().get("/v1/status")["tasks"]["delayed"] == 3)
+    # While its row exists, a recovery must put it in doubt. No count shows the row's deletion. But a node deletes
+    # the rows of ended tasks before it commits a later position.
+    cluster.submit("careful")
     eventually("all positions are committed", lambda: cluster.committed() == ends(cluster))
     cluster.kill(*cluster.nodes)
 
