@@ -202,7 +202,7 @@ def rule_on_held(
         look()
     for row in held:
         job = (row["handler"] or "").partition(".")[2]
-        n = next((ids.index(row["id"]) for ids in facts.ids[job].values() if row["id"] in ids), None)
+        n = _number_of(cluster, row["id"], facts.ids[job]) if job in jobs else None
         if n is None or (job, n) in _working or partner.is_busy(job, n):
             continue
         if jobs[job].partner:
@@ -219,6 +219,16 @@ def rule_on_held(
         with suppress(Refused):  # a late answer has decided meanwhile
             body = {"ids": [row["id"]], "fences": [row["fence"]], "verdict": verdict}
             cluster.request("POST", "/v1/suspects/rule", body)
+
+
+def _number_of(cluster: Cluster, task_id: str, submits: Mapping[str, list[str]]) -> int | None:
+    """Returns which task of its job this is; None if the cluster cannot tell yet. If its submitter has died before
+    it wrote the id down, the person reads the task's arguments."""
+    for ids in submits.values():
+        if task_id in ids:
+            return ids.index(task_id)
+    arguments = cluster.request("GET", f"/v1/tasks/{task_id}")["body"]
+    return int(arguments["n"]) if arguments else None
 
 
 def close_holders(cluster: Cluster, witness: Witness, facts: Facts, ids: set[str]) -> None:

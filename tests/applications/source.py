@@ -50,6 +50,7 @@ MISHAPS = {
     "crash in request": ["if run.number == 1:", "    run.during_request(run.crash)"],
     "kill node in request": ["if run.number == 1:", "    run.during_request(run.have_node_killed)"],
     "crash": ["if run.number == 1:", "    run.crash()"],
+    "crash after submit": ["if run.number == 1:", "    run.crash_after_submit()"],
     "poison": [f"if run.number <= {POISON_CRASHES}:", "    run.crash()"],
     "kill node": ["if not run.has_wished:", "    run.have_node_killed()"],
     "stop node": ["if not run.has_wished:", "    run.have_node_stopped()"],

@@ -248,6 +248,10 @@ class Run:
         self._write("crash", fence=self._fence)
         os._exit(1)
 
+    def crash_after_submit(self) -> None:
+        """Ends the process when its next submit has returned, before the ids are written down."""
+        self.submitted = lambda *_: self.crash()
+
     def crash_later(self, calls: int) -> None:
         """Ends the process when this thread has called so many more functions: while the worker stores what the
         handler has left, or soon after. An idle thread may get there only in another task, which must not be one of

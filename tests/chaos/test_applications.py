@@ -12,7 +12,7 @@ import pytest
 
 from tests.applications.counts import STATES
 from tests.applications.drawing import draw
-from tests.applications.plan import WORLDS, Application, Job
+from tests.applications.plan import WORLDS, Application, Job, Step
 from tests.applications.shown import SIMPLEST
 from tests.applications.stage import ROUND_S_MAX, play
 from tests.support.postgres import running_postgres
@@ -46,6 +46,25 @@ def test_drawn_applications_have_the_effects_that_the_model_expects(
     assert outcome.audited.keys() >= {*STATES, "queue", "tasks"}
     assert outcome.effects > len(seeds)
     assert (outcome.node_faults > 0, outcome.crashes > 0) == (WORLDS[world].kills,) * 2
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(ROUND_S_MAX + 120)
+def test_a_person_rules_on_a_task_whose_id_nobody_has_written_down(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A submit after the commit is stored at once. A neighbour's crash can end its handler just then."""
+    child = Job("b0", mishap="doubt", mishap_place="after")
+    steps = [Step("plain", [child], place="after")]
+    owner = Job("a0", on_doubt="sql", mishap="crash after submit", mishap_place="after", steps=steps)
+    app = Application(0, WORLDS["remote-kills"], [Step("plain", [owner])])
+    monkeypatch.setattr("tests.applications.stage.draw", lambda *_: app)
+    with running_postgres() as port:
+        outcome = play([app.seed], app.world, tmp_path / "cluster", port, SIMPLEST)
+
+    assert not outcome.failures, "\n".join(map(str, outcome.failures))
+    assert not outcome.wrongly_shown, "\n".join(outcome.wrongly_shown)
+    assert (outcome.crashes, outcome.rulings, outcome.effects) == (1, 1, 2)
 
 
 def raises_after_its_effect(job: Job) -> bool:
