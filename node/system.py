@@ -49,6 +49,7 @@ from oncekeeper.node.node import Node
 from oncekeeper.node.peers import PeerClient
 from oncekeeper.node.pools.events import PoolEvent, PoolSettings
 from oncekeeper.node.pools.evidence import Evidence, forget, incarnations, name_incarnation, read_testimony
+from oncekeeper.node.pools.last_proposal import ProposalNote
 from oncekeeper.node.pools.pools import WorkerPools
 from oncekeeper.node.ports import HttpPart, LogNews, LogPart, Parts, ShippingPart, WakePart
 from oncekeeper.node.recovery.copied import forget_copied
@@ -119,12 +120,20 @@ class WorkJournals:
 
     def __init__(self, config: NodeConfig) -> None:
         self._directory = config.data_dir / "work"
+        self._note: ProposalNote | None = None
 
     def incarnations(self) -> dict[int, frozenset[int]]:
         return incarnations(self._directory)
 
     def name(self, incarnation: int, number: int) -> None:
+        own = self._directory / str(incarnation)
+        if self._note is None and own.is_dir():
+            self._note = ProposalNote(own)
         name_incarnation(self._directory, incarnation, number)
+
+    def note_proposal(self, proposer: int, sequence: int) -> None:
+        if self._note is not None:
+            self._note.put(proposer, sequence)
 
     async def read(self, incarnation: int) -> Evidence:
         # Read in a thread, because this waits until the workers of that incarnation are gone.

@@ -126,7 +126,8 @@ class Wiring:
         )
         name = parts.proposer_name
         wall_ms = self.clock.wall_ms
-        self.proposer = Proposer(self.replica, name, wall_ms, self.recorder, self.counts.proposals)
+        note = partial(parts.evidence.note_proposal, name)
+        self.proposer = Proposer(self.replica, name, wall_ms, self.recorder, self.counts.proposals, note)
         # People's requests have a proposer of their own. Otherwise heartbeats and claims would wait behind them.
         self.requests = Proposer(self.replica, name ^ 1, wall_ms, self.recorder)
         self.coordinator = Coordinator(

@@ -42,7 +42,8 @@ SPREAD_MAX = LedgerSettings().tokens_per_proposer - 16
 class Window:
     """Gives out sequences. Callers wait while the ledger might otherwise forget an answer that is still needed."""
 
-    def __init__(self) -> None:
+    def __init__(self, note: Callable[[int], None] | None = None) -> None:
+        self._note = note
         self._next = 1
         self._open: dict[int, None] = {}  # sequences whose answers are awaited, ascending
         self._line: deque[asyncio.Future[int]] = deque()
@@ -76,6 +77,8 @@ class Window:
         sequence = self._next
         self._next += 1
         self._open[sequence] = None
+        if self._note is not None:
+            self._note(sequence)
         return sequence
 
 
@@ -87,15 +90,17 @@ class Proposer:
         wall_ms: Callable[[], int],
         recorder: Recorder | None = None,
         took: Histogram | None = None,
+        note: Callable[[int], None] | None = None,
     ) -> None:
         """``name``: 64 random bits, new at each start. Under an old name, the ledger would take new proposals for
-        repeated ones. ``recorder`` records every proposal and its answers. ``took`` counts how long they took."""
+        repeated ones. ``recorder`` records every proposal and its answers. ``took`` counts how long they took.
+        ``note`` gets each new sequence, in ascending order, before it is proposed."""
         self._replica = replica
         self._recorder = recorder or NoRecorder()
         self._took = took or Histogram()
         self._name = name
         self._wall_ms = wall_ms
-        self._window = Window()
+        self._window = Window(note)
 
     @property
     def reaches_majority(self) -> bool:

@@ -11,6 +11,8 @@ them. The manifest is written before the first work is handed over. The rules of
   the disk in any order, or not at all. The same holds if their volume was mounted anew (node/pools/mounts.py).
 - A copied journal is no evidence, because it may be older than the work. The manifest has the time at which each
   journal was made, and a copy has another time (raft/storage/files.py: birth_ns).
+- A snapshot of the file system keeps those times. It is no evidence if the ledger has a later proposal of the node
+  than the directory (node/pools/last_proposal.py). node/session/testimony.py compares the two.
 
 An incarnation joins the cluster under a number that is above all that the ledger has seen. If it loses its session
 and joins again, it continues with the same journals under a higher number. The file ``also`` in their directory has
@@ -25,7 +27,7 @@ import shutil
 import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 import msgspec
@@ -33,6 +35,7 @@ import msgspec
 from oncekeeper.dedup.ids import KEY_BYTES, Ids, TaskId, ids_of
 from oncekeeper.host.systems import UNKNOWN_BOOT, try_lock
 from oncekeeper.message.decoding_errors import UNDECODABLE
+from oncekeeper.node.pools.last_proposal import LastProposal, read_last_proposal
 from oncekeeper.node.pools.mounts import mount_identity
 from oncekeeper.raft.ledger.commands import Fact, Testimony
 from oncekeeper.raft.storage.files import birth_ns
@@ -81,6 +84,8 @@ class Evidence:
     facts: tuple[Testimony, ...]
     """What the journals prove about the tasks that they name."""
     why: str = ""  # what is missing, if not complete
+    last_proposal: LastProposal | None = None
+    """The last proposal to the ledger that is noted beside the journals. None: their release made no such note."""
 
 
 class Unsound(Exception):
@@ -173,12 +178,13 @@ def read_testimony(work_dir: Path, incarnation: int, wait_s: float = 10.0) -> Ev
         for name in manifest.files:
             with suppress(Unsound, OSError):  # its tasks are in doubt in any case
                 _read_file(directory / name, deadline)
-    return weigh(
+    found = weigh(
         manifest,
         layout.read_boot_id(),
         lambda name: _read_file(directory / name, deadline),
         lambda name: birth_ns(directory / name),
     )
+    return replace(found, last_proposal=read_last_proposal(directory))
 
 
 def weigh(

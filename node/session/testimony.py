@@ -63,13 +63,25 @@ class Testifier:
         for claimed, writer in writers(provable, known).items():
             if writer == self._own_journals:
                 continue  # we joined again without a restart: our own pools report these claims
-            read[claimed] = await evidence.read(writer)
+            read[claimed] = self._unless_outdated(await evidence.read(writer))
             if read[claimed].why:
                 _log.warning("the work journals of incarnation %d: %s", writer, read[claimed].why)
         for batch in testimonies(suspects, read, self._ledger.version):
             await self._proposer.propose((Testify(self._node, incarnation, batch),))
         for each in kept:
             evidence.forget(each)
+
+    def _unless_outdated(self, found: Evidence) -> Evidence:
+        """Returns no evidence if the node has lived on after the state that its journals show. ``found`` is of an
+        incarnation that has claimed tasks, and so has made proposals."""
+        last = found.last_proposal
+        if last is None or not (found.complete or found.facts):
+            return found
+        if last.sequence and last.sequence >= self._ledger.highest_sequence(last.proposer):
+            return found
+        return Evidence(
+            False, (), "they are older than what the ledger has of this node, as after a snapshot"
+        )
 
 
 def writers(suspects: Iterable[SuspectRun], known: Mapping[int, Collection[int]]) -> dict[int, int]:

@@ -243,6 +243,11 @@ class LedgerReads:
         """The number of the session that was opened last; 0 if there was none."""
         return self._state.last_session
 
+    def highest_sequence(self, proposer: int) -> int:
+        """Returns the number of this proposer's latest proposal that was applied; 0 if the ledger has none, or has
+        forgotten the proposer (raft/ledger/tokens.py)."""
+        return self._state.tokens.highest(proposer)
+
     @property
     def was_ever_joined(self) -> bool:
         """Whether any node has ever joined this ledger."""

@@ -81,6 +81,11 @@ class Tokens:
         """The size of all remembered answers, in spans."""
         return self._spans
 
+    def highest(self, proposer: int) -> int:
+        """Returns the proposer's highest sequence that was applied; 0 if it is unknown or forgotten."""
+        known = self._proposers.get(proposer)
+        return 0 if known is None else known.highest
+
     def recall(self, proposer: int, sequence: int, commands: int) -> tuple[Answer, ...] | None:
         """Returns the first answers to this token, or None if the token is new. Returns refusals if the answers are
         forgotten, or if the number of ``commands`` differs from that of the first proposal."""

@@ -52,6 +52,30 @@ def test_a_node_put_back_from_a_copy_does_not_say_that_its_tasks_never_started(
     cluster.check(open_suspects=True, troubled=("n1",))
 
 
+def test_journals_from_a_snapshot_of_the_last_run_do_not_say_that_tasks_never_started(
+    cluster: RealCluster,
+) -> None:
+    """The files keep their times of creation, and the node has not restarted since the snapshot."""
+    eventually("n1 owns partitions", lambda: "n1" in owners(cluster))
+    files = (each for each in (cluster.cluster.node_dir("n1") / "work").rglob("*") if each.is_file())
+    snapshot = {file: file.read_bytes() for file in files}
+    ids = [task_id for _ in range(12) for task_id in cluster.submit("careful", wait="after")]
+    pid = cluster.processes["n1"].pid
+    eventually("n1 has begun some", lambda: pid in cluster.caught_by(ids))
+    cluster.kill("n1")
+    for file, content in snapshot.items():
+        with file.open("r+b") as opened:
+            opened.write(content)
+    cluster.up("n1")
+    for task_id in ids:
+        cluster.release(task_id)
+    status = cluster.wait_idle()
+    assert max(cluster.effects_of(ids)) == 1
+    assert status["held"] > 0, "what n1 had begun waits for a person"
+    assert "as after a snapshot" in cluster.log_text("n1")
+    cluster.check(open_suspects=True, troubled=("n1",))
+
+
 def test_a_backup_of_a_busy_cluster_begins_a_new_life(cluster: RealCluster, tmp_path: Path) -> None:
     """The backup chapter of docs/operate/backup.md."""
     data = cluster.cluster.dir

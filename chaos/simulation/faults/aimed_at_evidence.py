@@ -126,19 +126,22 @@ class AimedAtEvidence(Strikes):
         machine = self.nodes.machines[name]
         put_back = machine.copy()
         copied = self.nodes.processes.get(name)
+        noted = [each.last_proposal for each in machine.incarnations.values()]
         ends: list[Healer] = []
         world.favoured.append("wire")
         world.people_away_until = max(world.people_away_until, until)
-        # A snapshot of a file system keeps the creation times of the files. So a node can recognise a snapshot only
-        # if the node has restarted since it was taken. That is why we restart the node here.
-        if part.startswith("snapshot") or draw.random() < 0.5:
+        if draw.random() < 0.5:
             self._kill_soon(name)
 
         def started(node: str, work: Work) -> None:
             process = self._process(node)
-            if part.startswith("snapshot") and process is copied:
+            if node != name or work.handler != "wire" or process is None or process.node is None:
                 return
-            if node == name and work.handler == "wire" and process is not None:
+            # A snapshot keeps the creation times of the files. If the cluster has not heard from the node since it
+            # was taken, nothing tells it from the disk of a node that was killed then.
+            ledger = process.node.ledger
+            is_heard = any(ledger.highest_sequence(each.proposer) > each.sequence for each in noted)
+            if is_heard or process is not copied or not part.startswith("snapshot"):
                 ends.pop()()
                 world.scheduler.after(0.004 * draw.random(), world.driver, end, process)
 

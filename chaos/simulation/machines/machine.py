@@ -15,6 +15,7 @@ from oncekeeper.chaos.simulation.machines.files import SimulatedFiles
 from oncekeeper.chaos.simulation.machines.loop import Actor, SimulatedClock, Speed
 from oncekeeper.chaos.simulation.world import World
 from oncekeeper.node.pools.evidence import Manifest
+from oncekeeper.node.pools.last_proposal import LastProposal
 from oncekeeper.raft.storage.store import FOUND_EMPTY
 from oncekeeper.worker import work_journal as layout
 from oncekeeper.worker.deadlines import LIFE_AT
@@ -70,6 +71,7 @@ class IncarnationRecord:
     journals: dict[str, MemoryJournal] = field(default_factory=dict)
     also: tuple[int, ...] = ()
     """The numbers under which this incarnation joined."""
+    last_proposal: LastProposal = field(default_factory=LastProposal)
 
     def copy(self, born_ns: int) -> IncarnationRecord:
         """Returns a copy as ``cp -a`` makes it at this time."""
@@ -77,7 +79,7 @@ class IncarnationRecord:
         for name, journal in self.journals.items():
             copied = journals[name] = MemoryJournal(journal.path, 0, "", born_ns)
             copied._view[:] = journal._view
-        return IncarnationRecord(self.manifest, journals, self.also)
+        return IncarnationRecord(self.manifest, journals, self.also, self.last_proposal)
 
 
 class WorkerParent(Protocol):

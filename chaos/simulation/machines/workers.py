@@ -14,6 +14,7 @@ from __future__ import annotations
 import asyncio
 from collections import Counter, deque
 from collections.abc import Callable, Iterator
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -30,6 +31,7 @@ from oncekeeper.chaos.simulation.machines.machine import (
 from oncekeeper.dedup.ids import TaskId
 from oncekeeper.dedup.suspects import sort_key
 from oncekeeper.node.pools.evidence import Evidence, Manifest, Unsound, weigh
+from oncekeeper.node.pools.last_proposal import LastProposal
 from oncekeeper.node.pools.pools import NODE_FAILED
 from oncekeeper.node.pools.slot import Slot
 from oncekeeper.node.pools.slot_maker import DOUBTS, SlotMaker
@@ -394,13 +396,19 @@ class SimulatedEvidence:
 
     def __init__(self, machine: Machine) -> None:
         self._machine = machine
+        self._own: IncarnationRecord | None = None
 
     def incarnations(self) -> dict[int, tuple[int, ...]]:
         return {number: record.also for number, record in sorted(self._machine.incarnations.items())}
 
     def name(self, incarnation: int, number: int) -> None:
         if incarnation in self._machine.incarnations:
-            self._machine.incarnations[incarnation].also += (number,)
+            self._own = self._machine.incarnations[incarnation]
+            self._own.also += (number,)
+
+    def note_proposal(self, proposer: int, sequence: int) -> None:
+        if self._own is not None:
+            self._own.last_proposal = LastProposal(proposer, sequence)
 
     async def read(self, incarnation: int) -> Evidence:
         record = self._machine.incarnations.get(incarnation)
@@ -425,7 +433,10 @@ class SimulatedEvidence:
                 raise Unsound("a worker of that incarnation is still running")
             return bytes(journal.data)
 
-        return weigh(record.manifest, self._machine.boot_id, read, lambda name: record.journals[name].born_ns)
+        found = weigh(
+            record.manifest, self._machine.boot_id, read, lambda name: record.journals[name].born_ns
+        )
+        return replace(found, last_proposal=record.last_proposal)
 
     def forget(self, incarnation: int) -> None:
         self._machine.incarnations.pop(incarnation, None)

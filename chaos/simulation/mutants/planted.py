@@ -134,6 +134,7 @@ RESTORED = {"fault": "cluster restored"}
 DISKS_FAIL = {"fault": "all disks fail"}
 LIMITS = {"limits": True}
 WRITER = {"writer": True}
+_IGNORES_LAST_PROPOSAL = swap(testimony.Testifier, "_unless_outdated", lambda _, found: found)
 
 PLANTS = (
     # --- what the judge checks ----------------------------------------------------------------------------------
@@ -431,7 +432,7 @@ PLANTS = (
     Plant(
         "copied-journals-believed",
         "a copy of work journals is taken for complete, although its node went on working",
-        misreads(workers, "weigh", "manifest", births=()),
+        several(misreads(workers, "weigh", "manifest", births=()), _IGNORES_LAST_PROPOSAL),
         {"fault": "older copy"},
     ),
     Plant(
@@ -607,6 +608,12 @@ PLANTS = (
             edit(testimony.Testifier, "speak", "writers(provable, known)", "writers(provable, kept)"),
         ),
         {"fault": "workers hang"},
+    ),
+    Plant(
+        "snapshot-testifies",
+        "work journals count as evidence although the node has lived on after the snapshot that has them",
+        _IGNORES_LAST_PROPOSAL,
+        {"fault": "older copy"},
     ),
     Plant(
         "message-has-the-last-word",
