@@ -14,6 +14,8 @@ import msgspec
 import oncekeeper.dedup.key_generation
 import oncekeeper.message.times
 import oncekeeper.node.chaos_hooks
+import oncekeeper.node.coordinator.intake
+import oncekeeper.node.coordinator.line_up
 import oncekeeper.node.coordinator.scheduling.limit_gate
 import oncekeeper.node.coordinator.waiting.delay_rules
 import oncekeeper.node.coordinator.waiting.dependents
@@ -195,9 +197,11 @@ def patched(seed: int, options: RunOptions) -> Iterator[None]:
             settings = LedgerSettings(closed_retention_ms=FORGET_ALL_MS, keyed_retention_ms=FORGET_ALL_MS)
         places += [
             (LedgerState, "FORGET_STEP_MS", FORGET_MS // 4),
-            # If a reschedule has paused a task, a node looks at it again only after this time. The time must be
+            # A node looks at a task that waits in its memory again only after one of these times. They must be
             # shorter than the ledger's memory, as in reality. Otherwise the node may miss that the task was
             # cancelled.
+            (oncekeeper.node.coordinator.intake, "DUE_LOOK_MS", FORGET_MS // 3),
+            (oncekeeper.node.coordinator.line_up, "DUE_LOOK_MS", FORGET_MS // 3),
             (oncekeeper.node.operations.reschedule, "HOLD_MS", FORGET_MS // 3),
             (oncekeeper.node.leader.task_requeuer, "SWEEP_MS", FORGET_MS // 3),
         ]
