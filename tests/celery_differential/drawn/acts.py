@@ -55,11 +55,14 @@ def _drain(on: Stage, held: list[str], running: list[str]) -> None:
 
 
 def priorities(on: Stage, worker: int, sent: list) -> None:
-    """Tasks wait together for a full worker, which then gets one free slot."""
-    held = on.begun(on.hold("held", on.queue("own", worker), on.case["slots"][worker], task="late"))
+    """Tasks wait together for a full worker, which then gets one free slot.
+
+    Only long tasks keep the exact order, because short ones are claimed ahead (docs/reference/queues.md). The
+    nodes remember a handler's length from earlier acts and cases, so this act has a handler of its own."""
+    held = on.begun(on.hold("held", on.queue("own", worker), on.case["slots"][worker], task="long"))
     steps = {}  # by task
     for at, (kind, priority) in enumerate(sent):
-        task = on.send(f"waiting {at}", on.queue(kind, worker), "return", task="late", priority=priority)
+        task = on.send(f"waiting {at}", on.queue(kind, worker), "take long", task="long", priority=priority)
         steps[task] = bisect(on.case["priority_steps"], priority or 0)
     queues = [on.queue(kind, worker) for kind in ("own", "second")]
     on.until("all wait", lambda: sum(map(on.length, queues)) == len(sent))

@@ -11,7 +11,7 @@ from pathlib import Path
 from celery import signals
 from celery.worker.control import control_command
 
-from tests.celery_differential.application import DEEDS, app, hold
+from tests.celery_differential.application import DEEDS, act, app, hold
 
 _TURN_S = 0.2
 
@@ -28,7 +28,9 @@ DEEDS |= {
     "is due": lambda task: time.time() >= datetime.fromisoformat(task.request.eta).timestamp(),
     "send back": send_back,
     "send and hold": lambda task, flag: send_back(task) and hold(task, flag),
+    "take long": lambda task: time.sleep(0.15),
 }
+app.task(name="long", bind=True, shared=False, acks_late=True)(act)
 
 
 @control_command()
