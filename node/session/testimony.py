@@ -79,9 +79,11 @@ class Testifier:
             return found
         if last.sequence and last.sequence >= self._ledger.highest_sequence(last.proposer):
             return found
-        return Evidence(
-            False, (), "they are older than what the ledger has of this node, as after a snapshot"
+        why = (
+            "they are older than the ledger, as after a snapshot of the file system was put back. They prove "
+            "nothing, so the tasks that this node had claimed are in doubt"
         )
+        return Evidence(False, (), why)
 
 
 def writers(suspects: Iterable[SuspectRun], known: Mapping[int, Collection[int]]) -> dict[int, int]:
