@@ -118,5 +118,6 @@ class VersionRaiser:
         if isinstance(answer, Done):
             _log.info("the ledger has version %d from entry %d on", version, effects.index)
             return True
-        _log.info("the ledger refused version %d: %s", version, answer)
+        if self._ledger.version < version:  # otherwise another node was quicker
+            _log.info("the ledger refused version %d: %s", version, answer)
         return False
