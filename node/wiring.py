@@ -56,6 +56,7 @@ from oncekeeper.node.pools.events import (
 )
 from oncekeeper.node.pools.pools import LEASE_OVER, NODE_FAILED
 from oncekeeper.node.ports import Parts
+from oncekeeper.node.recovery.rollback import NoWholeMajority, RollbackWatch
 from oncekeeper.node.remote.runners import Runners
 from oncekeeper.node.session.assignment import assignment_of
 from oncekeeper.node.session.fitness import Fitness
@@ -85,7 +86,7 @@ _log = logging.getLogger("oncekeeper.node")
 BARRIER_MS = 2_000
 QUIET_CHECKS = 60
 """A node whose heartbeats go to the database of the log need seldom ask whether it reaches the log."""
-NEEDS_A_PERSON = (NewerLedger, LedgersDiffer, LedgerBehind, LogIsNew, ListUnusable)
+NEEDS_A_PERSON = (NewerLedger, LedgersDiffer, LedgerBehind, LogIsNew, NoWholeMajority, ListUnusable)
 
 
 class Wiring:
@@ -177,6 +178,9 @@ class Wiring:
         )
         self.settled = SettledWaiters(self.ledger, self.replica.want_news)
         self._is_log_remote = not plugin_of(config.log).is_of_one_machine
+        self._rollback: RollbackWatch | None = None
+        if isinstance(self.replica, Replica):
+            self._rollback = RollbackWatch(parts, self.replica, lambda: self.incarnation, self.notes)
         self.guard = self.mode.guard_kind(
             self.log,
             self._is_log_remote,
@@ -186,6 +190,7 @@ class Wiring:
             self._barrier,
             self.notes,
             str(config.http),
+            dict if self._rollback is None else self._rollback.own_end,
         )
         self._reach = ReachKeeper(self.guard, self.clock)
         self._disk = RetryingLog(self.log, self.notes, self.guard.until_sure)

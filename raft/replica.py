@@ -89,6 +89,8 @@ class Replica:
     _clock: Callable[[], float] = time.monotonic
     _draw: random.Random = field(factory=lambda: random.Random(secrets.randbits(128)))
 
+    least_index = 0
+    """A committed entry that this replica is known to have stored. Set it before ``start``."""
     fatal: BaseException | None = field(default=None, init=False)
     """The error that has stopped the replica, if any."""
     _is_initialised = False
@@ -156,6 +158,7 @@ class Replica:
                     random=self._draw,
                     timings=config.timings,
                     limits=config.limits,
+                    least_index=self.least_index,
                 )
             )
             self._proposals = Proposals(
@@ -214,6 +217,17 @@ class Replica:
         self._shut(f"the replica failed: {error}")
         if self.on_fatal is not None:
             self.on_fatal(error)
+
+    @property
+    def is_rolled_back(self) -> bool:
+        """Whether the store ended before ``least_index`` at the start, and the replica has no vote yet."""
+        return self._engine is not None and self._engine.is_rolled_back
+
+    def trust_store(self) -> None:
+        """Lets a replica that was rolled back vote at once. Committed entries may be lost by that."""
+        if self._engine is not None:
+            self._engine.is_rolled_back = False
+            self.wake()
 
     # --- proposing ----------------------------------------------------------------------------------------------
 

@@ -119,7 +119,7 @@ class Recovery:
         if self._is_done_elsewhere(former, noted_ms):
             return
         begun = replace(
-            former, number=former.number + 1, is_recovering=True, recovered_by=self.config.node_id
+            former, number=former.number + 1, is_recovering=True, recovered_by=self.config.node_id, stores={}
         )
         if former.rescheduled_ms and not self._has_leapt_since(former):
             # The log has been recovered since this ledger was copied. So the time in it is of another clock, and

@@ -40,7 +40,7 @@ from msgspec.structs import replace
 
 from oncekeeper.dedup.ids import ids_of
 from oncekeeper.errors import LogUnusable
-from oncekeeper.log.generation import RESTORE_MARK, Generation, Progress
+from oncekeeper.log.generation import RESTORE_MARK, Generation, Progress, StoreEnd
 from oncekeeper.log.port import Gap, TaskLog, TaskResult, UnknownAppend, Unsent
 from oncekeeper.log.reach import Reach
 from oncekeeper.node.ports import Clock, LogPart, RestoreNotePart
@@ -180,6 +180,8 @@ class GenerationGuard:
     """What this node shows to people about its troubles, by topic."""
     _address: str
     """How this node names itself when it tells a recovery that it still runs."""
+    _own_end: Callable[[], dict[str, StoreEnd]] = dict
+    """Returns how far this node's Raft store has come, for the record (node/recovery/rollback.py)."""
 
     is_admitted = False
     """Whether the ledger is known to belong to the log, so that the node may take part in the cluster."""
@@ -195,6 +197,8 @@ class GenerationGuard:
     """The latest submit of all tasks that this node has read. The horizon must be after it."""
     _took_ms = 0
     """How long the last write of the record took."""
+    _end_noted_ms = -inf
+    """The ledger's time in the record when this node last wrote ``_own_end`` into it."""
     _has_claimed = False
     """Whether the node has wanted to claim since that write."""
     _wants_horizon = False
@@ -324,6 +328,9 @@ class GenerationGuard:
         if self._is_write_due():
             await self._write()
             self.is_admitted |= self.seen.record is not None
+        elif self._is_end_due() and (end := self._own_end()):
+            # Without new progress, or the nodes of an idle cluster would make each other write for ever.
+            await self._put(seen, replace(self.record, stores=self.record.stores | end))
         self._notes.pop("generation", None)
 
     async def _fits(self, seen: LogState) -> bool:
@@ -395,6 +402,19 @@ class GenerationGuard:
         is_busy = self._has_claimed or ours.allocated > record.progress.allocated
         return is_busy and ours > record.progress and not 0 <= ours.now_ms - record.progress.now_ms < every_ms
 
+    def _is_end_due(self) -> bool:
+        """Whether other nodes have written progress for a while, and this one has not."""
+        has_record = self.seen is not None and self.seen.record is not None
+        return (
+            has_record
+            and self.record.progress.now_ms >= self._end_noted_ms + self._log.costs.progress_every_ms
+        )
+
+    async def _put(self, seen: LogState, new: Generation) -> None:
+        """Writes a record that has ``_own_end``."""
+        self._written(seen, await self._log.run_urgent(lambda log: put(log, new)))
+        self._end_noted_ms = new.progress.now_ms
+
     async def _write(self) -> None:
         """Writes the ledger's progress into the log. Raises Unsent, UnknownAppend or LogUnusable."""
         seen = self.seen
@@ -417,13 +437,13 @@ class GenerationGuard:
             progress=progress_of(self._ledger),
             ledger_version=self._ledger.version,
             life=self._life,
+            stores=self.record.stores | self._own_end(),
             answered=(new.asked, self._address) if new.asked > new.answered[0] else new.answered,
         )
         self._has_claimed = False
         began_ms = self._clock.lease_ms()
-        stands = await self._log.run_urgent(lambda log: put(log, new))
+        await self._put(seen, new)
         self._took_ms = self._clock.lease_ms() - began_ms
-        self._written(seen, stands)
         # A claim that came during this write may need a further one.
         self._wants_horizon &= self._has_claimed and not self._covers(self._needed_ms())
 
@@ -455,7 +475,9 @@ class GenerationGuard:
 
     async def close(self, within_s: float) -> None:
         """Writes the last progress, if the log takes it soon."""
-        last = replace(self.record, progress=progress_of(self._ledger))
+        last = replace(
+            self.record, progress=progress_of(self._ledger), stores=self.record.stores | self._own_end()
+        )
         if self._has_claimed and self.is_sure and last.progress > self.record.progress:
             with suppress(TimeoutError, Unsent, UnknownAppend, LogUnusable):
                 async with asyncio.timeout(within_s):

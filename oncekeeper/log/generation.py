@@ -32,6 +32,15 @@ class Progress(NamedTuple):
     now_ms: int = 0
 
 
+class StoreEnd(NamedTuple):
+    """How far the Raft store on one node's disk has come."""
+
+    incarnation: int
+    """The number of the node's run that has noted this."""
+    entry: int
+    """The index of a committed entry that the store had."""
+
+
 class Generation(msgspec.Struct, frozen=True, kw_only=True):
     format: int = FORMAT
     number: int = 0
@@ -40,6 +49,8 @@ class Generation(msgspec.Struct, frozen=True, kw_only=True):
     progress: Progress = Progress()
     """The ledger has reached at least this progress."""
     ledger_version: int = 0
+    stores: dict[str, StoreEnd] = {}
+    """By the names of voting nodes (node/recovery/rollback.py). A recovery empties it."""
 
     horizon_ms: int = 0
     """Tasks that were submitted or due at this time (epoch) or later have never been claimed."""
@@ -66,15 +77,19 @@ class Generation(msgspec.Struct, frozen=True, kw_only=True):
         return self.number, not self.is_recovering
 
     def merged(self, new: Generation) -> Generation:
-        """Returns the record after a write of ``new``. Only the end of a recovery moves a value backwards, so a
+        """Returns the record after a write of ``new``. Only a recovery moves a value backwards, so a
         late write does no harm."""
         if new.stage < self.stage:
             return self
         # On Kafka, compaction may have deleted the record with which that recovery began.
         has_recovered = new.stage > self.stage and not new.is_recovering
         rescheduled_ms = max(self.rescheduled_ms, new.rescheduled_ms)
+        ends = (
+            [*self.stores.items(), *new.stores.items()] if new.number == self.number else new.stores.items()
+        )
         return replace(
             new,
+            stores=dict(sorted(ends)),  # the last end of each name stays, which is its highest
             reach=new.reach if has_recovered else self.reach.merged(new.reach),
             progress=max(self.progress, new.progress),
             horizon_ms=max(self.horizon_ms, new.horizon_ms),

@@ -215,6 +215,8 @@ class Ports:
     random: random_module.Random
     timings: Timings = field(default_factory=Timings)
     limits: Limits = field(default_factory=Limits)
+    least_index: int = 0
+    """A committed entry that this replica has once stored. If the journal ends earlier, it was rolled back."""
 
 
 class PeerNode(Node):  # type: ignore[misc]  # the library has no types
@@ -253,6 +255,9 @@ class EngineBase(LibraryCore):
         self.ready = False
         """Whether this replica has once applied all that a leader of its present term had committed. It stays True
         after that."""
+        self.is_rolled_back = False
+        """Whether our journal was an older copy of itself at the start, and we have not proved yet that it is
+        complete again. That counts as a lost journal (``learns``)."""
         self.sync_s = 0.0
         """How long a sync takes at present (the median of the last three, but 2 s at most), if the disk is slow;
         otherwise 0."""
@@ -293,11 +298,11 @@ class EngineBase(LibraryCore):
 
     @property
     def learns(self) -> bool:
-        """Whether we lost our journal, and have not proved yet that it is complete again.
+        """Whether we lost our journal or its end, and have not proved yet that it is complete again.
 
         The proof is that the others commit an entry that we have made up (raft/consensus/election.py). An observer
         needs it, too, before it gets a vote."""
-        return bool(getattr(self.log, "rejoining", False))
+        return self.is_rolled_back or bool(getattr(self.log, "rejoining", False))
 
     @property
     def is_patient(self) -> bool:

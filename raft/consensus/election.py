@@ -24,6 +24,7 @@ forgotten. That majority has a member in common with every majority to which the
 never took part in a term above this leader's. And the leader's log, which the voter now has up to that entry,
 contains every entry that was committed with the voter's help. (Recovery in Viewstamped Replication uses the same
 argument: Liskov and Cowling 2012, section 4.3.) In a cluster of three voters, both others are needed for this.
+All this also holds for a voter whose journal was rolled back to an older copy (``Ports.least_index``).
 
 **A newborn voter** found its whole directory empty: the node is new, or its disk was replaced. It has no term yet,
 so it asks for votes in term 1. A cluster that has run before is past that term, and refuses. A newborn voter votes
@@ -302,7 +303,8 @@ class Elections(Replication):
 
     def _rejoined(self) -> None:
         """Call it when our proof was applied. From then on our votes and acknowledgements count again."""
-        if not self.log.rejoining:
+        if not self.learns:
             return
+        self.is_rolled_back = False
         self.log.finish_rejoining()
         self.restart_election_timer()

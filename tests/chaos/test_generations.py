@@ -25,6 +25,7 @@ from oncekeeper.log.reach import Reach
 from oncekeeper.node.operations import reschedule
 from oncekeeper.node.recovery import reschedules
 from oncekeeper.node.recovery.recovery import Recovery
+from oncekeeper.node.recovery.rollback import RollbackWatch
 from oncekeeper.node.remote.lease_keeper import LeaseKeeper
 from oncekeeper.node.session import reach
 from oncekeeper.node.session.fitness import Fitness
@@ -34,6 +35,7 @@ from tests.support.seeds import nightly, seed_that_finds
 
 ALL_EMPTY = Disaster((EMPTY,) * 3, KEPT)
 ALL_OLDER = Disaster((OLDER,) * 3, KEPT)
+ONE_OLDER = Disaster((OLDER, KEPT, KEPT), KEPT)
 CUT_OFF = Disaster((OLDER,) * 3, KEPT, runs_on=True)
 
 
@@ -59,6 +61,20 @@ def test_whole_ledgers_work_with_an_empty_log_only_after_a_recovery() -> None:
 @pytest.mark.parametrize("loss", nightly(all_losses()[::7], all_losses()), ids=name_of)
 def test_no_state_of_disks_and_log_deceives(loss: Disaster) -> None:
     assert run_loss(loss, seed=all_losses().index(loss)).wrong == []
+
+
+@pytest.mark.parametrize("seed", nightly({14}, range(40)))
+def test_one_older_disk_needs_no_recovery_even_if_another_node_lacks_the_last_entry(seed: int) -> None:
+    assert run_loss(ONE_OLDER, seed) == GenerationOutcome(was_recovered=False)
+
+
+@pytest.mark.nightly
+def test_a_node_that_votes_with_an_older_disk_is_found() -> None:
+    """Few seeds stop the nodes while only two of them have a claim."""
+    plant = returns(RollbackWatch, "own_end", {})
+    seed_that_finds(
+        lambda seed: "took effect twice" in str(run_loss(ONE_OLDER, seed, plant).wrong), range(200), 14
+    )
 
 
 @pytest.mark.parametrize("seed", [0, *nightly({1}, range(1, 8))])

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import shutil
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
 
 from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.dedup.ids import TaskId
+from oncekeeper.raft.consensus.reduced import last_entry
 from tests.support.real_cluster import RealCluster
 
 pytestmark = pytest.mark.nightly
@@ -74,6 +75,75 @@ def test_journals_from_a_snapshot_of_the_last_run_do_not_say_that_tasks_never_st
     assert status["held"] > 0, "what n1 had begun waits for a person"
     assert "as after a snapshot" in cluster.log_text("n1")
     cluster.check(open_suspects=True, troubled=("n1",))
+
+
+def roll_back_later(cluster: RealCluster, *nodes: str) -> tuple[list[TaskId], Callable[[], None]]:
+    """Takes snapshots of the nodes' Raft stores, and runs tasks until the log knows that the stores have grown.
+    Returns the tasks, and a function that kills all nodes and puts the snapshots back."""
+    stores = {node: cluster.cluster.node_dir(node) / "raft" for node in nodes}
+    cluster.stop()
+    for node, store in stores.items():
+        shutil.copytree(store, cluster.cluster.dir.parent / f"snapshot-{node}")
+    ended = max(last_entry(store, cluster.cluster.cluster_id)[1] for store in stores.values())
+    cluster.up()
+    ids: list[TaskId] = []
+    log = cluster.open_log()
+
+    def have_grown() -> bool:
+        ids.extend(cluster.submit("careful"))
+        ends = log.generation().stores
+        return all(node in ends and ends[node].entry > ended for node in nodes)
+
+    eventually("the log knows of later entries", have_grown)
+    cluster.wait_idle()
+
+    def roll_back() -> None:
+        for node in cluster.nodes:
+            cluster.kill(node)
+        for node, store in stores.items():
+            shutil.rmtree(store)
+            shutil.copytree(cluster.cluster.dir.parent / f"snapshot-{node}", store)
+
+    return ids, roll_back
+
+
+def test_a_node_that_was_rolled_back_forms_no_majority_until_both_others_have_taught_it(
+    cluster: RealCluster,
+) -> None:
+    ids, roll_back = roll_back_later(cluster, "n1")
+    roll_back()
+    cluster.start("n1", "n3")
+    eventually("n3 has waited in vain", lambda: "waits for a leader" in cluster.log_text("n3"))
+    assert "the node has no vote until" in cluster.log_text("n1")
+    cluster.up("n2")
+    eventually("n1 votes again", lambda: "has its vote again" in cluster.log_text("n1"))
+    cluster.kill("n2")
+    ids += cluster.submit("once")
+    eventually("n1 and n3 are a majority", lambda: cluster.effects_of(ids[-1:]) == [1])
+    cluster.up("n2")
+    cluster.wait_idle()
+    assert cluster.effects_of(ids) == [1] * len(ids)
+    cluster.check(troubled=("n1",))
+
+
+def test_nodes_that_were_all_rolled_back_ask_for_a_recovery_and_keep_their_ledgers_for_it(
+    cluster: RealCluster,
+) -> None:
+    cluster.cli("queue", "pause", "kept")
+    ids, roll_back = roll_back_later(cluster, *cluster.nodes)
+    roll_back()
+    cluster.start()
+    codes: dict[str, int] = {}
+    while cluster.processes:
+        codes |= cluster.ended()
+    assert codes == dict.fromkeys(cluster.nodes, 2)
+    assert all("run `oncekeeper cluster recover`" in cluster.log_text(node) for node in cluster.nodes)
+    cluster.cli("cluster", "restored")
+    cluster.up()
+    ids += cluster.submit("once")
+    cluster.wait_idle()
+    assert cluster.effects_of(ids) == [1] * len(ids)
+    assert [each["queue"] for each in cluster.api().get("/v1/queues")["queues"] if each["paused"]] == ["kept"]
 
 
 def test_a_backup_of_a_busy_cluster_begins_a_new_life(cluster: RealCluster, tmp_path: Path) -> None:

@@ -16,7 +16,7 @@ from oncekeeper.dedup.ids import Ids, TaskId, ids_of, keyed_id
 from oncekeeper.dedup.value_rules import ValueRule
 from oncekeeper.log.children import child_of, children_of, links_of, list_id
 from oncekeeper.log.fingerprints import with_given_id
-from oncekeeper.log.generation import Generation, Progress
+from oncekeeper.log.generation import Generation, Progress, StoreEnd
 from oncekeeper.log.group_commit import store_together
 from oncekeeper.log.locating import parked_messages
 from oncekeeper.log.port import (
@@ -512,6 +512,16 @@ def test_the_record_of_the_generation_never_goes_back(log: TaskLog) -> None:
     assert log.put_generation(Generation(progress=Progress(10, 2, 600), horizon_ms=9)) == begun
     done = Generation(number=1, progress=Progress(1 << 50, 3, 0), horizon_ms=8)
     assert [log.put_generation(done), log.put_generation(begun), log.generation()] == [done] * 3
+
+
+def test_the_record_keeps_the_highest_end_of_each_store_until_a_recovery(log: TaskLog) -> None:
+    first = log.put_generation(Generation(stores={"n1": StoreEnd(5, 70), "n2": StoreEnd(6, 80)}))
+    log.put_generation(
+        Generation(stores={"n1": StoreEnd(5, 60), "n2": StoreEnd(7, 10), "n3": StoreEnd(1, 1)})
+    )
+    assert log.generation() == Generation(stores={"n1": (5, 70), "n2": (7, 10), "n3": (1, 1)})
+    begun = Generation(number=1, is_recovering=True)
+    assert [log.put_generation(begun), log.put_generation(first)] == [begun] * 2
 
 
 def test_sifting_backwards_finds_each_task_with_the_needles_once(log: TaskLog) -> None:
