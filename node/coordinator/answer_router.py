@@ -83,14 +83,15 @@ class AnswerRouter:
         """The claim was refused for a reason that is not about the tasks, such as the end of this node's
         session."""
         if claiming.is_at_once:
-            # The admit in the same proposal may have failed, too. Then the task has no permit, and its line cannot
-            # go on without it. So it must not wait elsewhere.
+            # Admit and claim were sent in one proposal, so the admit may have failed, too. Then the task has no
+            # permit, and its line cannot go on without it. So it must not wait elsewhere.
             self._line_up.add(piece)
         elif answer is m.LOG_UNCONFIRMED and self._state.partitions.is_ours(piece):
-            # This node has waited in vain for the task log: to confirm that no recovery has replaced this ledger,
-            # or to note for a later recovery that these tasks may start. So it has not sent the claim, or has given
-            # it back. Queue the tasks again at once: the next claim waits for the log anyway, and during a pause
-            # less urgent tasks would overtake them.
+            # The *task log* stores the tasks. A *recovery* restarts the cluster from a copy of its ledger, and
+            # notes that in the log. So before tasks start, the log must confirm that no such cluster runs them
+            # instead, and note for a later recovery that they may have started. This node has waited for that in
+            # vain, so it has not sent the claim, or has given it back. Queue the tasks again at once: the next
+            # claim waits for the log anyway, and during a pause less urgent tasks would overtake them.
             self._intake.back(piece)
         else:  # ask again after a short pause, as for tasks that another node holds
             self._intake.wait(piece, self._settings.held_look_ms, Outcome.HELD)

@@ -318,9 +318,10 @@ class Suspects:
             case "hold":
                 self._park(doubt, "the handler asks for a person where a task may have run")
             case _:
-                # This node lacks the handler, so wait while another node may have it. Nodes that keep no journals
-                # are the application's own containers. In a deploy, a submitter may get the new code first.
-                # So there ``_other_apps`` always expects the handler to come, and the wait needs an end.
+                # This node lacks the handler, so wait while another node may have it. ``keeps_journals`` is false
+                # only in the set-up without disks, where each node is a container that a deploy replaces. A new
+                # container with the handler may start at any time. So there ``_other_apps`` never gives up on a
+                # handler, and the wait needs an end of its own.
                 may_wait = (
                     self._settings.keeps_journals or now_ms < doubt.since_ms + self._settings.check_wait_ms
                 )

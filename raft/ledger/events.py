@@ -148,8 +148,9 @@ class ValuesFreed(msgspec.Struct, frozen=True, array_like=True, tag="vf"):
     """These values may have a free permit now."""
 
     keys: tuple[bytes, ...]
-    """For each value, a 16-byte hash of it and of its handler. For ordered tasks, the name of their order takes the
-    handler's place, because several handlers may share one order."""
+    """For each value, a 16-byte hash of it and of its handler. With the option ``ordered``, the tasks of a value
+    get one permit in turn, in the order of their submits. Several handlers may share such an order under a name,
+    which then takes the handler's place in the hash."""
 
 
 class TasksMerged(msgspec.Struct, frozen=True, array_like=True, tag="tm"):
@@ -158,8 +159,9 @@ class TasksMerged(msgspec.Struct, frozen=True, array_like=True, tag="tm"):
     ids: Ids
     into: TaskId
     had_permit: bool = False
-    """With debounce: whether these tasks had the value's permit until now, and ``into`` has replaced them. The
-    leader then deletes their rows from the table of waiting tasks (node/leader/delay_cleaner.py)."""
+    """With debounce: whether these tasks had the value's permit until now, and ``into`` has replaced them. Such a
+    task was waiting out its debounce time, as a row in the table of delayed tasks. The leader deletes that row
+    (node/leader/delay_cleaner.py)."""
 
 
 class MergeEnded(msgspec.Struct, frozen=True, array_like=True, tag="me"):
@@ -174,7 +176,8 @@ class MergeEnded(msgspec.Struct, frozen=True, array_like=True, tag="me"):
 
 
 class ScheduleChanged(msgspec.Struct, frozen=True, array_like=True, tag="sh"):
-    """The schedule was created, changed, deleted, paused, resumed or moved, or has come due (``Fire``)."""
+    """The schedule was created, changed, deleted, paused or resumed, or has come due (``Fire``). Or it now counts
+    from another time, because the wall clock has jumped."""
 
     name: str
 

@@ -1,4 +1,4 @@
-"""Binds ids to the fingerprints that a command names (dedup/first_submits.py). Version 8.
+"""Binds ids to the fingerprints that a command names (dedup/first_submits.py), from ledger version 8 on.
 
 The task log may have several submits of one id, with different arguments, and only the first may run. A
 *fingerprint* is a checksum of a submit. ``Claim`` and ``Admit`` ask the *ledger* (the replicated record of tasks)

@@ -211,7 +211,9 @@ class LaterSubmits:
     # --- searching the log for the first task with a number -----------------------------------------------------
 
     def compare(self, piece: TaskSlice) -> None:
-        """Keeps the piece for the next search. STORING is its state meanwhile, although nothing is stored."""
+        """Keeps the piece for the next search. Meanwhile it has the state of pieces that wait for an answer of the
+        log (STORING), although nothing is written. It gets there by way of SORTING, in which the node decides what
+        comes next for a piece."""
         piece.enter(SliceState.SORTING)
         piece.enter(SliceState.STORING)
         self._to_search.append(piece)
