@@ -88,8 +88,12 @@ class Node(Wiring):
         self.assignment.start(self._pacer.woken)
         self.delays.watch()
         await self.parts.wake.listen(self._pacer.woken)
+        if self._rollback is not None:
+            await self._rollback.compare()
         await http.start()
-        await self._start_replica()
+        await self.replica.start()
+        if self._rollback is not None:
+            self._spawn(self._rollback.run())
         if self.parts.shipping is not None:
             self._spawn(self.parts.shipping.run())
         self._spawn(self._take_part())
@@ -99,13 +103,6 @@ class Node(Wiring):
         _log.info("stopping")
         await self._shutdown.wind_down(http)
         return self._shutdown.exit_code or (EXIT_BAD_CONFIG if self._is_removed else 0)
-
-    async def _start_replica(self) -> None:
-        if self._rollback is not None:
-            await self._rollback.compare()
-        await self.replica.start()
-        if self._rollback is not None:
-            self._spawn(self._rollback.run())
 
     async def _take_part(self) -> None:
         """Catches up with the cluster, opens a session, and begins to take work."""

@@ -66,7 +66,8 @@ class RollbackWatch:
         return {name: StoreEnd(self.incarnation(), self.replica.status().applied_index)}
 
     async def compare(self) -> None:
-        """Tells the replica how far its store must reach. Call it before the replica starts."""
+        """Tells the replica how far its store must reach. Call it before the replica starts, and before the node
+        answers requests: until then its status looks like that of an empty disk."""
         if self.parts.restore_note.at_ms() or len(self.replica.config.members.all) == 1:
             return
         try:
@@ -78,16 +79,18 @@ class RollbackWatch:
             )
             return
         end = None if record is None else record.stores.get(self.parts.config.node_id)
-        # If the directory has had a later run, the note is outdated: the log may be a backup from before a
-        # recovery, which numbers the entries anew.
-        if end is not None and self.parts.incarnations.is_behind(end.incarnation + 1):
-            self.replica.least_index = end.entry
+        if end is not None:
+            # If the directory has had a later run, or none, the note only shows that this node is not new. The log
+            # may be a backup from before a recovery, which numbers the entries anew.
+            is_comparable = self.parts.incarnations.is_behind(end.incarnation + 1)
+            self.replica.least_index = end.entry if is_comparable else 1
 
     async def run(self) -> None:
         """Returns when the node has its vote. Raises NoWholeMajority, except in a container, which stays up."""
         if self.replica.is_rolled_back:
-            self.notes["rollback"] = f"{_WHAT}. {_WAY_OUT}"
-            _log.critical("%s", self.notes["rollback"])
+            # A note that names the command would tell it that this node has a majority (cli/recovering.py).
+            self.notes["rollback"] = _WHAT
+            _log.critical("%s. %s", _WHAT, _WAY_OUT)
             await self._until_trusted()
             del self.notes["rollback"]
             _log.info("this node has its vote again")

@@ -403,12 +403,9 @@ class GenerationGuard:
         return is_busy and ours > record.progress and not 0 <= ours.now_ms - record.progress.now_ms < every_ms
 
     def _is_end_due(self) -> bool:
-        """Whether other nodes have written progress for a while, and this one has not."""
+        """Whether another node has written progress since this one last wrote."""
         has_record = self.seen is not None and self.seen.record is not None
-        return (
-            has_record
-            and self.record.progress.now_ms >= self._end_noted_ms + self._log.costs.progress_every_ms
-        )
+        return has_record and self.record.progress.now_ms > self._end_noted_ms
 
     async def _put(self, seen: LogState, new: Generation) -> None:
         """Writes a record that has ``_own_end``."""

@@ -88,8 +88,11 @@ class Engine(Elections):
         super().__init__(ports)
         self.align()
         self.synced_index = self.last_index
-        # A replica without a term is new, or has lost all of its journal. Other rules apply to those.
-        self.is_rolled_back = self.last_index < ports.least_index and self.term > 0 and not self.learns
+        if ports.least_index and not self.learns:
+            if self.term:
+                self.is_rolled_back = self.last_index < ports.least_index
+            else:  # a copy from before the first start is no better than an empty disk
+                self.log.newborn = True
         # Try an election soon after the start, because there may be no leader yet. If there is one, the pre-vote
         # fails and does no harm.
         self.election_deadline = self.clock() + self.random.uniform(0.1, 0.4)

@@ -107,13 +107,19 @@ def roll_back_later(cluster: RealCluster, *nodes: str) -> tuple[list[TaskId], Ca
     return ids, roll_back
 
 
+def start_in_vain(cluster: RealCluster) -> None:
+    """Starts n1 and n3, and returns when they are connected, and n3 has found no leader for a while."""
+    known = len(cluster.log_text("n3"))
+    cluster.start("n1", "n3")
+    eventually("n3 waits in vain", lambda: "that it cannot reach: n2." in cluster.log_text("n3")[known:])
+
+
 def test_a_node_that_was_rolled_back_forms_no_majority_until_both_others_have_taught_it(
     cluster: RealCluster,
 ) -> None:
     ids, roll_back = roll_back_later(cluster, "n1")
     roll_back()
-    cluster.start("n1", "n3")
-    eventually("n3 has waited in vain", lambda: "waits for a leader" in cluster.log_text("n3"))
+    start_in_vain(cluster)
     assert "the node has no vote until" in cluster.log_text("n1")
     cluster.up("n2")
     eventually("n1 votes again", lambda: "has its vote again" in cluster.log_text("n1"))
@@ -124,6 +130,22 @@ def test_a_node_that_was_rolled_back_forms_no_majority_until_both_others_have_ta
     cluster.wait_idle()
     assert cluster.effects_of(ids) == [1] * len(ids)
     cluster.check(troubled=("n1",))
+
+
+def test_a_node_from_a_snapshot_before_its_first_start_forms_no_majority(tmp_path: Path) -> None:
+    with RealCluster(tmp_path, nodes=3) as cluster:
+        home = cluster.cluster.node_dir("n1")
+        shutil.copytree(home, tmp_path / "unused")
+        cluster.up()
+        ids, _ = roll_back_later(cluster, "n1")
+        cluster.stop()
+        shutil.rmtree(home)
+        shutil.copytree(tmp_path / "unused", home)
+        start_in_vain(cluster)
+        cluster.up("n2")
+        ids += cluster.submit("once")
+        cluster.wait_idle()
+        assert cluster.effects_of(ids) == [1] * len(ids)
 
 
 def test_nodes_that_were_all_rolled_back_ask_for_a_recovery_and_keep_their_ledgers_for_it(
