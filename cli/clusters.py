@@ -53,6 +53,9 @@ from oncekeeper.node.cluster.locks import Locked, is_held, lock_holder
 from oncekeeper.node.cluster.restored import RestoreNote, note_of
 from oncekeeper.node.cluster.supervisor import FOR_WORKERS_LOCK, start_node
 
+SILENT_S = 10.0
+"""After so long, `cluster start` says what it waits for."""
+
 cluster_app = Typer(no_args_is_help=True)
 cluster_app.command("init")(init)
 cluster_app.command("invite")(invite)
@@ -294,6 +297,7 @@ def start(
     process = start_node(cluster, node)
     deadline = time.monotonic() + timeout
     said = "it does not answer"
+    tell_at = time.monotonic() + SILENT_S
     while time.monotonic() < deadline:
         if process.poll() is not None:
             raise CliError(f"{node} ended with {process.returncode}. It said:\n{output_tail(cluster, node)}")
@@ -302,6 +306,9 @@ def start(
                 tell(answer, json, f"{node} takes work (process {answer.get('pid')})")
                 return
             said = "it does not take work yet (is there a quorum?)"
+        if not json and time.monotonic() > tell_at:
+            tell_at = deadline
+            note(f"{node} was started, but {said}; waiting. See {cluster.node_dir(node) / 'node.log'}")
         time.sleep(POLL_S)
     raise CliError(f"{node} (process {process.pid}) was started, but after {timeout:g} s {said}")
 

@@ -15,7 +15,14 @@ from oncekeeper.cli.changed_code import changed_code
 from oncekeeper.cli.console import link_or_address
 from oncekeeper.cli.output import DONE, FAILED, CliError, note, print_json, table_of
 from oncekeeper.cli.output import console as screen
-from oncekeeper.cli.starting import OTHERS_GO_ON, do_others_suffice, is_ready, node_rows, output_tail
+from oncekeeper.cli.starting import (
+    ALL_STOP,
+    OTHERS_GO_ON,
+    do_others_suffice,
+    is_ready,
+    node_rows,
+    output_tail,
+)
 from oncekeeper.cli.status import STATES
 from oncekeeper.node.cluster.directory import ClusterDirectory, open_cluster, was_removed
 from oncekeeper.node.cluster.supervisor import EXIT_BAD_CONFIG, Event, Supervisor
@@ -91,7 +98,7 @@ class Foreground:
             # If we stopped the others, a service manager would start and stop them forever.
             self._say(f"{why}\n{OTHERS_GO_ON} {event.node}")
         else:
-            self._fail(why)
+            self._fail(f"{why}\n{ALL_STOP}")
 
     def _fail(self, why: str) -> None:
         self._failure = self._failure or why

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import signal
 import subprocess
 import time
@@ -39,7 +40,10 @@ DOWN_S = 2 * BACKOFF_S_MAX
 SUPERVISOR_END_S = 3.0
 RETURN_S = 60.0
 """How long a restart waits for a node of another machine whose vote is needed."""
-OTHERS_GO_ON = "The other nodes go on. When this is fixed: oncekeeper cluster start"
+OTHERS_GO_ON = "The other nodes go on if they can. When this is fixed: oncekeeper cluster start"
+ALL_STOP = "Too few nodes are left, so all nodes of this machine are stopped."
+_FIRST_LINE = re.compile(r"node \S+, pid \d+, of cluster ")
+"""With this message a node begins each run in its log."""
 
 # --- up -------------------------------------------------------------------------------------------
 
@@ -147,7 +151,7 @@ class SupervisorLog:
         self.hopeless.add(node)
         why = f"{node} cannot be started (exit code {code}). It said:\n{output_tail(self._cluster, node)}"
         if not do_others_suffice(self._cluster, self.hopeless):
-            raise CliError(why)
+            raise CliError(f"{why}\n{ALL_STOP}")
         note(f"{why}\n{OTHERS_GO_ON} {node}")
 
 
@@ -158,12 +162,19 @@ def do_others_suffice(cluster: ClusterDirectory, hopeless: Container[str]) -> bo
 
 
 def output_tail(cluster: ClusterDirectory, node: str) -> str:
-    """Returns the last lines of the node's log for people: errors, and lines that are no JSON."""
+    """Returns the last lines of the node's log for people: errors, and lines that are no JSON. They are of the last
+    run that has any, because a supervisor may have begun the next one."""
     try:
         lines = (cluster.node_dir(node) / "node.log").read_bytes().strip().splitlines()
     except OSError:
         return "  (nothing)"
-    errors = [line for line in map(parsed, lines) if line.get("level", "error") in ("error", "critical")]
+    runs: list[list[dict[str, Any]]] = [[]]
+    for line in map(parsed, lines):
+        if line.get("level", "error") in ("error", "critical"):
+            runs[-1].append(line)
+        elif _FIRST_LINE.match(line.get("message", "")):
+            runs.append([])
+    errors = next((run for run in reversed(runs) if run), [])
     said = (
         " ".join(line[name] for name in ("time", "message") if name in line)
         for line in errors[-OUTPUT_LINES:]

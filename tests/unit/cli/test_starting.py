@@ -98,6 +98,14 @@ def test_one_node_that_cannot_start_does_not_stop_the_others(
         watched.refuse_failures(supervisor)
 
 
+def test_a_failed_start_does_not_quote_the_errors_of_earlier_runs(cluster: ClusterDirectory) -> None:
+    begins = ("info", "node n1, pid 7, of cluster abc")
+    lines = [begins, ("critical", "long fixed"), begins, ("error", "first"), ("critical", "second"), begins]
+    text = "".join(json.dumps({"level": level, "message": message}) + "\n" for level, message in lines)
+    (cluster.node_dir("n1") / "node.log").write_text(text)
+    assert starting.output_tail(cluster, "n1") == "  first\n  second"
+
+
 def test_a_restarted_node_that_its_supervisor_leaves_down_is_started(
     cluster: ClusterDirectory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
