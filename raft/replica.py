@@ -223,12 +223,6 @@ class Replica:
         """Whether the store ended before ``least_index`` at the start, and the replica has no vote yet."""
         return self._engine is not None and self._engine.is_rolled_back
 
-    def trust_store(self) -> None:
-        """Lets a replica that was rolled back vote at once. Committed entries may be lost by that."""
-        if self._engine is not None:
-            self._engine.is_rolled_back = False
-            self.wake()
-
     # --- proposing ----------------------------------------------------------------------------------------------
 
     def submit(

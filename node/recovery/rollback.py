@@ -37,14 +37,17 @@ _WHAT: Final = (
     "this node's ledger is older than its task log says it was, as after the rollback to a snapshot. So the node "
     "has no vote until a majority of other nodes has brought it up to date"
 )
-_WAY_OUT: Final = f"If they were put back, too, or are lost, run `{COMMAND}` where the ledger is newest"
+_WAY_OUT: Final = f"If most nodes were put back or are lost, run `{COMMAND}`"
 
 
 class NoWholeMajority(Exception):
     """This node was rolled back, and the other nodes find no leader without it."""
 
     def __init__(self) -> None:
-        super().__init__(f"{_WHAT}. But they have found no leader. {_WAY_OUT}. Otherwise start it again")
+        super().__init__(
+            f"{_WHAT}. They have elected no leader. If they are only down, start them, and then this node. "
+            f"{_WAY_OUT}"
+        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -96,16 +99,13 @@ class RollbackWatch:
             _log.info("this node has its vote again")
 
     async def _until_trusted(self) -> None:
-        note = self.parts.restore_note
         now_ms = self.parts.clock.monotonic_ms
         give_up_ms = inf
         while self.replica.is_rolled_back:
             status = self.replica.status()
-            if note.at_ms():
-                self.replica.trust_store()  # a recovery follows, which doubts all that the store may lack
-            elif status.leader:
+            if status.leader:
                 give_up_ms = inf
-            elif now_ms() > give_up_ms and not note.is_awaited:
+            elif now_ms() > give_up_ms and not self.parts.restore_note.is_awaited:
                 raise NoWholeMajority
             elif all(status.links.values()):  # it counts also if others give up before this node does
                 give_up_ms = min(give_up_ms, now_ms() + LEADERLESS_MS)

@@ -35,7 +35,6 @@ def watch_of(folder, end=None, *, is_container=False):
         least_index=0,
         is_rolled_back=True,
         status=lambda: SimpleNamespace(leader=None, links={"n2": True, "n3": True}),
-        trust_store=lambda: setattr(replica, "is_rolled_back", False),
     )
     return RollbackWatch(parts, replica, lambda: 0, {})
 
@@ -58,14 +57,13 @@ async def test_a_node_keeps_its_vote_if_the_log_is_out_of_reach_or_a_recovery_fo
     assert await least_index(watch_of(tmp_path, StoreEnd(run, 70))) == 0
 
 
-async def test_without_a_leader_a_node_exits_but_a_container_waits_for_the_recovery(tmp_path):
+async def test_without_a_leader_a_node_exits_but_a_container_stays_up(tmp_path):
     watch = watch_of(tmp_path, is_container=True)
     waiting = asyncio.ensure_future(watch.run())
     with pytest.raises(NoWholeMajority, match="oncekeeper cluster recover"):
         await watch_of(tmp_path).run()
     assert not waiting.done()
     assert "oncekeeper cluster recover" not in watch.notes["rollback"], "the command would expect a majority"
-    RestoreNote(tmp_path).write(1)
+    watch.replica.is_rolled_back = False
     await waiting
-    assert not watch.replica.is_rolled_back
     assert watch.notes == {}
