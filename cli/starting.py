@@ -174,7 +174,7 @@ def output_tail(cluster: ClusterDirectory, node: str) -> str:
             runs[-1].append(line)
         elif _FIRST_LINE.match(line.get("message", "")):
             runs.append([])
-    errors = next((run for run in reversed(runs) if run), [])
+    errors = next((run for run in reversed(runs) if run), runs[0])
     said = (
         " ".join(line[name] for name in ("time", "message") if name in line)
         for line in errors[-OUTPUT_LINES:]

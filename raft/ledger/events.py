@@ -160,8 +160,8 @@ class TasksMerged(msgspec.Struct, frozen=True, array_like=True, tag="tm"):
     into: TaskId
     had_permit: bool = False
     """With debounce: whether these tasks had the value's permit until now, and ``into`` has replaced them. Such a
-    task was waiting out its debounce time, as a row in the table of delayed tasks. The leader deletes that row
-    (node/leader/delay_cleaner.py)."""
+    task was waiting out its debounce time. If that is long, it has a row in the table of delayed tasks, which
+    the leader then deletes (node/leader/delay_cleaner.py)."""
 
 
 class MergeEnded(msgspec.Struct, frozen=True, array_like=True, tag="me"):
