@@ -37,6 +37,8 @@ ALL_EMPTY = Disaster((EMPTY,) * 3, KEPT)
 ALL_OLDER = Disaster((OLDER,) * 3, KEPT)
 ONE_OLDER = Disaster((OLDER, KEPT, KEPT), KEPT)
 CUT_OFF = Disaster((OLDER,) * 3, KEPT, runs_on=True)
+NO_STORE_ENDS = returns(RollbackWatch, "own_end", {})
+"""The nodes do not note their stores in the log, like those of older releases."""
 
 
 def name_of(loss: Disaster) -> str:
@@ -46,6 +48,11 @@ def name_of(loss: Disaster) -> str:
 @pytest.mark.parametrize("loss", [ALL_EMPTY, pytest.param(CUT_OFF, marks=pytest.mark.nightly)], ids=name_of)
 def test_a_ledger_that_is_behind_its_log_works_only_after_a_recovery(loss: Disaster) -> None:
     assert run_loss(loss, seed=1) == GenerationOutcome(was_recovered=True)
+
+
+@pytest.mark.nightly
+def test_older_ledgers_are_refused_also_if_no_node_knows_that_its_store_went_back() -> None:
+    assert run_loss(ALL_OLDER, 1, NO_STORE_ENDS) == GenerationOutcome(was_recovered=True)
 
 
 def test_whole_ledgers_need_no_recovery_on_an_older_log() -> None:
@@ -71,9 +78,10 @@ def test_one_older_disk_needs_no_recovery_even_if_another_node_lacks_the_last_en
 @pytest.mark.nightly
 def test_a_node_that_votes_with_an_older_disk_is_found() -> None:
     """Few seeds stop the nodes while only two of them have a claim."""
-    plant = returns(RollbackWatch, "own_end", {})
     seed_that_finds(
-        lambda seed: "took effect twice" in str(run_loss(ONE_OLDER, seed, plant).wrong), range(200), 14
+        lambda seed: "took effect twice" in str(run_loss(ONE_OLDER, seed, NO_STORE_ENDS).wrong),
+        range(200),
+        14,
     )
 
 
@@ -107,7 +115,11 @@ def of(loss: Disaster) -> Callable[[int, PutIn], GenerationOutcome]:
 NEVER_COMPARES = edit(GenerationGuard, "_fits", "progress_of(self._ledger) >= seen.progress", "True")
 PLANTS: dict[str, tuple[PutIn, Callable[[int, PutIn], GenerationOutcome], str]] = {
     "an empty ledger is not compared": (NEVER_COMPARES, of(ALL_EMPTY), "was given out twice"),
-    "an older ledger is not compared": (NEVER_COMPARES, of(ALL_OLDER), "was given out twice"),
+    "an older ledger is not compared": (
+        several(NEVER_COMPARES, NO_STORE_ENDS),
+        of(ALL_OLDER),
+        "was given out twice",
+    ),
     "ids come before the comparison": (
         edit(
             GenerationGuard,
