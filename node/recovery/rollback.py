@@ -91,7 +91,8 @@ class RollbackWatch:
     async def run(self) -> None:
         """Returns when the node has its vote. Raises NoWholeMajority, except in a container, which stays up."""
         if self.replica.is_rolled_back:
-            # A note that names the command would tell it that this node has a majority (cli/recovering.py).
+            # Leave the command out of the note. In a container, `cluster recover` takes a note that names it as a
+            # sign that the nodes have a leader (cli/recovering.py).
             self.notes["rollback"] = _WHAT
             _log.critical("%s. %s", _WHAT, _WAY_OUT)
             await self._until_trusted()

@@ -329,7 +329,7 @@ class GenerationGuard:
             await self._write()
             self.is_admitted |= self.seen.record is not None
         elif self._is_end_due() and (end := self._own_end()):
-            # Without new progress, or the nodes of an idle cluster would make each other write for ever.
+            # Leave the progress as it is. New progress would make the other nodes write, and so on for ever.
             await self._put(seen, replace(self.record, stores=self.record.stores | end))
         self._notes.pop("generation", None)
 
