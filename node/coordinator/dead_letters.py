@@ -12,7 +12,8 @@ A dead letter's notice is stored before the ledger hears of the failure, so that
 such a crash the task may still end well. So the notice waits for the task's end (``after``), and its handler is not
 called if the task was executed or cancelled. The handler is called anyway if the ledger's version is too old
 (``may_wait``), or if the handler has ``unique`` or ``debounce``, by which one task runs in place of several. In
-both cases, not calling it could hide a real dead letter.
+both cases, not calling it could hide a real dead letter. It is also called if a person has closed the letter, and
+at each attempt of the notice after the first, so that a handler that has begun can finish its work.
 """
 
 from __future__ import annotations
@@ -91,8 +92,8 @@ def _message(piece: TaskSlice, at: int) -> bytes:
     if isinstance(piece.batch, UndecodableBatch):
         return piece.batch.raw
     batch = piece.part(at, 1).own_batch
-    # A delayed task that gets here was due. If it is appended again, it must not wait a second time. Its message
-    # may still name a later due time, if the task was rescheduled to an earlier one.
+    # A delayed task that gets here was due, or may have started before a recovery. If it is appended again, it must
+    # not wait a second time. Its message may still name a later due time, if it was rescheduled to an earlier one.
     return encode_task(enqueued(batch) if batch.due_ms else batch)
 
 
@@ -124,10 +125,11 @@ def occasions_of(put: Closing | TaskSlice, fence: int, ledger: m.LedgerReads) ->
 
     For a suspect (``put`` is a piece), the occasion is the claim that was lost, whose number is ``fence``.
 
-    For a dead letter (a ``Closing``), a new occasion begins only when a person retries it. A node may also park it
-    and then lose its claim before the ledger knows, so that the next node parks it again. So the occasion is the
-    first claim since the submit or that retry which was lost or given back, or else the present one
-    (raft/ledger/lost_fences.py). Older ledgers do not remember that, so there the task's place in the log counts.
+    For a dead letter (a ``Closing``), a new occasion begins when a person or a recovery retries it, or after the
+    ledger has forgotten it. A node may also park it and then lose its claim before the ledger knows, so that the
+    next node parks it again. So the occasion is the first claim since the submit or that retry which was lost or
+    given back, or else the present one (raft/ledger/lost_fences.py). Older ledgers do not remember that, so there
+    the task's place in the log counts.
     """
     if not isinstance(put, Closing):
         return [str(fence)] * put.count

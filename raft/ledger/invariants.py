@@ -116,7 +116,8 @@ def _check_indexes(state: LedgerState, by_home: dict[tuple[int, int], int]) -> N
 
 
 def _check_sessions(state: LedgerState) -> None:
-    # ``absent`` has the silent holders whose tasks may still run. They keep their claims.
+    # A holder that goes silent keeps each claim for a time (its *grace*), because the task may still run. Only then
+    # does that task become a suspect. The holder is in ``absent`` as long as it has such a claim left.
     _require(
         sorted((*state.sessions, *state.leases, *state.absent)) == sorted(state.open),
         "each holder must have its index of claims",
@@ -149,9 +150,10 @@ def _check_leases(state: LedgerState) -> None:
 
 def _check_schedules(state: LedgerState) -> None:
     """A deleted schedule may be kept (*set aside*), in case its *code* (a version of the application) comes back.
-    Otherwise only its *era* may stay: how often it has gone back in time, which is a part of its tasks' ids. Its
-    *leaps* (jumps of the wall clock) and its *overlap* (whether its tasks may run side by side) must go. A *firing*
-    is a due time whose task was decided, but may not be in the task log yet."""
+    Otherwise only its *era* may stay, a number in its tasks' ids. That grows whenever the schedule follows a wall
+    clock that was set back to before a time that has fired, so that such times fire again under new ids. Its
+    *leaps* (notes of recent clock jumps, and of long gaps in its runs) and its *overlap* (whether its tasks may
+    run side by side) must go. A *firing* is a due time whose task was decided, but may not be in the log yet."""
     for name, schedule in state.schedules.items():
         _require(schedule.revision <= state.index, f"schedule {name} is from after index {state.index}")
         _require(schedule.fired_ms >= 0 and schedule.since_ms >= 0, f"schedule {name} has no times")

@@ -49,7 +49,8 @@ class Fate(Enum):
     one. The ledger keeps an exact repeat from running twice."""
     SKIPPED = auto()
     """It is dropped: it differs from the first only in its options, or the log shows that it repeats the first, or
-    its submitter accepts a conflict."""
+    its submitter accepts a conflict. So is a known later submit whose first one cannot be read, if it has a key or
+    Oncekeeper has numbered it."""
     REFUSED = auto()
     """It becomes a dead letter: it has another handler or other arguments than the first, or Oncekeeper has
     numbered it and a foreign task has used that number."""
@@ -180,11 +181,12 @@ class LaterSubmits:
         age_ms = wall_ms - task.ready_ms
         is_foreign = self._is_foreign(task.batch)
         if firsts.numbers.get(number):
-            # The number had a fingerprint once. After the task's execution the ledger keeps that for at least
-            # RECENT_MS (a day), unless millions of such tasks follow. A record that is older than RECENT_MS may be
-            # the first submit itself, read again because somebody has set Kafka's consumer group back. A newer one
-            # is taken for a later submit. If foreign, it may be a repeat. If Oncekeeper has numbered it, a foreign
-            # task has taken its number.
+            # The number had a fingerprint once. If its task is not executed, the ledger has forgotten it, and
+            # this one goes on. After an execution the ledger keeps the fingerprint for at least RECENT_MS (a day),
+            # unless millions of such tasks follow. A record that is older than RECENT_MS may be the first submit
+            # itself, read again because somebody has set Kafka's consumer group back. It goes on, and is then
+            # dropped as executed. A newer one is taken for a later submit. If foreign, it may be a repeat. If
+            # Oncekeeper has numbered it, a foreign task has taken its number.
             if standing.state != "executed" or age_ms >= RECENT_MS:
                 return Fate.GOES_ON
             return Fate.INCOMPARABLE if is_foreign else Fate.REFUSED
