@@ -29,8 +29,8 @@ class Timetable(msgspec.Struct, frozen=True, array_like=True):
     body: bytes  # the task's arguments, as JSON, which may be encrypted
     ttr_ms: int = 0  # the task's time limit; 0: the handler's own
     catch_up: str = "latest"
-    """Which overdue firings still happen if the first of them is *missed*: "none", the "latest", or "all" up to a
-    bound. A firing is missed if it is overdue by more than the leader's setting ``schedule_late_ms``."""
+    """Which overdue firings still happen if the first of them is *missed*: "none", the "latest", or "all" (at most
+    the newest 1,000). A firing is missed if it is overdue by more than the leader's ``schedule_late_ms``."""
 
 
 class PutSchedule(msgspec.Struct, frozen=True, array_like=True, tag="P"):
@@ -49,12 +49,13 @@ class PutSchedule(msgspec.Struct, frozen=True, array_like=True, tag="P"):
     """"skip": a firing is left out while the task of the last one has not ended. Version 6."""
     seen_index: int = 0
     """The last entry that the proposing leader has applied. The answer is Stale if a later entry has put or deleted
-    any schedule of the owner "code"; 0: no such condition, as in a person's command. Version 8."""
+    any schedule with a ``seen_index``, as the leader does for those that the code declares. 0: no such condition,
+    as in a person's command. Version 8."""
     sets_aside: bool = False
-    """If this command gives the schedule other times, or deletes it: whether the ledger keeps its former form for a
-    day. The code that declared it may come back, as in a rollback. The schedule then goes on where it was, and
-    ``catch_up`` decides about the times since. Only the next PutSchedule of this name can bring it back; a pause, a
-    resume or a move drops it. Version 8."""
+    """If this command gives the schedule other times: whether the ledger keeps its former form for a day, because
+    the code that declared it may come back in a rollback. If the next PutSchedule of this name has the former owner
+    and times, the schedule goes on where it was, or after its last firing if that is later. ``catch_up`` decides
+    about the times since. A pause, a resume or a move drops the former form. Version 8."""
 
 
 class DeleteSchedule(msgspec.Struct, frozen=True, array_like=True, tag="D"):
@@ -67,7 +68,7 @@ class DeleteSchedule(msgspec.Struct, frozen=True, array_like=True, tag="D"):
     owner: str
     by: str = ""
     seen_index: int = 0  # as in PutSchedule
-    sets_aside: bool = False  # as in PutSchedule
+    sets_aside: bool = False  # whether the deleted schedule is kept for a day, as in PutSchedule
 
 
 class MoveSchedule(msgspec.Struct, frozen=True, array_like=True, tag="MS"):

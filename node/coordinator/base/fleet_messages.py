@@ -21,7 +21,9 @@ class RemoteWorker(msgspec.Struct, frozen=True):
     """What this node knows of a remote worker that it reaches."""
 
     lease: int
-    name: str  # "host/hash", for people and the history; the coordinator knows the worker by its lease
+    name: str
+    """Its host, a slash, and a random part that differs for each worker. It is for people and the history; the
+    coordinator knows the worker by its lease."""
     queues: frozenset[str]  # the queues that it serves; empty: all
     code: bytes
     """A digest of its handlers. Workers with equal digests and queues take the same tasks."""
@@ -54,8 +56,8 @@ class NodeLoad(msgspec.Struct, frozen=True, array_like=True):
     """How much of each worker's slots the node's tasks take. The unit is a 40th of a slot, but the numbers are
     rounded to the nearest whole slot (multiples of 40), so that they change less often."""
     hungry: frozenset[tuple[str, str]] = frozenset()
-    """The pairs of lane and queue for whose tasks the node finds no room. The other nodes then take only an
-    equal share of the slots of each worker that serves these."""
+    """The pairs of lane and queue for whose tasks the node finds no room. On each worker that serves these,
+    the other nodes then share that lane's slots equally with the hungry ones."""
 
 
 class TellLoad(msgspec.Struct, frozen=True):

@@ -28,7 +28,8 @@ from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.message.value_keys import value_keys
 
 PAGE_TASKS = 1_024
-"""Tasks in one page. Few, because the event loop decodes the arguments of each."""
+"""About how many tasks a page has; a large batch or row may exceed it. Few, because the event loop decodes the
+arguments of each."""
 STEP_PAGES = 16
 """Pages that one step reads at most while it finds nothing. The store may have very many rows of other handlers."""
 
@@ -50,8 +51,8 @@ class DeclaredOrder(NamedTuple):
         return rule
 
     def is_stray(self, batch: TaskBatch) -> bool:
-        """Whether the message has no rule, or one that groups or orders tasks otherwise than the rule that they
-        obey. Other numbers, such as a longer debounce, make no stray."""
+        """Whether the message has no rule, or one that differs from the rule that they obey in ``per``,
+        ``ordered``, ``unique``, or in whether it debounces. A longer debounce or the like makes no stray."""
         if batch.per == self.rule:
             return False
         carried = parse_rule(batch.per)
@@ -142,7 +143,8 @@ class StraysSearched(msgspec.Struct, frozen=True):
     """The tasks of the wanted handlers that this step has read, if the search ``reports_tasks``. Each entry has
     some neighbouring tasks, and their row if they wait in the store."""
     rows: Mapping[LogPosition, list[WaitRow]] = {}
-    """For each of the step's ``look_ups``: the rows that the store has there. Empty: no task waits there."""
+    """For each of the step's ``look_ups``: the rows that the store has there. A task without a row may still wait
+    in the log, and keeps its due time."""
 
 
 def _timed(item: Fetched, log: TaskLog) -> Iterator[Fetched]:

@@ -10,8 +10,9 @@ partition, handler, queue, and whether they need a new permit (``adds``).
 A *proposal* is the commands that the node sends to the ledger together. A *settlement* tells the ledger how a task
 has ended, which may free its permit; a *closing* is one that waits to be proposed. After a success, the request for
 the next task's permit can go into the same proposal. So can its *claim*, the request to run it
-(node/coordinator/claimer.py), if the rule does not merge, the node has no remote workers, and one of its own is
-free. Then the next task of an account starts just one entry of the ledger after the task before it has ended.
+(node/coordinator/claimer.py), if the rule does not merge, the node has no remote workers, one of its own is free,
+and nothing else holds the task back. Then the next task of an account starts just one entry of the ledger after the
+task before it has ended.
 """
 
 from __future__ import annotations
@@ -264,9 +265,10 @@ class Admissions:
         return total
 
     def answered(self, admitting: Admitting, answer: object, now_ms: int) -> Sequence[Span]:
-        """Lets the lines ask again, and returns the ledger's outcomes for the tasks. A task that got no permit
-        (LIMITED) keeps its place, and blocks its line until the caller puts it back there. If the whole command was
-        refused, all are LIMITED. Returns nothing if this node has lost the partition meanwhile."""
+        """Lets the lines ask again, and returns the ledger's outcomes for the tasks. If a task got no permit
+        (LIMITED), its line still has its offset, but not its message. So the line waits until the caller gives the
+        task back (``LineUp.add``). If the whole command was refused, all are LIMITED. Returns nothing if this node
+        has lost the partition meanwhile."""
         self._asked -= Counter({(admitting.partition, admitting.handler, admitting.queue): admitting.counted})
         if not isinstance(answer, Answered):
             answer = Answered((Span(len(admitting.tasks), Outcome.LIMITED),))
