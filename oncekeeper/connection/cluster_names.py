@@ -121,7 +121,7 @@ def _of_broker_url(rest: str) -> Place | None:
         return None
     if not _HOST_AND_PORT.match(hosts):
         if _AS_FOR_REDIS.fullmatch(rest) and not os.path.lexists(rest):
-            raise NoCluster(f"{SCHEME}{rest} needs the port of the nodes, as in {SCHEME}{hosts}:8443")
+            raise NoCluster(f"{SCHEME}{rest} needs the port of the nodes, as in {SCHEME}{hosts}:8001")
         return _directory(unquote(rest))
     if path not in ("", "/", "0"):
         # Dropping it would join applications that /1 and /2 have kept apart.

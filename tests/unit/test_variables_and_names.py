@@ -129,7 +129,7 @@ def test_a_name_means_one_place(name, place):
     ("name", "cause"),
     [
         ("oncekeeper://a:1/2", "no numbered databases"),
-        ("oncekeeper://redis/0", "needs the port"),
+        ("oncekeeper://redis/0", "needs the port of the nodes, as in oncekeeper://redis:8001"),
         (f"oncekeeper://a:1?token={SECRET}", "must be HOST:PORT"),
         (f"oncekeeper://:{SECRET}@a:1/0", "no user and no password"),
         (f"https://ann:{SECRET},x/y@a:1", "no user and no password"),
