@@ -128,7 +128,7 @@ chaos: $(STAMP) get-toxiproxy ## the whole fault suite on three real nodes, with
 	$(BIN)/oncekeeper chaos run all --report $(CHAOS_REPORT)
 
 # tests/nightly/parts.py lists the parts. What has passed is remembered for the commit, in build/nightly.
-nightly: ## hours of long tests, with fixed seeds; goes on where it stopped (PARTS='tests/kafka simulate', PARTS=--list)
+nightly: ## long tests, with fixed seeds; goes on where it stopped (PARTS='tests/kafka simulate', PARTS=--list)
 	@tools/check-machine $(PYTHON)
 	@$(MAKE) -s -j 4 $(STAMP) $(PROGRAMS) get-compose get-haproxy get-oldest-kafka get-lowest get-sqlite get-pretalx get-mariadb
 	@for each in 'postgres 12' 'postgres 18' 'python 3.14' django 'celery 5.3' 'celery 5.4' 'celery 5.5' 'celery 5.6' 'celery eventlet'; do \
