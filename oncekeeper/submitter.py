@@ -25,7 +25,9 @@ from oncekeeper.host.own_threads import in_thread
 from oncekeeper.message.envelope import Header
 from oncekeeper.message.validation import check_key
 from oncekeeper.submits import inherited
+from oncekeeper.submits.held import Inserted, next_order
 from oncekeeper.submits.options import ONE_KEY, Options
+from oncekeeper.submits.owner_here import owned_here
 from oncekeeper.submits.parent import parent_here
 from oncekeeper.submits.unique import takes_first_id
 from oncekeeper.tracing import trace_context
@@ -157,9 +159,11 @@ class Submitter(Generic[P, R]):
         outbox = self._app.outbox
         now_ms = self._app.wall_ms()
         assert outbox is not None
-        outbox.put(
-            transaction, outbox.rows(self._header(lambda: now_ms), keys, bodies, now_ms, parent_here())
-        )
+        header = self._header(lambda: now_ms)
+        rows = outbox.rows(header, keys, bodies, now_ms, parent_here())
+        outbox.put(transaction, rows)
+        if (owned := owned_here()) is not None and owned.needs_keys:
+            owned.inserted.append(Inserted(next_order(), header.per, header.handler, bodies, rows))
         return outbox
 
     async def _in_thread(self, submit: Callable[[], T]) -> T:

@@ -33,9 +33,10 @@ from oncekeeper.sql.engines import (
     with_own_pool,
 )
 from oncekeeper.sql.outbox import POLL_S, DatabaseOutbox
+from oncekeeper.sql.outbox_order import in_turns, overtaking, take_out
 from oncekeeper.sql.outbox_table import TABLE, insert_rows
 from oncekeeper.sql.writers import our_own
-from oncekeeper.submits.held import Submit
+from oncekeeper.submits.held import Inserted, Submit
 
 if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncEngine
@@ -132,15 +133,23 @@ class EngineOutbox(DatabaseOutbox):
             )
 
     def put_owned(
-        self, client: Callable[[], Client], connection: sa.Connection, submits: list[Submit]
+        self,
+        client: Callable[[], Client],
+        connection: sa.Connection,
+        submits: list[Submit],
+        inserted: list[Inserted],
     ) -> list[Submit]:
         """Inserts what a handler has submitted, in the handler's transaction, and returns what was inserted. Does
-        nothing if the outbox is in another database."""
+        nothing if the outbox is in another database. ``inserted``: the handler's calls of ``submit_in``."""
         engine = connection.engine
         if engine.pool is not self._engine.pool and (self._place or "") != place_of(engine.url):
             return []
-        submitted, rows = self.rows_of_owned(client(), submits)
-        insert_rows(executor(connection), rows)
+        execute = executor(connection)
+        submitted: list[Submit] = []
+        for moved_rows, held in in_turns(take_out(execute, overtaking(inserted, submits)), submits):
+            taken, rows = self.rows_of_owned(client(), held)
+            insert_rows(execute, [*moved_rows, *rows])
+            submitted += taken
         return submitted
 
     def _check(self, connection: sa.Connection) -> None:

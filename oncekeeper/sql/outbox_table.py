@@ -30,6 +30,7 @@ if TYPE_CHECKING:
 TABLE = "oncekeeper_outbox"
 ROWS = 2_000  # moved in one transaction
 BODIES_BYTES = 8 << 20  # the most in one transaction, not counting its last row
+KEYS_MAX = 10_000  # in one statement; SQLite takes 32,766 parameters
 SILENT_S = 120.0
 """The server ends the transaction of a worker that is suspended for so long. Otherwise that transaction would keep
 its rows locked against the other workers, and hold up VACUUM in the whole database. A worker that only waits for
@@ -81,6 +82,23 @@ def insert_rows(execute: Execute, rows: Sequence[Mapping[str, Any]]) -> None:
     """Inserts the rows of new tasks into the outbox's table."""
     if rows:
         execute(_insert(COLUMNS), *rows)
+
+
+def rows_with_keys(execute: Execute, keys: Sequence[str]) -> Iterator[Sequence[Any]]:
+    """Yields the number, queue, key and body of each row that has one of these keys."""
+    for start in range(0, len(keys), KEYS_MAX):
+        given = {f"key{at}": key for at, key in enumerate(keys[start : start + KEYS_MAX])}
+        names = ", ".join(f":{name}" for name in given)
+        yield from execute(
+            f"SELECT number, queue, task_key, body FROM {TABLE} WHERE task_key IN ({names})", given
+        )
+
+
+def drop_rows(execute: Execute, rows: Sequence[tuple[int, str]]) -> None:
+    """Deletes the rows with these numbers and keys. SQLite uses a number again when its row is gone, so the number
+    alone could be that of a new row."""
+    if rows:
+        execute(_DROP, *({"number": number, "task_key": key} for number, key in rows))
 
 
 class OutboxTable:
@@ -214,8 +232,7 @@ class OutboxTable:
 
 
 def _drop(execute: Execute, rows: Sequence[StoredRow]) -> None:
-    # SQLite uses a number again when its row is gone. So the number alone could be that of a new row.
-    execute(_DROP, *({"number": row.number, "task_key": row.task_key} for row in rows))
+    drop_rows(execute, [(row.number, row.task_key) for row in rows])
 
 
 def _keep(execute: Execute, rows: Sequence[StoredRow], refused: Mapping[int, str]) -> None:

@@ -68,6 +68,7 @@ from oncekeeper.log.keys import known_keys
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.submits.derived_keys import DerivedKeys, free_numbers
 from oncekeeper.submits.held import (
+    Inserted,
     Submit,
     SubmitState,
     batches_of,
@@ -129,6 +130,8 @@ class OwnedTasks:
         """An ordered set of the handler's transactions on that engine."""
         self.needs_keys = False
         """Whether all tasks must have keys, because they may go through the outbox of a database."""
+        self.inserted: list[Inserted] = []
+        """With ``needs_keys``: the handler's calls of ``submit_in`` (oncekeeper/sql/outbox_order.py)."""
         self.took_effect = False
         """Whether this attempt has committed the effect."""
         self.earlier_fence = 0

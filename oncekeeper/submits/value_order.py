@@ -59,15 +59,16 @@ class ValueOrder:
 
 def ahead_of(later: Sequence[TaskBatch], earlier: Sequence[TaskBatch]) -> list[TaskBatch]:
     """Returns those of the earlier tasks that one of the later tasks must not overtake, in their order."""
-    values = {key for batch in later for key in _ordered_values(batch)}
+    values = {key for batch in later for key in ordered_values(batch.per, batch.handler, batch.bodies)}
     return [
         batch.part(at, 1)
         for batch in (earlier if values else ())
-        for at, key in enumerate(_ordered_values(batch))
+        for at, key in enumerate(ordered_values(batch.per, batch.handler, batch.bodies))
         if key in values
     ]
 
 
-def _ordered_values(batch: TaskBatch) -> list[bytes]:
-    rule = parse_rule(batch.per)
-    return value_keys(rule, batch.handler, batch.bodies) if rule is not None and rule.keeps_order else []
+def ordered_values(per: str, handler: str, bodies: Sequence[bytes]) -> list[bytes]:
+    """Returns the value of each task, or nothing if the rule ``per`` keeps no order."""
+    rule = parse_rule(per)
+    return value_keys(rule, handler, bodies) if rule is not None and rule.keeps_order else []

@@ -25,7 +25,7 @@ def _is_listed_as_unsafe(error: BaseException) -> bool:
 
 
 PLANTS = {
-    "submit-passes-own-rows": edit(value_order, "_ordered_values", "rule.keeps_order", "False"),
+    "submit-passes-own-rows": edit(value_order, "ordered_values", "rule.keeps_order", "False"),
     "row-without-its-rule": edit(outbox_rows, "_task_of", "check_per(extended.per)", '""'),
     "strict-ignores-errors": edit(error_rule.ErrorRule, "__init__", "if strict else", "if False else"),
     # The node learns from the worker how long a check's "no" does not count.

@@ -355,3 +355,42 @@ def test_what_a_handler_submits_after_its_commit_does_not_overtake_its_rows_in_t
         (2, "other"),
         ("shown", "new"),
     ]
+
+
+@pytest.mark.parametrize("has_outbox", [True])
+@pytest.mark.parametrize(
+    "shop", ["sqlite", pytest.param("postgresql", marks=pytest.mark.nightly)], indirect=True
+)
+@pytest.mark.parametrize("uses_session", [False, True], ids=["connection", "session"])
+def test_submit_and_submit_in_keep_the_order_in_which_a_handler_wrote_them(
+    shop: Shop, oncekeeper_cluster: InMemoryCluster, uses_session: bool
+) -> None:
+    ran = []
+
+    @shop.app.task(per="account", ordered=True)
+    def post(account: int, step: str) -> None:
+        ran.append((account, step))
+
+    @shop.app.task(on_doubt=checks.sql(shop.engine))
+    def opens() -> None:
+        post.submit(1, "before the transaction")
+        with sa.orm.sessionmaker(shop.engine).begin() if uses_session else shop.engine.begin() as tx:
+            tx.execute(sa.insert(Booking).values(name="opens"))
+            post.submit_in(tx, 2, "a row")
+            post.submit(2, "held")
+            with suppress(Again), tx.begin_nested():
+                post.submit_in(tx, 1, "rolled back")
+                post.options(key="again").submit_in(tx, 1, "repeated")
+                raise Again
+            post.submit_in(tx, 1, "a row")
+            with shop.app.together():
+                post.submit(1, "in a block")
+                post.options(key="again").submit_in(tx, 1, "repeated")
+            post.submit_many([(1, "last"), (2, "last")])
+
+    opens.submit()
+    oncekeeper_cluster.run_until_idle()
+    assert sorted(ran, key=lambda each: each[0]) == [
+        *((1, step) for step in ("before the transaction", "a row", "in a block", "repeated", "last")),
+        *((2, step) for step in ("a row", "held", "last")),
+    ]
