@@ -10,10 +10,9 @@ import threading
 import time
 from bisect import bisect_right
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from enum import Enum
 from itertools import count
-from typing import Any, NamedTuple
 
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.submits import inherited
@@ -65,16 +64,6 @@ class Submit:
     @property
     def size(self) -> int:
         return sum(sum(map(len, batch.bodies)) for batch in self.batches)
-
-
-class Inserted(NamedTuple):
-    """The tasks of one call of ``submit_in``. They are not held, but must keep their place among those that are."""
-
-    order: int  # from ``next_order``, as for a Submit
-    per: str  # the rule for their values; "": none
-    handler: str
-    bodies: Sequence[bytes]
-    rows: Sequence[Mapping[str, Any]]  # as they were inserted into the outbox
 
 
 def batches_of(submits: Iterable[Submit]) -> list[TaskBatch]:
