@@ -25,11 +25,11 @@ from oncekeeper.host.own_threads import in_thread
 from oncekeeper.message.envelope import Header
 from oncekeeper.message.validation import check_key
 from oncekeeper.submits import inherited
-from oncekeeper.submits.held import Inserted, next_order
 from oncekeeper.submits.options import ONE_KEY, Options
 from oncekeeper.submits.owner_here import owned_here
 from oncekeeper.submits.parent import parent_here
 from oncekeeper.submits.unique import takes_first_id
+from oncekeeper.submits.value_order import ordered_values
 from oncekeeper.tracing import trace_context
 
 if TYPE_CHECKING:
@@ -162,8 +162,9 @@ class Submitter(Generic[P, R]):
         header = self._header(lambda: now_ms)
         rows = outbox.rows(header, keys, bodies, now_ms, parent_here())
         outbox.put(transaction, rows)
-        if (owned := owned_here()) is not None and owned.needs_keys:
-            owned.inserted.append(Inserted(next_order(), header.per, header.handler, bodies, rows))
+        if (owned := owned_here()) is not None and owned.insertions.may_overtake and not owned.took_effect:
+            values = ordered_values(header.per, header.handler, bodies)
+            owned.insertions.add(values, rows, owned.transactions_here())
         return outbox
 
     async def _in_thread(self, submit: Callable[[], T]) -> T:

@@ -36,7 +36,8 @@ from oncekeeper.sql.outbox import POLL_S, DatabaseOutbox
 from oncekeeper.sql.outbox_order import in_turns, overtaking, take_out
 from oncekeeper.sql.outbox_table import TABLE, insert_rows
 from oncekeeper.sql.writers import our_own
-from oncekeeper.submits.held import Inserted, Submit
+from oncekeeper.submits.held import Submit
+from oncekeeper.submits.insertions import Inserted
 
 if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncEngine

@@ -2,8 +2,8 @@
 
 ``submit_in`` inserts its rows into the outbox at once. Plain submits are held, and inserted only when the effect is
 committed. So a task of ``submit_in`` would overtake an ordered task that the handler has submitted before it. In
-that case the commit takes such rows out again, and inserts them anew at their places among the held submits. No
-other transaction has seen them yet.
+that case the commit takes such rows out again, and inserts them anew at their places among the held submits. A
+row is only ever replaced by one that is equal in all columns but its number, so no task is lost or changed.
 """
 
 from __future__ import annotations
@@ -15,15 +15,17 @@ from itertools import groupby
 from typing import Any
 
 from oncekeeper.sql.database import Execute
+from oncekeeper.sql.outbox_rows import COLUMNS
 from oncekeeper.sql.outbox_table import drop_rows, rows_with_keys
-from oncekeeper.submits.held import Inserted, Submit
+from oncekeeper.submits.held import Submit
+from oncekeeper.submits.insertions import Inserted
 from oncekeeper.submits.value_order import ordered_values
 
 
 def overtaking(inserted: Sequence[Inserted], held: Sequence[Submit]) -> Sequence[Inserted]:
     """Returns the first call of ``submit_in`` that would overtake a held task of its value, and all later calls.
     These must stay behind it, because they may wait for its tasks."""
-    if not any(each.per for each in inserted):
+    if not inserted:
         return ()
     first: dict[bytes, int] = {}
     for submit in sorted(held, key=lambda each: each.order):
@@ -31,31 +33,34 @@ def overtaking(inserted: Sequence[Inserted], held: Sequence[Submit]) -> Sequence
             for value in ordered_values(batch.per, batch.handler, batch.bodies):
                 first.setdefault(value, submit.order)
     for at, each in enumerate(inserted):
-        values = ordered_values(each.per, each.handler, each.bodies)
-        if any(first.get(value, each.order) < each.order for value in values):
+        if any(first.get(value, each.order) < each.order for value in each.values):
             return inserted[at:]
     return ()
 
 
 def take_out(execute: Execute, inserted: Sequence[Inserted]) -> list[Inserted]:
-    """Deletes the rows of these calls, and returns the calls with the rows that were there. The others were rolled
-    back, or belong to another transaction."""
-    numbers: defaultdict[tuple[str, str, str], list[int]] = defaultdict(list)
+    """Deletes the rows of these calls, and returns the calls with the rows that were there. The others belong to
+    another transaction."""
+    numbers: defaultdict[tuple[Any, ...], list[int]] = defaultdict(list)  # of the rows with the same content
     keys = {row["task_key"] for each in inserted for row in each.rows}
-    for number, queue, key, body in sorted(map(tuple, rows_with_keys(execute, list(keys)))):
-        numbers[queue, key, body].append(number)
+    for stored in rows_with_keys(execute, list(keys)):
+        numbers[_content(stored._asdict())].append(stored.number)
     dropped: list[tuple[int, str]] = []
     taken: list[Inserted] = []
-    # From the end: if the handler has repeated a call after a rollback, the row is that of the repetition.
-    for each in reversed(inserted):
+    for each in inserted:
         rows: list[Mapping[str, Any]] = []
-        for row in reversed(each.rows):
-            if found := numbers[row["queue"], row["task_key"], row["body"]]:
+        for row in each.rows:
+            if found := numbers[_content(row)]:
+                # The last one, because an earlier call, whose row must stay, may have submitted the same task.
                 dropped.append((found.pop(), row["task_key"]))
                 rows.append(row)
-        taken.append(each._replace(rows=rows[::-1]))
+        taken.append(each._replace(rows=rows))
     drop_rows(execute, dropped)
-    return taken[::-1]
+    return taken
+
+
+def _content(row: Mapping[str, Any]) -> tuple[Any, ...]:
+    return tuple(row[name] for name in COLUMNS)
 
 
 def in_turns(

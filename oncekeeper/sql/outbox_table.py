@@ -84,14 +84,13 @@ def insert_rows(execute: Execute, rows: Sequence[Mapping[str, Any]]) -> None:
         execute(_insert(COLUMNS), *rows)
 
 
-def rows_with_keys(execute: Execute, keys: Sequence[str]) -> Iterator[Sequence[Any]]:
-    """Yields the number, queue, key and body of each row that has one of these keys."""
+def rows_with_keys(execute: Execute, keys: Sequence[str]) -> Iterator[StoredRow]:
+    """Yields the rows that have one of these keys; those with the same key in the order of their numbers."""
     for start in range(0, len(keys), KEYS_MAX):
         given = {f"key{at}": key for at, key in enumerate(keys[start : start + KEYS_MAX])}
         names = ", ".join(f":{name}" for name in given)
-        yield from execute(
-            f"SELECT number, queue, task_key, body FROM {TABLE} WHERE task_key IN ({names})", given
-        )
+        for row in execute(f"SELECT {_ALL} FROM {TABLE} WHERE task_key IN ({names}) ORDER BY number", given):
+            yield StoredRow(*row)
 
 
 def drop_rows(execute: Execute, rows: Sequence[tuple[int, str]]) -> None:

@@ -31,7 +31,8 @@ from oncekeeper.sql.engines import executor
 from oncekeeper.sql.mark_store import MarkStore
 from oncekeeper.sql.mark_table import MarkedRun
 from oncekeeper.sql.writers import running, writer_here
-from oncekeeper.submits.held import Inserted, Submit
+from oncekeeper.submits.held import Submit
+from oncekeeper.submits.insertions import Inserted
 
 PutOwned = Callable[[sa.Connection, list[Submit], list[Inserted]], list[Submit]]
 
@@ -150,8 +151,8 @@ class Recording(MarkedRun):
                 self.store.marks.insert_result(executor(connection), self.task, result)
             submits = owned.committing(transaction)
             transactions.update_notes(owned)
-            put_owned = self._put_owned
-            in_outbox = put_owned(connection, submits, owned.inserted) if submits and put_owned else []
+            inserted = owned.insertions.calls()
+            in_outbox = self._put_owned(connection, submits, inserted) if submits and self._put_owned else []
         except BaseException as error:
             # Roll back now. Otherwise the transaction holds its locks until the handler releases the connection.
             if lent.is_valid:  # SQLAlchemy has discarded a connection that was lost

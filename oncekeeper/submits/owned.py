@@ -68,7 +68,6 @@ from oncekeeper.log.keys import known_keys
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.submits.derived_keys import DerivedKeys, free_numbers
 from oncekeeper.submits.held import (
-    Inserted,
     Submit,
     SubmitState,
     batches_of,
@@ -79,6 +78,7 @@ from oncekeeper.submits.held import (
     outliving,
     pop_after,
 )
+from oncekeeper.submits.insertions import Insertions
 from oncekeeper.submits.owned_notes import OwnedNotes
 from oncekeeper.submits.owned_records import EarlyTasks, OwnedStore, mark_of
 from oncekeeper.submits.patience import patiently
@@ -130,8 +130,8 @@ class OwnedTasks:
         """An ordered set of the handler's transactions on that engine."""
         self.needs_keys = False
         """Whether all tasks must have keys, because they may go through the outbox of a database."""
-        self.inserted: list[Inserted] = []
-        """With ``needs_keys``: the handler's calls of ``submit_in`` (oncekeeper/sql/outbox_order.py)."""
+        self.insertions = Insertions()
+        """With ``needs_keys``: the calls of ``submit_in`` that the effect's commit may have to put in order."""
         self.took_effect = False
         """Whether this attempt has committed the effect."""
         self.earlier_fence = 0
@@ -272,9 +272,14 @@ class OwnedTasks:
         """Makes a new submit a part of the transactions that are open where it is made."""
         with fork_safety.none_meanwhile():
             submit.order = next_order()  # again, so that the lists are in this order also with threads
-            for each in list(self.transactions):
-                if each.takes_submit():
-                    each.submits.append(submit)
+            for each in self.transactions_here():
+                each.submits.append(submit)
+            if self.needs_keys and any(batch.per for batch in submit.batches):
+                self.insertions.may_overtake = True
+
+    def transactions_here(self) -> list[Transaction]:
+        """Returns the transactions to which a submit belongs that is made here and now."""
+        return [each for each in list(self.transactions) if each.takes_submit()]
 
     def known(self, submits: Sequence[Submit]) -> int | None:
         """Returns how many of these tasks had been submitted before with the same keys; None if the log cannot
@@ -440,7 +445,10 @@ class OwnedTasks:
     def roll_back(self, transaction: Transaction, savepoint: int | None = None) -> None:
         """Drops the submits of a transaction, or those since a savepoint."""
         with fork_safety.none_meanwhile():
-            undone = pop_after(transaction.submits, -1 if savepoint is None else savepoint)
+            after = -1 if savepoint is None else savepoint
+            undone = pop_after(transaction.submits, after)
+            if transaction.has_written:
+                self.insertions.roll_back(transaction, after)
             if savepoint is None:
                 # If this transaction has only read, keep the submits that also belong to a writing transaction.
                 if undone and not transaction.has_written:

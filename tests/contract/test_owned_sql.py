@@ -394,3 +394,42 @@ def test_submit_and_submit_in_keep_the_order_in_which_a_handler_wrote_them(
         *((1, step) for step in ("before the transaction", "a row", "in a block", "repeated", "last")),
         *((2, step) for step in ("a row", "held", "last")),
     ]
+
+
+@pytest.mark.parametrize("has_outbox", [True])
+@pytest.mark.parametrize(
+    "shop", ["sqlite", pytest.param("postgresql", marks=pytest.mark.nightly)], indirect=True
+)
+@pytest.mark.parametrize("uses_session", [False, True], ids=["connection", "session"])
+def test_a_submit_in_that_was_rolled_back_does_not_move_or_replace_a_row_with_its_key(
+    shop: Shop, oncekeeper_cluster: InMemoryCluster, uses_session: bool
+) -> None:
+    ran = []
+
+    @shop.app.task(per="account", ordered=True)
+    def post(account: int, step: str) -> None:
+        ran.append(step)
+
+    @shop.app.task(per="account", ordered=True)
+    def refund(account: int, step: str) -> None:
+        ran.append("refund")
+
+    @shop.app.task(on_doubt=checks.sql(shop.engine))
+    def opens() -> None:
+        with sa.orm.sessionmaker(shop.engine).begin() if uses_session else shop.engine.begin() as tx:
+            post.options(key="first").submit_in(tx, 1, "first")
+            post.submit(1, "held")
+            with suppress(Again), tx.begin_nested():
+                post.options(key="first").submit_in(tx, 1, "first")
+                refund.options(key="first").submit_in(tx, 1, "first")
+                raise Again
+            post.submit_in(tx, 1, "a row")
+            post.options(key="first").submit_in(tx, 1, "first")
+            with shop.engine.connect() as reader:
+                reader.begin()
+                post.submit_in(tx, 1, "beside a reader")
+                reader.rollback()
+
+    opens.submit()
+    oncekeeper_cluster.run_until_idle()
+    assert ran == ["first", "held", "a row", "beside a reader"]
