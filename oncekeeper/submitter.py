@@ -137,7 +137,7 @@ class Submitter(Generic[P, R]):
 
     def _put_one(self, transaction: object, body: bytes) -> Handle[R]:
         key = self._options.key or uuid.uuid4().hex
-        outbox = self._put(transaction, [body], [key])
+        outbox = self._put(transaction, [body], [key], has_keys=bool(self._options.key))
         row = self.handler.name, self._queue, key, body.decode()
         # The program may have no access to the cluster, so make the client only when it is needed.
         client = outbox.row_client(lambda: self._app.client, row, has_key=bool(self._options.key))
@@ -149,12 +149,14 @@ class Submitter(Generic[P, R]):
             raise InvalidTask("keys", "are fewer than the tasks", self.handler.name)
         for key in chosen:
             check_key(key)
-        outbox = self._put(transaction, bodies, chosen)
+        outbox = self._put(transaction, bodies, chosen, has_keys=keys is not None)
         ids = Ids(keys=tuple(keyed_id(self._queue, key) for key in chosen))
         return Handles(outbox.row_client(lambda: self._app.client), [ids], self.handler.signature)
 
-    def _put(self, transaction: object, bodies: list[bytes], keys: list[str]) -> DatabaseOutbox:
-        """Inserts tasks into the outbox, and returns it."""
+    def _put(
+        self, transaction: object, bodies: list[bytes], keys: list[str], has_keys: bool
+    ) -> DatabaseOutbox:
+        """Inserts tasks into the outbox, and returns it. ``has_keys``: whether the program has chosen the keys."""
         inherited.refuse_in_workflow("submit in a transaction")
         outbox = self._app.outbox
         now_ms = self._app.wall_ms()
@@ -164,7 +166,8 @@ class Submitter(Generic[P, R]):
         outbox.put(transaction, rows)
         if (owned := owned_here()) is not None and owned.insertions.may_overtake and not owned.took_effect:
             values = ordered_values(header.per, header.handler, bodies)
-            owned.insertions.add(values, rows, owned.transactions_here())
+            # A random key matches no other call's row, so its call need not be forgotten in a rollback.
+            owned.insertions.add(values, rows, owned.transactions_here() if has_keys else ())
         return outbox
 
     async def _in_thread(self, submit: Callable[[], T]) -> T:

@@ -151,9 +151,9 @@ class InMemoryCluster:
                 self._take_outbox(app)
             return self.client
 
-        def put_row(submitter: Submitter[Any, Any], *arguments: Any) -> Any:
+        def put_row(submitter: Submitter[Any, Any], *arguments: Any, **named: Any) -> Any:
             self.use(submitter.app)  # submit_in asks for no client
-            return own_put(submitter, *arguments)
+            return own_put(submitter, *arguments, **named)
 
         own_put = Submitter._put
         self._setup.enter_context(mock.patch.object(Submitter, "_put", put_row))

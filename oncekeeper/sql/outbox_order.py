@@ -39,8 +39,8 @@ def overtaking(inserted: Sequence[Inserted], held: Sequence[Submit]) -> Sequence
 
 
 def take_out(execute: Execute, inserted: Sequence[Inserted]) -> list[Inserted]:
-    """Deletes the rows of these calls, and returns the calls with the rows that were there. The others belong to
-    another transaction."""
+    """Deletes the rows of these calls, and returns the calls with the rows that were there. The others were rolled
+    back, or belong to another transaction."""
     numbers: defaultdict[tuple[Any, ...], list[int]] = defaultdict(list)  # of the rows with the same content
     keys = {row["task_key"] for each in inserted for row in each.rows}
     for stored in rows_with_keys(execute, list(keys)):

@@ -28,14 +28,15 @@ class Insertions:
     def __init__(self) -> None:
         self.may_overtake = False
         """Whether the handler has made a plain submit with ``per``. Until then, no call needs to be added."""
-        self._calls: dict[int, Inserted] = {}  # by their order; without those that were rolled back
+        self._calls: dict[int, Inserted] = {}  # by their order
         self._orders: defaultdict[object, list[int]] = defaultdict(list)
-        """For each transaction of the handler: the orders of the calls that were made while it was open."""
+        """For each transaction of the handler: the orders of the calls that its rollback forgets."""
 
     def add(
         self, values: Sequence[bytes], rows: Sequence[Mapping[str, Any]], transactions: Iterable[object]
     ) -> None:
-        """Remembers the first call with ordered tasks, and all later calls, whose tasks may wait for those."""
+        """Remembers the first call with ordered tasks, and all later calls, whose tasks may wait for those.
+        A rollback of one of ``transactions`` forgets the call again."""
         with fork_safety.none_meanwhile():
             if values or self._calls:
                 order = next_order()

@@ -427,9 +427,13 @@ def test_a_submit_in_that_was_rolled_back_does_not_move_or_replace_a_row_with_it
             post.options(key="first").submit_in(tx, 1, "first")
             with shop.engine.connect() as reader:
                 reader.begin()
-                post.submit_in(tx, 1, "beside a reader")
+                post.options(key="later").submit_in(tx, 1, "beside a reader")
                 reader.rollback()
+            with sa.orm.Session(shop.engine) as writer:
+                writer.add(Booking(name="never flushed"))
+                post.submit_in(tx, 1, "beside a writer")
+                writer.rollback()
 
     opens.submit()
     oncekeeper_cluster.run_until_idle()
-    assert ran == ["first", "held", "a row", "beside a reader"]
+    assert ran == ["first", "held", "a row", "beside a reader", "beside a writer"]
