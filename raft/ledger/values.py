@@ -148,8 +148,9 @@ def forget_leads(state: LedgerState, command: ForgetLeads) -> Done:
 
 
 def expire(state: LedgerState, command: Expire) -> Done:
-    """Cancels these expired tasks, except those that stand for a task which has not expired. A task has expired if
-    it was submitted and due before ``command.before_ms`` (wall clock)."""
+    """Cancels those of ``command.ids`` that still wait. The sender has found them expired: they were submitted and
+    due before ``command.before_ms`` (wall clock). The ledger uses that time only to spare a lead that stands for a
+    task which has not expired."""
     state.check_ids("ids", command.ids)
     values = state.values
     fresh = {
@@ -266,8 +267,9 @@ def _give_permits(state: LedgerState, command: Admit, ids: Ids, at: int) -> list
 
 
 def _queue_of(state: LedgerState, command: Admit) -> str:
-    """Returns the queue under which the command's permits are counted; "": the ledger's version counts none.
-    Nodes bound each queue's unclaimed permits, so that a paused queue does not use up the room of another."""
+    """Returns the queue under which the command's permits are counted. Nodes bound each queue's unclaimed permits,
+    so that a paused queue does not use up the room of another. "": the queue is not known, as always before
+    SUBMITS_SINCE. Such permits count against every queue of their handler."""
     return command.queue if state.version >= SUBMITS_SINCE else ""
 
 
@@ -292,16 +294,18 @@ def _admit_one(state: LedgerState, command: Admit, task_id: TaskId, at: int) -> 
     # for their first worker.
     permit.was_claimed = isinstance(task_state, Suspect | Dead)
     if rule.debounce_ms:
-        # The permit's wait ends after ``debounce_max_ms`` of ledger time, and a margin, at the latest. On nodes
-        # without disks, that clock stands still in an outage, and then jumps ahead (standstills.py). After
-        # ``note_work``, the jump adds only the time since now, so it does not cut the wait short.
+        # The permit's wait ends at the latest after ``debounce_max_ms`` and CLOCKS_APART_MS (5 s) of ledger time.
+        # On nodes without disks, that clock stands still in an outage, and then jumps ahead (standstills.py). If
+        # this command comes before the jump, adding the whole outage would cut the wait short. So ``note_work``
+        # records the present wall clock, and the jump adds only the time since then.
         state.note_work()
         permit.first_ms = permit.last_ms = command.times_ms[at]
     submit = _submit_of(state, command, at, task_id)
     if submit is not None and rule.debounce_ms and not permit.was_claimed:
         if submit.passes:
-            # This task overtakes an older one of its value, which still waits for its time or for other tasks. Have
-            # the ledger remember the value's last run, so that the older task does not run after it.
+            # This task may be overtaking an older one of its value, which still waits for its time or for other
+            # tasks. Have the ledger remember the value's last run for longer, so that the older task does not run
+            # after it.
             values.last_runs.expect(key)
         if _is_late(submit) and (outcome := _merge_into_newer(state, permit, submit)) is not None:
             return outcome
@@ -325,9 +329,10 @@ def _admit_one(state: LedgerState, command: Admit, task_id: TaskId, at: int) -> 
     if permit.is_open and rule.unique == "waiting" and command.queue and state.version >= IN_TURNS_SINCE:
         values.queues[task_id] = command.queue
     if rule.debounce_ms and permit.was_claimed:
-        # The permits of a value must be in the order of the submits, because only the first can be claimed. But a
-        # newer task may have got its permit before this one: a node asks for tasks with and without an idempotency
-        # key in separate commands.
+        # The permits of a value must be in the order of the submits, because only the first can be claimed. This
+        # task is a suspect, which is never merged. After a recovery, it may ask when a newer task has a permit
+        # already. Other tasks need no sorting: they ask in the order of the log, or are late and were compared
+        # with the newer ones above.
         values.put_before_newer(permit)
     return Outcome.SETTLED
 
@@ -420,7 +425,9 @@ def _must_run_itself(state: LedgerState, command: Admit, at: int, other: Permit)
         return False
     queue = state.values.queues.get(other.id, command.queue)
     if queue != command.queue and _is_paused(state, queue) and not _is_paused(state, command.queue):
-        return True  # the open task waits in a paused queue, and this one need not
+        # The open task waits in a paused queue, and this one need not. This holds only with ``unique="waiting"``:
+        # ``queues`` has no entry for other rules.
+        return True
     # With ``unique="unfinished"`` a running task is open. If its own handler has submitted the new task, its run is
     # nearly over, and cannot do the new task's work.
     return other.was_claimed and other.id in command.parents[at : at + 1]
@@ -474,7 +481,8 @@ def _keep_fresh(state: LedgerState, lead: Permit, merged: SubmitTimes | None) ->
     ``merged``: that task's times; None if they are unknown."""
     submits = state.values.submits
     if merged is not None and merged.expires_from_ms > state.values.expires_from_ms(lead.id):
-        # A lead that got its permit before SUBMITS_SINCE has no entry in ``submits``.
+        # A lead that got its permit before SUBMITS_SINCE has no entry in ``submits``. Then ``last_ms`` serves as
+        # its submit time. The 0 is ``expires_from_ms``, which is replaced at once.
         own = submits.get(lead.id) or SubmitTimes(lead.last_ms, 0)
         submits[lead.id] = replace(own, expires_from_ms=merged.expires_from_ms)
 

@@ -93,6 +93,7 @@ programs that know only version 2 would count other majorities (raft/messages.py
    The ledger remembers how attempts were lost (dedup/pasts.py), and forgets no task that waits for a retry.
    Dead letters can be given up for good (*closed*).
    Tasks need *permits* under the limits or the order of one customer or the like (raft/ledger/values.py).
+   The options ``unique`` and ``debounce`` *merge* tasks of one customer or the like, so that only one runs.
    Remote workers have registrations of their own (*leases*, raft/ledger/leases.py).
    A schedule can skip a due time while its last task has not ended (raft/ledger/overlaps.py).
 7  Dead, cancelled and closed tasks do not count for the ledger's size limit (``FAILED_APART_SINCE``).
@@ -100,8 +101,7 @@ programs that know only version 2 would count other majorities (raft/messages.py
    A running task outlasts a pause of its node or remote worker (raft/ledger/absences.py).
    A schedule fires only if the leader knows the due time that was decided last (raft/ledger/schedules.py).
    If a customer's tasks take turns, as ordered ones do, only the first with a permit may run (``IN_TURNS_SINCE``).
-   The option ``unique`` *merges* a new task into an earlier one of the same customer or the like, so that only one
-   runs. No task is merged into one that was cancelled while it ran, or whose handler has submitted the new one.
+   No task is merged into one that was cancelled while it ran, or whose handler has submitted the new one.
    A permit can get new limits after a deploy (raft/ledger/values.py).
    A person's retry that arrives late does not undo a cancel that came after it was sent (``SEEN_ENDS_SINCE``).
    A claim can name other tasks that must be executed first (raft/ledger/claims.py).
@@ -112,7 +112,8 @@ programs that know only version 2 would count other majorities (raft/messages.py
    A recovery from a backup can name the tasks that may have run in place of others (raft/ledger/lost_leads.py).
    A recovery can put the runs of workflows in doubt (raft/ledger/run_doubts.py).
    Nodes tell each other of ordered tasks that a client may have put into the wrong partition.
-   A late retry, or a task that is appended again, undoes no cancel or reschedule (raft/ledger/steering.py).
+   A late retry also undoes no cancel that came before the ledger's clock moved on, which version 7 could miss.
+   A task that is appended to the task log again undoes no reschedule (both in raft/ledger/steering.py).
    The ledger knows which of the application's versions is the newer (raft/ledger/code_versions.py).
    It remembers the queues that each handler has had (raft/ledger/handler_queues.py).
    Schedules follow a wall clock that has jumped (raft/ledger/leaps.py).
@@ -122,11 +123,13 @@ programs that know only version 2 would count other majorities (raft/messages.py
    The ledger remembers a task's first lost attempt, so that ``on_dead``, the application's hook for dead letters,
    is told once (raft/ledger/lost_fences.py).
    A remote worker may name more queues (``MANY_QUEUES_SINCE``).
-   Under a limit of starts per period, a task counts for longer the later it may start. All tasks that one entry of
-   Raft's log grants are counted for as long as the one among them that may start last (``LONGEST_START_SINCE``).
+   Under a limit of starts per period, a claim names how soon its node will start the tasks, and they count for
+   that much longer. The claims of one entry of Raft's log share one record, which now keeps the longest such time,
+   and not that of the last claim (``LONGEST_START_SINCE``).
    A ledger that is full still renews its memory of tasks that others wait for (raft/ledger/renewal.py).
    A cancel can forbid further attempts without interrupting the present one (``Cancel.after_attempt``).
-   A workflow closes the dead letter of a failed *step* (one of its tasks), and its retry can reopen that letter."""
+   A workflow closes the dead letter of a failed *step* (one of its tasks). A retry of the whole workflow can
+   reopen that letter."""
 
 NEW_COMMANDS: Final[Mapping[type, int]] = {
     StartIds: 2,

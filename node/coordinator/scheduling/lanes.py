@@ -90,7 +90,7 @@ class Lanes:
         and lane number, so that each lane gets its own turn."""
         self._lanes = {UNKNOWN_KIND: self._lane(UNKNOWN_KIND, UNKNOWN_SLOTS)}
         """The lanes, by name. That is usually the kind of the pool, such as "io". Each pulled handler has a lane
-        that is named after it."""
+        of its own, named "pulled: " and the handler's name."""
         self.cancelled = CancelledSearch(self.take_out)
         """Takes cancelled tasks out of the lanes."""
 
@@ -302,8 +302,11 @@ class Lanes:
             self.push(piece, now_ms)
 
     def stuck(self, handlers: frozenset[str]) -> None:
-        """Exactly these handlers now have a stuck task, and count as long meanwhile. A worker has had the task for
-        STUCK_MS, and later ones have overtaken it, or none has come back for that long (``Working.stuck``)."""
+        """Exactly these handlers now have a stuck task, and count as long meanwhile (``Working.stuck``).
+
+        A task is stuck if a worker has had it for STUCK_MS, and one of two things holds as well. Either a later
+        task of its handler has come back from that worker (the node's own workers count as one). Or no task of its
+        handler has come back from any worker for STUCK_MS."""
         for lane in self:
             lane.note_stuck(handlers)
 

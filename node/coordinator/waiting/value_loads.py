@@ -137,7 +137,7 @@ class ValueLoads:
         """Whether reads and sweeps of the partition must pause, because too many of its lines wait for a search.
 
         A submitter that does not know the handler's ``per``, such as another Kafka producer, may put a value's
-        tasks into any partition. If that may have happened, a line that must keep an order waits until all
+        tasks into any partition. If that may have happened, a line of ordered or debounced tasks waits until all
         partitions were searched for earlier tasks of its value (strays.py). Further lines would take time from that
         search. And when it ends, all want a permit at once. If they filled the ``ready_max`` places for such lines,
         all later ones would go to the store. So only a small part of that number may wait."""
@@ -199,9 +199,11 @@ class ValueLoads:
             if not hash_range.wants_sweep(now_ms):
                 continue
             # ``crowded`` has each (handler, queue) whose lines have ever lacked room in memory. ``heavy``: the last
-            # such line came since the last step, and memory for its large arguments was short. The True in the
-            # tuple selects the lines whose next task needs a permit of its own. With ``unique`` or ``debounce``, it
-            # may instead be merged with a task that has one, so that only one of them runs.
+            # such line came since the last step, and memory for its large arguments was short. Usually there is
+            # room while fewer than ``ready_max`` lines wait to ask; with ``heavy``, only while none waits and no
+            # permit is unused. The True selects the lines whose next task needs a permit of its own. Only those
+            # wait for the bound on unused permits. The others are merged with a task that has one (``unique``,
+            # ``debounce``), so they can ask at once.
             if not all(
                 has_room((owned.partition, *names, True), heavy)
                 for names, heavy in hash_range.crowded.items()
@@ -224,9 +226,9 @@ class ValueLoads:
         read of the log: this node has read all before them, or they lie beyond the log's end. It must put each into
         the line of its value, or list it as absent.
 
-        An ordered task may wait in the store for other tasks (``after``). Later tasks of its line may pass it only
-        while it really still waits. So if the load has met such a task (``event.has_dependents``), the caller must
-        first bring its replica of the ledger up to date."""
+        An ordered or debounced task may wait in the store for other tasks (``after``). Later tasks of its line may
+        pass it only while it really still waits. So if the load has met such a task (``event.has_dependents``), the
+        caller must first bring its replica of the ledger up to date."""
         lines = self._lines
         owned = self._lines.owned[event.load.partition]
         wanted = owned.loading or {}
@@ -272,9 +274,10 @@ class ValueLoads:
         rows. ``missed``: the lowest offset of a task that was stored during the load, or that lies in the unread
         part of the log.
 
-        An ordered task that waits in the store for a time or for other tasks has a *reservation* in its line. If it
-        is known to be still waiting, later tasks may pass it (``line.passed``). Otherwise it is listed as absent,
-        and holds them back. ``cleared_to``: the offset up to which the load has all reservations."""
+        An ordered or debounced task that waits in the store for a time or for other tasks has a *reservation* in
+        its line. If it is known to be still waiting, later tasks may pass it (``line.passed``). Otherwise it is
+        listed as absent, and holds them back. ``cleared_to``: the offset up to which the load has all
+        reservations."""
         cleared_to, reservations = event.reserved.get(line.short_hash, (ALL, ()))
         passed = []
         for each in reservations:
