@@ -11,6 +11,9 @@ is left, so that no other program gets the task meanwhile.
 
 The answer with the tasks may be lost on its way. So each request has a name, which the program chooses: if it asks
 again under the same name, it gets the same tasks.
+
+A program's answer names only the fence and the task. But two checks may have both in common: the node may have read
+the task twice, or a person may ask for a check, too. So the second is given out only when the first has ended.
 """
 
 from __future__ import annotations
@@ -227,7 +230,11 @@ class PulledTasks:
         now_ns = _now_ns()
         now_ms = time.time_ns() // 1_000_000
         size = 0
+        second_checks = []
         for task in self._next(handlers):
+            if task.key in self._out:
+                second_checks.append(task)
+                continue
             size += len(task.work.bodies[task.at])
             if found and size > FETCH_BYTES_MAX:
                 self._waiting[task.work.handler].appendleft(task)
@@ -249,6 +256,8 @@ class PulledTasks:
             found.append(task)
             if len(found) == tasks_max:
                 break
+        for task in reversed(second_checks):
+            self._waiting[task.work.handler].appendleft(task)
         if found and self._overdue_timer is None:
             self._overdue_timer = asyncio.get_running_loop().call_later(POLL_S, self._time_out_overdue)
         return found
@@ -264,7 +273,9 @@ class PulledTasks:
     def _take_back(self, task: PulledTask, part: Part) -> tuple[PulledTask, Part]:
         """Marks the end of a task that a program had fetched. ``_report`` must follow."""
         del self._out[task.key]
-        if task.work.mode is Mode.RUN and part.ended in _STATES:
+        if task.work.mode is Mode.CHECK:
+            self.wake()  # a second check of the task may be waiting
+        elif part.ended in _STATES:
             self._handed[task.work.number].record.states[task.at] = _STATES[part.ended]
         return task, part
 

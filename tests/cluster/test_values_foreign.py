@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import threading
 from collections.abc import Iterator
@@ -14,6 +15,7 @@ import pytest
 
 from oncekeeper import Client
 from oncekeeper.chaos.harness.waiting import WAIT_S, eventually
+from oncekeeper.log.embedded.log import open_log
 from tests.support.foreign_code import c_library, java_classes
 from tests.support.places import cluster_up
 
@@ -31,6 +33,9 @@ def post(entry: str, account: str = "main") -> None: ...
 
 @app.task(kind="pulled", per="account", ordered=True)
 def close(account: str) -> None: ...
+
+@app.task(kind="pulled", per="account", ordered=True, on_doubt="check", absent_after=0)
+def audit(account: str) -> None: ...
 
 @app.task(kind="pulled", per="tenant", concurrency=1, ttr="10m")
 def export(tenant: int, name: str) -> None: ...
@@ -61,8 +66,8 @@ class Bank:
     def next(self, handler: str) -> list[dict[str, Any]]:
         return eventually(f"{handler} has a task", lambda: self.pull(handler))
 
-    def done(self, task: dict[str, Any]) -> None:
-        answer = {"task": task["task"], "fence": task["fence"], "ended": "done", "result": task["task"]}
+    def done(self, task: dict[str, Any], ended: str = "done") -> None:
+        answer = {"task": task["task"], "fence": task["fence"], "ended": ended, "result": task["task"]}
         self.client.request("POST", "/v1/pull/answers", json={"answers": [answer]})
 
 
@@ -102,6 +107,29 @@ def test_an_endpoint_and_a_program_that_pulls_share_an_order(bank: Bank):
     bank.done(closing)
     last.result(WAIT_S)
     assert bank.posted[4:] == ["last"]
+
+
+def test_a_task_in_doubt_that_was_read_twice_does_not_hold_its_partition(bank: Bank):
+    bank.client.submit("bank.audit", {"account": "twice"})
+    (task,) = bank.next("bank.audit")
+    with contextlib.closing(open_log(bank.home / "oncekeeper-data")) as log:
+        (copy,) = log.find(int(task["task"]))
+        log.append_to([(copy.partition, copy.batch)])
+        bank.done(task, "doubt")
+
+        def in_doubt() -> int:
+            return sum(each["suspect"] for each in bank.client.request("GET", "/v1/status")["partitions"])
+
+        eventually("both copies wait for their checks", lambda: in_doubt() == 2)
+
+        def has_passed() -> bool:
+            for check in bank.pull("bank.audit"):
+                assert check["mode"] == "check"
+                bank.done(check)
+            return log.committed().get(copy.partition) == log.ends()[copy.partition]
+
+        eventually("the position has passed both copies", has_passed)
+    assert bank.client.request("GET", f"/v1/tasks/{task['task']}")["state"] == "executed"
 
 
 def test_programs_pull_only_as_many_tasks_of_a_tenant_as_may_run(bank: Bank):

@@ -150,6 +150,20 @@ async def test_a_late_answer_decides_about_a_task_in_doubt(
         assert [part.ended for part in await it.ends(number, 1)] == [Ended.TRUE]
 
 
+async def test_two_checks_of_one_task_each_get_an_answer_of_their_own(node, call, tmp_path):
+    async with pulling(node, tmp_path) as it:
+        numbers = [it.submit(SEND, [body(to="a"), body(to="b")], mode=Mode.CHECK) for _ in range(2)]
+        firsts = await pull(call, "the first", tasks_max=5)
+        assert [task["task"] for task in firsts] == ["1", "2"]
+        waiting = await asking(node, call, "the second", tasks_max=5, wait_ms=20_000)
+        answers = [{"task": task["task"], "fence": task["fence"], "ended": "failed"} for task in firsts]
+        await call.post("/v1/pull/answers", {"answers": answers})
+        assert [task["task"] for task in await waiting] == ["1", "2"]
+        await call.post("/v1/pull/answers", {"answers": [each | {"ended": "done"} for each in answers]})
+        ends = [{part.ended for part in await it.ends(number, 2)} for number in numbers]
+        assert ends == [{Ended.FALSE}, {Ended.TRUE}]
+
+
 @pytest.mark.thinned(3)
 @pytest.mark.parametrize(
     ("ended", "on_doubt", "is_last"),
