@@ -291,10 +291,14 @@ class StallWatch:
         """Whether the time for evidence is over, and the handler's check has not decided the task."""
         info = self._coordinator.lanes.info(piece)
         ledger = self._node.ledger
-        if info is None or info.on_doubt != "check" or info.kind == "pulled":
+        if info is None or info.on_doubt != "check":
             return False
         found = ledger.describe(next(iter(piece.ids)))
-        return found.state == "suspect" and ledger.now_ms - found.since_ms > info.absent_ms
+        since_ms = found.since_ms
+        if info.kind == "pulled":  # the program that had the task may run it until its time limit is over
+            (_, past), *_ = ledger.pasts(piece.ids)
+            since_ms = max(since_ms + (piece.batch.ttr_ms or info.ttr_ms), past.away_until_ms)
+        return found.state == "suspect" and ledger.now_ms - since_ms > info.absent_ms
 
     def _of_lost(self, pieces: Sequence[TaskSlice]) -> Iterator[_Group]:
         """Yields a group for a task that its line waits for, and that no part of the coordinator has."""
@@ -357,6 +361,8 @@ class StallWatch:
         tasks = sum(each.count for each in pieces)
         first = id_text(next(iter(piece.ids)))
         detail = f"It {state.value}." if cause == "step" else ""
+        if cause == "unsure" and info is not None and info.kind == "pulled":
+            detail = "Its check runs only when a program asks the task's node for it."
         if state is SliceState.IN_LINE and self._awaits_search(piece):
             detail = SEARCH_DETAIL
         if state is SliceState.IN_LINE and self._node.ledger.version < VALUES_SINCE:

@@ -130,6 +130,18 @@ def test_a_check_that_does_not_tell_is_shown_long_before_a_person_must_decide(on
     assert one.after(each_step=lambda: answer(Ended.TRUE)) == []
 
 
+def test_a_check_that_no_program_pulls_is_shown_once_the_time_limit_is_over(one: Watched) -> None:
+    one.world.submit("pay", 1)
+    one.after(500)
+    work, _ = one.node.works.popleft()
+    pulled = msgspec.structs.replace(handler("pay"), kind="pulled")
+    one.node.coordinator.lanes.know({"pay": pulled})
+    one.node.feed(Reported((Report(work.number, (Part(0, 1, Ended.CRASHED),), 0, 0, 100, 1),)))
+    assert one.after(pulled.ttr_ms) == []
+    assert one.after() == [("unsure", 1)]
+    assert "when a program asks" in one.watch.stalls[0].detail
+
+
 def test_a_line_behind_a_running_task_of_its_value_is_not_stuck_but_one_with_a_free_place_is(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
