@@ -55,6 +55,7 @@ QUIET_S = 3.0  # if all is right for so long, no task is still on its way that s
 PATIENCE_S = max(PULLED_TTR_S, 2 * FORGETS_S) + 10  # if nothing happens for so long, nothing will
 NOTICE_S = 20.0  # how long the nodes may take to notice that a task is stuck
 ROUND_S_MAX = 600
+EVENTS_MAX = 300  # in the report of a failure, which shows the last ones
 CUT = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE datname = current_database() AND usename = %s"
 
 
@@ -496,4 +497,6 @@ class _Stage:
         lines = sorted(
             (line for job in app.jobs() for line in self.facts.lines[job.name]), key=lambda x: x["at"]
         )
-        return Failure(app, list(dict.fromkeys(verdict.wrong + more)), [text(line) for line in lines[:60]])
+        return Failure(
+            app, list(dict.fromkeys(verdict.wrong + more)), [text(line) for line in lines[-EVENTS_MAX:]]
+        )
