@@ -137,6 +137,17 @@ the event loop, which also sends the node's heartbeats."""
 RULINGS_MAX = 1_000  # of one proposal, which has room for 4,096 commands
 
 
+def away_until_ms(piece: TaskSlice, suspect: Suspect, past: Past, info: HandlerInfo) -> int:
+    """Returns until when an outside program that has pulled these tasks may still run them, by the ledger's clock;
+    0: none may."""
+    until_ms = past.away_until_ms if past.away_fence == suspect.fence else 0
+    if info.kind == "pulled" and suspect.why != "doubt":
+        # The doubt comes from a lost node, and not from a report. That node may have given the task to a program
+        # just before it was lost, so wait for the task's whole time limit.
+        until_ms = max(until_ms, suspect.since_ms + (piece.batch.ttr_ms or info.ttr_ms))
+    return until_ms
+
+
 @define(eq=False, slots=False)
 class Suspects:
     _ledger: LedgerReads
@@ -278,11 +289,11 @@ class Suspects:
             self._rule(doubt, Verdict.NOT_EXECUTED, "policy:undecodable", "what cannot be decoded never ran")
             return
         info = self.handlers.get(handler)
-        if info is not None and (away_ms := self._away_ms(doubt, suspect, info)) > 0:
-            self._wait(doubt, now_ms + min(away_ms, AWAY_LOOK_MS))
-            return
         if info is None:
             self._follow_policy(doubt, suspect, now_ms, effects)
+            return
+        if (away_ms := away_until_ms(doubt.piece, suspect, doubt.past, info) - self._ledger.now_ms) > 0:
+            self._wait(doubt, now_ms + min(away_ms, AWAY_LOOK_MS))
             return
         if self._moved_keys.asks_log(doubt.piece, doubt.fence, doubt.attempt, info):
             # The handler's other queue has had a task with this key. Wait until the log has told whether that task
@@ -339,16 +350,6 @@ class Suspects:
 
     def _may_have_other_id(self, doubt: _Doubt, info: HandlerInfo) -> bool:
         return may_have_other_id(self._ledger, doubt.piece.keys, doubt.fence, doubt.attempt, info)
-
-    def _away_ms(self, doubt: _Doubt, suspect: Suspect, info: HandlerInfo) -> int:
-        """Returns for how much longer an outside program that has pulled the task may still run it; 0 or less: it
-        cannot."""
-        until_ms = doubt.past.away_until_ms if doubt.past.away_fence == suspect.fence else 0
-        if info.kind == "pulled" and suspect.why != "doubt":
-            # The doubt comes from a lost node, and not from a report. That node may have given the task to a
-            # program just before it was lost, so wait for the task's whole time limit.
-            until_ms = max(until_ms, suspect.since_ms + (doubt.piece.batch.ttr_ms or info.ttr_ms))
-        return until_ms - self._ledger.now_ms
 
     def _check(self, doubt: _Doubt, suspect: Suspect, info: HandlerInfo, effects: list[m.Effect]) -> None:
         self._undecided[doubt] = None

@@ -40,9 +40,11 @@ from oncekeeper.log.port import Fetched, TaskLog
 from oncekeeper.message.value_keys import value_keys
 from oncekeeper.node.api import LedgerAndLog
 from oncekeeper.node.coordinator.base.partition_view import PartitionView
+from oncekeeper.node.coordinator.base.pasts import by_past, divided
 from oncekeeper.node.coordinator.base.settings import CoordinatorSettings
 from oncekeeper.node.coordinator.base.slices import SliceState, TaskSlice
 from oncekeeper.node.coordinator.coordinator import Coordinator
+from oncekeeper.node.coordinator.suspects import away_until_ms
 from oncekeeper.node.coordinator.waiting.former_turns import former_holder
 from oncekeeper.node.coordinator.waiting.value_line import slices_of
 from oncekeeper.node.pools.events import AtWork, Frozen
@@ -272,7 +274,7 @@ class StallWatch:
             elif state in _NEEDS_A_WORKER and self._lacks_worker(queue, handler):
                 is_well = state is not SliceState.IN_DOUBT and self._is_stopped(queue)
             elif state is SliceState.IN_DOUBT:
-                some = [*filter(self._awaits_late_check, some)]
+                some = [piece for piece in some if self._awaits_late_check(piece, at_work)]
                 is_well = not some
             elif state is SliceState.RUNNING:
                 is_well = handler in at_work.handlers or handler in at_work.overdue
@@ -287,18 +289,23 @@ class StallWatch:
     def _awaits_search(self, piece: TaskSlice) -> bool:
         return (piece.partition, piece.offset) in self._awaiting_search
 
-    def _awaits_late_check(self, piece: TaskSlice) -> bool:
-        """Whether the time for evidence is over, and the handler's check has not decided the task."""
+    def _awaits_late_check(self, piece: TaskSlice, at_work: AtWork) -> bool:
+        """Whether the time for evidence is over, and the handler's check has not decided all of these tasks. Not
+        while programs have pulled tasks of the handler: they fetch the check when they have room."""
         info = self._coordinator.lanes.info(piece)
         ledger = self._node.ledger
-        if info is None or info.on_doubt != "check":
+        if (
+            info is None
+            or info.on_doubt != "check"
+            or (info.kind == "pulled" and info.name in at_work.handlers)
+        ):
             return False
-        found = ledger.describe(next(iter(piece.ids)))
-        since_ms = found.since_ms
-        if info.kind == "pulled":  # the program that had the task may run it until its time limit is over
-            (_, past), *_ = ledger.pasts(piece.ids)
-            since_ms = max(since_ms + (piece.batch.ttr_ms or info.ttr_ms), past.away_until_ms)
-        return found.state == "suspect" and ledger.now_ms - since_ms > info.absent_ms
+        return any(
+            ledger.now_ms > max(suspect.since_ms + info.absent_ms, away_until_ms(part, suspect, past, info))
+            for some, suspect in divided(piece, ledger.suspicions(piece.ids))
+            if suspect is not None
+            for part, past in by_past(ledger, some)
+        )
 
     def _of_lost(self, pieces: Sequence[TaskSlice]) -> Iterator[_Group]:
         """Yields a group for a task that its line waits for, and that no part of the coordinator has."""

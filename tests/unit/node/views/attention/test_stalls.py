@@ -130,16 +130,22 @@ def test_a_check_that_does_not_tell_is_shown_long_before_a_person_must_decide(on
     assert one.after(each_step=lambda: answer(Ended.TRUE)) == []
 
 
-def test_a_check_that_no_program_pulls_is_shown_once_the_time_limit_is_over(one: Watched) -> None:
+@pytest.mark.parametrize("away_ms", [0, 10_000])
+def test_a_check_that_no_program_pulls_is_shown_once_no_program_may_run_the_task(away_ms):
+    one = Watched(version=VALUES_SINCE)
     one.world.submit("pay", 1)
     one.after(500)
     work, _ = one.node.works.popleft()
-    pulled = msgspec.structs.replace(handler("pay"), kind="pulled")
-    one.node.coordinator.lanes.know({"pay": pulled})
-    one.node.feed(Reported((Report(work.number, (Part(0, 1, Ended.CRASHED),), 0, 0, 100, 1),)))
-    assert one.after(pulled.ttr_ms) == []
+    one.node.coordinator.lanes.know({"pay": msgspec.structs.replace(handler("pay"), kind="pulled")})
+    one.node.feed(
+        Reported((Report(work.number, (Part(0, 1, Ended.TIMED_OUT, again_ms=away_ms),), 0, 0, 100, 1),))
+    )
+    one.at_work = AtWork
+    assert one.after(away_ms) == []
     assert one.after() == [("unsure", 1)]
     assert "when a program asks" in one.watch.stalls[0].detail
+    one.at_work = lambda: AtWork(frozenset({"pay"}))
+    assert one.after() == []
 
 
 def test_a_line_behind_a_running_task_of_its_value_is_not_stuck_but_one_with_a_free_place_is(
