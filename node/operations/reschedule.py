@@ -35,7 +35,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from typing import Protocol, TypeVar
 
 import msgspec
@@ -110,6 +110,16 @@ class Overdue(msgspec.Struct, frozen=True):
 Refused = NoSuchTask | NotDelayed | TooLate
 Result = Rescheduled | Refused | Untold | Overdue
 Propose = Callable[[tuple[Command, ...], int], Awaitable[tuple[Answer, ...]]]
+
+_IF_PASSED: Mapping[str, Refused] = {
+    "new": NoSuchTask(),
+    "executed": TooLate(Outcome.EXECUTED),
+    "dead": TooLate(Outcome.DEAD),
+    "cancelled": TooLate(Outcome.CANCELLED),
+}
+"""The answer for a task that is neither in the store nor ahead of the committed positions, by its state in the
+ledger. Such a task has ended, and "new" means that the ledger has forgotten it. With a new time it would run again.
+The refusal must not be left to the ``Hold``, because the ledger may forget the task just before that command."""
 
 
 # --- what people ask for ----------------------------------------------------------------------------------------
@@ -259,9 +269,9 @@ class Rescheduler:
         if was_freed:
             await self._until_appended(task_id)
         known = await self._with_log(lambda log: find_copies(log, task_id, was_freed))
-        if known.is_passed and self._ledger.describe(task_id).state == "new":
-            # The task may have ended while the log was read, and the ledger here may be behind. Wait until it has
-            # caught up. Otherwise a task that has just run would be taken for one that the ledger has forgotten.
+        if known.is_passed and self._ledger.describe(task_id).state in _IF_PASSED:
+            # The ledger here may be behind, so wait until it has caught up. Otherwise a task that has just run
+            # would be taken for one that the ledger has forgotten, and one that was just retried for an ended one.
             await self._barrier(PROPOSE_MS)
         if (refused := self._refused(task_id, known)) is not None:
             return refused
@@ -317,11 +327,7 @@ class Rescheduler:
     def _refused(self, task_id: TaskId, known: FoundCopies) -> Result | None:
         """Refuses a task that is not delayed before any command is proposed for it."""
         if known.is_delayed:
-            # If the task is neither in the store nor ahead of the committed positions, it has ended. If the
-            # ledger does not know it, the ledger has forgotten it. We must refuse then, because with a new time a
-            # cancelled task would run.
-            is_forgotten = known.is_passed and self._ledger.describe(task_id).state == "new"
-            return NoSuchTask() if is_forgotten else None
+            return _IF_PASSED.get(self._ledger.describe(task_id).state) if known.is_passed else None
         is_known = known.places or self._ledger.describe(task_id).state not in ("new", "unallocated")
         return NotDelayed() if is_known else NoSuchTask()
 

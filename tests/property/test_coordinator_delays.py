@@ -17,6 +17,7 @@ from oncekeeper.node.operations.reschedule import (
     NotDelayed,
     Overdue,
     Rescheduled,
+    TooLate,
     Untold,
 )
 from oncekeeper.raft.ledger.answers import Answered, Outcome
@@ -202,6 +203,18 @@ def test_what_has_started_or_waits_for_its_turn_is_refused_and_held_up_by_nothin
     assert world.started[-1][1] < before_ms + 1_000
     assert RescheduleCaller(world).reschedule(kept, world.wall_ms + 9_000) == NotDelayed()
     assert RescheduleCaller(world).reschedule(99_999, world.wall_ms) == NoSuchTask()
+
+
+@pytest.mark.parametrize("outcome", [Outcome.EXECUTED, Outcome.CANCELLED])
+def test_an_ended_task_is_refused_without_a_hold_because_the_ledger_may_just_be_forgetting_it(outcome):
+    world = started()
+    task_id, _ = submit_soon(world, 1_000)
+    if outcome is Outcome.CANCELLED:
+        world.propose((Cancel(ids_of([task_id]), "a person"),))
+    settle_all(world)
+    index = world.ledger.applied_index
+    assert RescheduleCaller(world).reschedule(task_id, world.wall_ms + 9_000) == TooLate(outcome)
+    assert world.ledger.applied_index == index
 
 
 def test_an_append_to_the_queue_that_a_crash_cut_short_is_no_reschedule() -> None:
