@@ -217,6 +217,9 @@ class Cluster(NodeProcesses):
             return False
         return True
 
+    def is_delayed(self, task_id: str) -> bool:
+        return bool(whole(lambda: self.request("GET", f"/v1/tasks/{task_id}"))["state"] == "delayed")
+
     def merged_into(self, task_id: str) -> str | None:
         lead: str | None = whole(lambda: self.request("GET", f"/v1/tasks/{task_id}"))["merged_into"]
         return lead

@@ -101,6 +101,9 @@ class Facts:
         self.crashes: list[Crash] = []
         self.suspected: dict[Crash, str] = {}
         """Why the claim of a crashed run became a suspect: "doubt" if its node has reported the crash."""
+        self.is_delayed: dict[str, bool] = {}
+        """By id, for tasks with a reschedule whose outcome the program does not know: what the cluster says. All
+        other views must agree with that, and a task that is not delayed must go on."""
         self.with_own_threads: list[Run] = []
         """The runs that have written rows on a thread that they had started."""
         self.lines: defaultdict[str, list[dict[str, Any]]] = defaultdict(list)

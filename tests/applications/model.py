@@ -263,6 +263,10 @@ class _Model:
                 times = [act["asked"] + act["delay"], *([] if is_sure else times)]
         return min(times), max(times)
 
+    def _is_far_off(self, task: _Known, since: float) -> bool:
+        is_sure, may_be = (due > since + DAY_S / 2 for due in self._due(task, since))
+        return is_sure or (may_be and self.facts.is_delayed.get(task.id, True))
+
     def _has_expired(self, task: _Known) -> bool:
         """Whether it surely expired before any node ran."""
         is_of_program = any(task.job in step.jobs for step in self.app.steps)
@@ -425,7 +429,7 @@ class _Model:
             awaited = self._awaited(job, before, failed)
             if is_cancelled or self._has_counted_effect(task):
                 pass
-            elif self._due(task, since)[1] > since + DAY_S / 2:
+            elif self._is_far_off(task, since):
                 reason = "time"
             elif awaited:
                 reason = "tasks"

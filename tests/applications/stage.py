@@ -384,6 +384,19 @@ class _Stage:
             if not self.facts.suspected.get(crash) and any(crash.id == each.id for each in crashes[at + 1 :]):
                 self.facts.suspected[crash] = self.cluster.why_suspected(crash.id, crash.fence)
 
+    def _ask_reschedules(self) -> None:
+        """Finds out which of the reschedules without a sure answer have taken effect. People act only on the first
+        task of a job."""
+        with self.lock:
+            unsure = [
+                self.facts.ids[job]["program"][0]
+                for (job, _), task in self.facts.tasks.items()
+                if any((act["act"], act["answer"]) == ("reschedule", "unknown") for act in task.acts)
+            ]
+        for task_id in unsure:
+            if self.facts.states.get(task_id) == "waiting":
+                self.facts.is_delayed[task_id] = self.cluster.is_delayed(task_id)
+
     def _behind_forgotten(self, waits: list[Wait]) -> list[Wait]:
         """Returns the tasks that should have gone on, but may wait for a person who is told of them: the leader was
         too slow to renew the end of a task before them, and the ledger has forgotten it."""
@@ -422,6 +435,7 @@ class _Stage:
         if (extras := self.extras.audited(self._losses() > self.losses_before_extras)) is None:
             return False
         self._ask_losses()
+        self._ask_reschedules()
         news_at = self.news_at
         began = time.time()
         paused = {app.queue for app in self.apps if app.pauses_queue and not self.goes_on.is_set()}
@@ -453,6 +467,7 @@ class _Stage:
         if not self.has_rested or not self._is_whole():
             return None
         self._ask_losses()
+        self._ask_reschedules()
         with self.lock:
             verdicts = [judge(app, self.facts) for app in self.apps]
         shown = shown_by_attention(self.cluster)

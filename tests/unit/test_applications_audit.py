@@ -1,4 +1,4 @@
-"""The audit of drawn applications expects the tasks that duplicate submits have stored, and no others."""
+"""What the audit of drawn applications expects after duplicate submits, and after unanswered reschedules."""
 
 from __future__ import annotations
 
@@ -58,3 +58,19 @@ def test_no_other_cancelled_task_is_expected(
     returned: str, state: str, merged_into: str | None, retry: str
 ) -> None:
     assert expected(returned, state, {"2": merged_into}, retry) == {"1": state}
+
+
+@pytest.mark.parametrize(
+    ("answer", "is_delayed", "state"),
+    [("unknown", True, "delayed"), ("unknown", False, "waiting"), ("done", False, "delayed")],
+)
+def test_only_after_a_reschedule_without_a_sure_answer_the_cluster_says_what_holds(answer, is_delayed, state):
+    facts = Facts()
+    facts.began[0] = 0
+    facts.is_delayed["1"] = is_delayed
+    line = {"job": "a", "n": 0, "at": 1, "by": "program"}
+    facts.take(line | {"what": "submit", "ids": ["1"]})
+    facts.take(line | {"what": "act", "act": "reschedule", "answer": answer, "asked": 1, "delay": 86400})
+    app = Application(0, WORLDS["calm"], [Step("plain", [Job("a", delay_s=0.3)])])
+    (task,) = audit([app], [judge(app, facts)], facts, set(), lambda _: True, lambda _: {}, lambda _: None)
+    assert task.state == state
