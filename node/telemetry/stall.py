@@ -64,6 +64,10 @@ CAUSES: Final = {
         "Tasks are in doubt, and their check does not tell",
         "The node's log has its answer. Mend the check or the service that it asks, or a person must decide soon.",
     ),
+    "pulled_check": Advice(
+        "Tasks are in doubt, and no program decides their check",
+        'Start a program that pulls them from their node. It must answer a check with "done" or "failed".',
+    ),
     "start": Advice(
         "Tasks are due, and nothing starts them",
         "No limit holds them, and workers are free. Restarting the node that `why` names may help.",

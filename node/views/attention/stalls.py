@@ -89,6 +89,7 @@ _CAUSES = {
     SliceState.IN_DOUBT: "unsure",
 }
 """The cause of a stall in each state. In all other states it is "step"."""
+_CAUSES_IF_PULLED = {"start": "program", "worker": "program", "unsure": "pulled_check"}
 
 _NEEDS_A_WORKER = frozenset({SliceState.READY, SliceState.ELSEWHERE, SliceState.IN_DOUBT})
 
@@ -363,13 +364,11 @@ class StallWatch:
         batch = piece.batch
         cause = _CAUSES.get(state, "step")
         info = self._coordinator.lanes.info(piece)
-        if cause in ("start", "worker") and info is not None and info.kind == "pulled":
-            cause = "program"
+        if info is not None and info.kind == "pulled":
+            cause = _CAUSES_IF_PULLED.get(cause, cause)
         tasks = sum(each.count for each in pieces)
         first = id_text(next(iter(piece.ids)))
         detail = f"It {state.value}." if cause == "step" else ""
-        if cause == "unsure" and info is not None and info.kind == "pulled":
-            detail = "Its check runs only when a program asks the task's node for it."
         if state is SliceState.IN_LINE and self._awaits_search(piece):
             detail = SEARCH_DETAIL
         if state is SliceState.IN_LINE and self._node.ledger.version < VALUES_SINCE:

@@ -142,8 +142,7 @@ def test_a_check_that_no_program_pulls_is_shown_once_no_program_may_run_the_task
     )
     one.at_work = AtWork
     assert one.after(away_ms) == []
-    assert one.after() == [("unsure", 1)]
-    assert "when a program asks" in one.watch.stalls[0].detail
+    assert one.after() == [("pulled_check", 1)]
     one.at_work = lambda: AtWork(frozenset({"pay"}))
     assert one.after() == []
 
