@@ -2,8 +2,9 @@
 
 A handler's option ``per`` names some of its arguments, such as ``account_id``. What a task's arguments (its *body*)
 have there is the task's *value*. The task may start only with a *permit* for that value, which the *ledger* (the
-replicated record of tasks) gives as the rule allows. Workers, task messages and the ledger all use this one
-definition. In messages it is a text:
+replicated record of tasks) gives as the rule allows. A task may still wait after it has got its permit, for example
+for a worker or a debounce. Workers, task messages and the ledger all use this one definition of a rule. In messages
+it is a text:
 
     account_id concurrency=2 starts=10 window_ms=60000
 """
@@ -83,9 +84,11 @@ class ValueRule(msgspec.Struct, frozen=True, array_like=True, cache_hash=True, d
         return 1 if self.keeps_order else self.concurrency
 
     def is_like(self, other: ValueRule) -> bool:
-        """Whether the rules agree in ``per``, ``ordered``, ``unique``, and in whether they debounce. If so, a
-        deploy may replace one by the other in a waiting task's permit. ``defaults`` and ``call`` are not compared,
-        although they may give a task another value."""
+        """Whether the rules agree in ``per``, ``ordered``, ``unique``, and in whether they debounce. ``defaults``
+        and ``call`` are not compared, although they may give a task another value.
+
+        A permit records the rule under which it was given. After a deploy, it gets the new rule only if the two are
+        alike and its task is not running. Otherwise it keeps the old one."""
         kinds = [(rule.per, rule.ordered, rule.unique, bool(rule.debounce_ms)) for rule in (self, other)]
         return kinds[0] == kinds[1]
 

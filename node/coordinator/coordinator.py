@@ -88,7 +88,9 @@ class Coordinator:
         state = self._state
         self._queued: tuple[TaskHolder, ...] = state.lanes, state.forwarding, state.dependents, state.copies
         """The parts whose tasks people see as "waiting": in a pool's queue, on their way to another node, behind
-        other tasks, or while the node looks for an earlier record of the same task on Kafka (``copies``)."""
+        other tasks, or in the check for a repeated submit (``copies``). A log such as Kafka stores every submit of
+        an idempotency key. So the node looks for an earlier copy that still waits, and then does not run the new
+        one, which could otherwise start the task before it is due."""
         waiting = state.partitions, *self._queued, state.suspects, state.delays, self._lender
         # The running slices come last. Such a slice still lists its finished tasks until all have ended, and
         # ``where`` must find their later state first.
@@ -96,7 +98,10 @@ class Coordinator:
             *waiting, state.closings, self._claimer, state.moved_keys, state.parking, self._intake, state.working
         )  # fmt: skip
         """The parts that have tasks in memory. Left out are borrowed tasks that are not being claimed yet, and the
-        *lines*: tasks that wait for the ledger's *permit* for their value of ``per``, such as one customer."""
+        *lines*: tasks that wait for the ledger's *permit* for their value of ``per``, such as one customer.
+
+        ``moved_keys`` has claimed tasks whose handler a deploy has moved to another queue. They wait while the node
+        checks whether their idempotency key was used for that handler in the other queue."""
         self._owes_poll = False
         """Whether an event was handled, and ``_poll`` has not run since. Events come in batches, and it runs only
         after the last one of each."""
@@ -384,7 +389,8 @@ class Coordinator:
 
     @property
     def unserved_queues(self) -> frozenset[str]:
-        """The queues of tasks that this node has read, and that no live node serves."""
+        """The queues of tasks that this node has read, and that neither it nor the owner of any partition
+        serves."""
         return self._state.forwarding.unserved
 
     def has_busy_worker(self, queue: str, handler: str) -> bool:
@@ -402,8 +408,11 @@ class Coordinator:
         return found.state.value if found is not None else ""
 
     def claimed_ms(self, task_id: TaskId) -> int:
-        """Returns when this node handed the task to a worker, or took over the wait for its result (wall clock).
-        0: it did neither, or has stopped waiting for all tasks of that message to the worker."""
+        """Returns when this node handed the task to a worker, or *adopted* it (wall clock). A node adopts a task of
+        its partitions that a remote worker has already, usually from another node, and waits for the result.
+
+        A worker gets several tasks in one message, and the time is kept while the node awaits a result of any of
+        them. Returns 0 after that, or if the node has neither handed over nor adopted the task."""
         return self._state.working.claimed_ms(task_id)
 
     def in_hand(self) -> Iterator[TaskSlice]:
@@ -438,8 +447,11 @@ class Coordinator:
         return key in self._state.lines.former.held
 
     def absent_from_lines(self) -> Iterator[tuple[int, int]]:
-        """A line cannot go on while one of its tasks is elsewhere in this node. Yields each partition that has such
-        a task, with the lowest such offset, so that the caller can report a task that the node has lost."""
+        """Yields (partition, lowest offset of an *absent* task), if the node has read the log past that offset.
+
+        A task is absent if its line keeps its place, but another part of the node has the task, for example to
+        write it to the store. It holds back the tasks behind it. If no slice in memory has that offset, the node
+        has lost track of the task, and the caller reports that."""
         return self._state.line_loads.longest_absent()
 
     def outside_of_lines(self) -> Iterator[TaskSlice]:
@@ -449,9 +461,13 @@ class Coordinator:
 
     def partition_views(self) -> list[PartitionView]:
         """Counts the tasks of each partition by state, for people. ``ready`` and ``further`` count as waiting, and
-        ``kept`` as delayed. *In hand* here means the tasks of the store that this node has taken up because their
-        wait there may be over, whether it has fetched them yet or not. *Untimed* ones have waited there for
-        something other than a time, such as a paused queue."""
+        ``doubted`` as suspect. ``kept`` counts as delayed: tasks that are being stored with a due time, or looked
+        up in the store. ``views`` adds the tasks that wait in ``partitions``, and counts the rest as running.
+
+        Unlike in ``in_hand()``, *in hand* here means the tasks of the store that this node has taken up because
+        their wait there may be over, fetched or not. That is no further state: each also counts in one of the four,
+        as waiting until it is fetched. The view gives their number so that they are not counted again with the
+        store's rows. *Untimed* tasks wait in the store for something other than a time, such as a paused queue."""
         ready = [piece for holder in self._queued for piece in holder.pieces()]
         for ticket in self._claimer.tickets.values():
             ready += [piece for admitting in ticket.admits for piece in admitting.unclaimed()]

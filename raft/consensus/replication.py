@@ -40,7 +40,7 @@ leader would learn from its answer: both nodes have the entries. With at most th
 every later leader needs the vote of one of the two. This still holds if the leader appends a new list meanwhile.
 That list differs by one voter, so its majorities also contain one of the two. A second change is allowed only after
 the first is committed, and these entries are then committed with it. A follower that lost its journal never commits
-by itself, just as the leader does not count its answers.
+by itself, because it may have forgotten a later term (see ``_on_append_reply``).
 """
 
 from __future__ import annotations
@@ -79,7 +79,7 @@ class Replication(SnapshotTransfer):
     def __init__(self, ports: Ports) -> None:
         self._ack: tuple[Node, int] | None = None
         """As a follower: (leader, index). We owe this leader the answer that our log equals its log up to this
-        index. None if we owe no answer."""
+        index. Index 0 acknowledges nothing (see ``_must_object``). None if we owe no answer."""
         self._acked = -1
         """While a slow sync lasts, we acknowledge a part of ``_ack``. This is the index in our last answer; -1 if
         the leader has asked again since, so that we answer even without progress."""
@@ -90,7 +90,8 @@ class Replication(SnapshotTransfer):
         self._awaited: dict[Node, int] = {}
         """As a leader: the index of the last entry that each peer has proposed. The peer waits for its commit."""
         self._committed_at_beat = 0
-        """The commit index at the last heartbeat. Observers get entries up to there."""
+        """The commit index at the last heartbeat. Observers get entries up to there, unless they have proposed a
+        later one."""
         self._economy = Economy(ports.timings)
         """As a leader: decides which messages are held back, because nobody waits for them."""
         self._beat_at = 0.0
@@ -276,9 +277,10 @@ class Replication(SnapshotTransfer):
         if m.learning and not self.is_pair():
             # This peer lost its journal (it is *learning*). It may have helped a leader that has replaced us, and
             # have forgotten that. Its answers must not give us a majority again. So they count neither for a commit
-            # nor for staying in office, until the other voters have committed an entry that it has made up
-            # (election.py). With only two voters they do count: every commit needed both, so we have all committed
-            # entries.
+            # nor for staying in office. The peer proposes a no-op with a random id, and stops learning when it
+            # applies that entry. Its commit proves that a majority without the peer has still followed its leader
+            # after the loss (election.py). With only two voters its answers do count: every commit needed both, so
+            # we have all committed entries.
             held = self._learners[node] = max(self._learners.get(node, 0), m.match)
         else:
             self._learners.pop(node, None)
@@ -367,8 +369,8 @@ class Replication(SnapshotTransfer):
         is_owing = commit < last  # whether a round is needed for what we hold back now
         for node in followers:
             lacks = following[node] <= last
-            # An entry needs helpers if we have proposed it, or a node that is no majority together with us.
-            # ``needed`` is the last such entry.
+            # An entry needs helpers if we have proposed it, or if its proposer and we are not a majority.
+            # ``needed`` is the index of the last such entry.
             helps = node in helpers and following[node] <= economy.needed
             if is_round or helps or self._awaited.get(node, 0) > told.get(node, 0):
                 asks = asks_all or (stored and lacks and (is_round or bool(helpers)))

@@ -9,7 +9,7 @@ Anybody on the network can connect to a port. So a new connection goes through t
            full of their old connections does not delay a new client.
   heard    Its protocol runs: TLS, a handshake, a first request. ``heard_per_s`` connections a second may enter this
            stage, and ``burst`` of them at once (a token bucket). One that authenticates returns its token, so
-           authenticated clients never have to wait for each other.
+           it does not count against that rate.
 
 The first two stages (*unheard*) share one deadline, and the third has its own. The owner, which is the Raft
 transport or an HTTP server, calls ``proven`` when a connection has authenticated.
@@ -34,7 +34,7 @@ BACKLOG: Final = 1024
 ACCEPTS_AT_ONCE: Final = 32
 DEADLINE_CHECK_S: Final = 0.02
 CLOSED_PER_CHECK: Final = 16
-"""The most connections that one check of the deadlines closes in each stage.
+"""The most connections that one check of the deadlines closes among the unheard, and again among the heard.
 
 Strangers that are closed together connect again together, which would stall the loop."""
 FAILED_PAUSE_S: Final = 0.05

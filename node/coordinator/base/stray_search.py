@@ -4,9 +4,10 @@ This finds *strays*. Tasks that must run in order, such as those of one customer
 stray was submitted without knowing that, so it may stand in any partition. A waiting task may have moved
 to the *store*, a table beside the log, so a search may read that, too.
 
-A handler's *rule* is its option ``per``, which says what a *value* is, such as a customer. With ``ordered``, the
+A handler's option ``per`` names the arguments that make up a task's *value*, such as a customer. The handler's
+*rule* is ``per`` together with the options that hold for each value (dedup/value_rules.py). With ``ordered``, the
 tasks of a value run in order. With ``debounce``, a newer task replaces a waiting one, so their order matters, too.
-Each message carries the rule as its submitter knew it.
+Each message carries the whole rule as its submitter knew it, as a text in ``batch.per``.
 
 Usually there is no stray, but there may be millions of other tasks. So a search at first only tests each task
 (``has_strayed``), and reports nothing. If it meets a stray, it begins again at the *committed offsets*, below which
@@ -38,7 +39,7 @@ class DeclaredOrder(NamedTuple):
     """What a handler declares whose tasks must run in order: it has ``ordered`` or ``debounce``."""
 
     name: str  # of the order, which several handlers may share; with ``debounce``, the handler's name
-    rule: str  # the handler's rule of ``per``, as text
+    rule: str  # the handler's rule, as text
     queue: str
     """The handler's queue. If queues have partitions of their own, a search reads only the partitions of such
     queues."""
@@ -51,7 +52,7 @@ class DeclaredOrder(NamedTuple):
         return rule
 
     def is_stray(self, batch: TaskBatch) -> bool:
-        """Whether the message has no rule, or one that differs from the rule that they obey in ``per``,
+        """Whether the message has no rule, or one that differs from the rule that its tasks obey in ``per``,
         ``ordered``, ``unique``, or in whether it debounces. A longer debounce or the like makes no stray."""
         if batch.per == self.rule:
             return False
