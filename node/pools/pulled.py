@@ -335,7 +335,8 @@ class PulledTasks:
 
     def withhold(self, task_id: TaskId) -> None:
         waiting = [task for tasks in self._waiting.values() for task in tasks if task.task_id == task_id]
-        for task in waiting:
+        # One for each Work, because the rest goes back with it. A check may have the same task twice.
+        for task in {task.work.number: task for task in reversed(waiting)}.values():
             self._waiting[task.work.handler].remove(task)
             self._give_back(task, WITHHELD)
 
