@@ -112,8 +112,11 @@ class HandlerThreads:
         self._runner.interrupt(thread, started_ns)
 
     def extend(self, task: CurrentTask, until_ns: int) -> bool:
-        """Lets a task run until ``until_ns``. Returns False if no thread runs it."""
+        """Lets a task run until ``until_ns``. Returns False if no thread runs it.
+
+        Two checks of a task may run at once. Both get the time, because the cells do not tell which has asked."""
         cells = self._journal.cells
+        is_running = False
         with self._lock:
             for thread, batch in list(self._batches.items()):
                 position = cells[2 * thread + 1] & 0xFFFFFFFF
@@ -124,8 +127,8 @@ class HandlerThreads:
                         self._slow[thread] = 1
                         self._awake -= 1
                     extend_cell(cells, thread, batch.work.ttr_ms, until_ns)
-                    return True
-        return False
+                    is_running = True
+        return is_running
 
     def wake_for_waiting(self) -> bool:
         """Wakes threads for tasks that wait behind slow ones. Returns whether tasks wait."""

@@ -109,6 +109,30 @@ class Threads:
             self.threads.wake_for_waiting()
 
 
+def test_each_of_two_checks_of_one_task_gets_the_time_that_it_asks_for(tmp_path: Path) -> None:
+    it = Threads(tmp_path)
+    it.threads.pace("t.act", Mode.CHECK).threads = 2
+    asking: list[CurrentTask] = []
+
+    def check(task: CurrentTask, body: bytes, **options: object) -> None:
+        asking.append(task)
+        it.opened.wait(DEADLINE_S)
+
+    calls = Calls(INFO, bytes, it.act, check, lambda value: b"", retry)
+    for _ in range(2):
+        job = it.job(b"")
+        job = Job(job.entry, job.states_at, replace(job.work, mode=Mode.CHECK, fence=1, ttr_ms=1_000))
+        it.threads.submit(Batch(job, calls, it.worker.states(job.states_at, 1)))
+    it.until(lambda: len(asking) == 2)
+    threads = [it.running(it.entry - 1), it.running(it.entry)]
+    until_ns = 2**60
+    assert it.threads.extend(asking[1], until_ns)
+    ends_ns = [it.worker.cells[2 * thread] + 10**9 for thread in threads]
+    it.opened.set()
+    it.until(lambda: len(it.ended) == 2)
+    assert ends_ns == [until_ns] * 2
+
+
 def test_a_single_task_behind_a_slow_one_is_looked_after_and_gets_a_thread(tmp_path: Path) -> None:
     it = Threads(tmp_path)
     assert not it.submit(b"wait"), "it has a thread of its own, so nobody need look"
