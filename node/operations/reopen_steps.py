@@ -73,13 +73,17 @@ async def _revive(
     copies = []
     old = []
     commands = []
+    settings = node.ledger.settings
+    recent_ms = now_ms - min(settings.keyed_retention_ms, settings.closed_retention_ms) // 2
     for step in steps:
         assert step.reopening is not None
         task_id = history.id_of(step)
         fence = step.reopening.fence
         at_ms = step.reopening.at_ms
         copies.append(ParkedTask("dead", task_id, encode_task(draft.task_of(step)), BROUGHT_BACK, wall_ms()))
-        commands.append(Revive(ids_of([task_id]), by, fence, at_ms, forgotten=not at_ms, reopens=True))
+        # The ledger may forget the old end after ``Reopening``. It still knows any end since a recent retry.
+        forgotten = not at_ms or step.at_ms > recent_ms
+        commands.append(Revive(ids_of([task_id]), by, fence, at_ms, forgotten=forgotten, reopens=True))
         if node.ledger.now_ms - at_ms > DAY_MS:
             old.append(copies[-1])
     await node.with_log(partial(_park, copies))

@@ -22,6 +22,7 @@ from oncekeeper import (
 )
 from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.chaos.testing.world import WorldAsNode, at_once
+from oncekeeper.node.operations import reopen_steps
 from oncekeeper.node.views.runs.loading import history_of
 from oncekeeper.runs.history import page_id
 from oncekeeper.runs.rehearsal import misfit
@@ -318,6 +319,36 @@ def test_a_retry_keeps_the_id_after_the_ledger_has_forgotten_the_step(cluster, s
         run.retry()
     run.result()
     assert ids == ids[:1] * 3
+
+
+def test_a_retry_runs_a_step_that_the_ledger_forgets_meanwhile(cluster, shop, monkeypatch):
+    ids = []
+
+    @shop.app.task
+    def charge() -> None:
+        ids.append(current_task().id)
+        if len(ids) < 2:
+            raise GiveUp("declined")
+
+    cluster.advance("1m")  # an end at time 0 would pass for a forgotten one
+    run = shop.workflow(charge).submit()
+    cluster.run()
+    ledger = cluster._world.ledger
+    kept_ms = ledger.describe(ids[0]).since_ms + ledger.settings.closed_retention_ms - ledger.now_ms
+    cluster.advance(kept_ms // 1000)
+    revive = reopen_steps._revive
+
+    async def forget_and_revive(*arguments):
+        while ledger.describe(ids[0]).state != "new":
+            cluster._pass_time(cluster.now_ms + 1_000)
+        await revive(*arguments)
+
+    monkeypatch.setattr(reopen_steps, "_revive", forget_and_revive)
+    assert ledger.describe(ids[0]).is_closed
+    run.retry()
+    cluster.advance("1h")
+    assert ids == ids[:1] * 2
+    run.result()
 
 
 def test_a_run_without_undos_and_cancels_stays_in_the_format_of_the_last_release(cluster, shop):
