@@ -111,15 +111,13 @@ Refused = NoSuchTask | NotDelayed | TooLate
 Result = Rescheduled | Refused | Untold | Overdue
 Propose = Callable[[tuple[Command, ...], int], Awaitable[tuple[Answer, ...]]]
 
-_IF_PASSED: Mapping[str, Refused] = {
-    "new": NoSuchTask(),
+_IF_ENDED: Mapping[str, Refused] = {
     "executed": TooLate(Outcome.EXECUTED),
     "dead": TooLate(Outcome.DEAD),
     "cancelled": TooLate(Outcome.CANCELLED),
 }
-"""The answer for a task that is neither in the store nor ahead of the committed positions, by its state in the
-ledger. Such a task has ended, and "new" means that the ledger has forgotten it. With a new time it would run again.
-The refusal must not be left to the ``Hold``, because the ledger may forget the task just before that command."""
+"""The answer for an ended task, by its state in the ledger. The refusal must not be left to the ``Hold``, because
+the ledger may forget the task just before that command. With a new time it would then run again."""
 
 
 # --- what people ask for ----------------------------------------------------------------------------------------
@@ -269,7 +267,7 @@ class Rescheduler:
         if was_freed:
             await self._until_appended(task_id)
         known = await self._with_log(lambda log: find_copies(log, task_id, was_freed))
-        if known.is_passed and self._ledger.describe(task_id).state in _IF_PASSED:
+        if self._if_ended(task_id, known) is not None:
             # The ledger here may be behind, so wait until it has caught up. Otherwise a task that has just run
             # would be taken for one that the ledger has forgotten, and one that was just retried for an ended one.
             await self._barrier(PROPOSE_MS)
@@ -327,9 +325,24 @@ class Rescheduler:
     def _refused(self, task_id: TaskId, known: FoundCopies) -> Result | None:
         """Refuses a task that is not delayed before any command is proposed for it."""
         if known.is_delayed:
-            return _IF_PASSED.get(self._ledger.describe(task_id).state) if known.is_passed else None
+            return self._if_ended(task_id, known)
         is_known = known.places or self._ledger.describe(task_id).state not in ("new", "unallocated")
         return NotDelayed() if is_known else NoSuchTask()
+
+    def _if_ended(self, task_id: TaskId, known: FoundCopies) -> Refused | None:
+        """Returns the refusal for a task that has ended, or may have run before the ledger's memory begins."""
+        state = self._ledger.describe(task_id).state
+        if state != "new":
+            return _IF_ENDED.get(state)
+        if known.is_passed:
+            return NoSuchTask()  # it has ended, so the ledger has forgotten it
+        kept_ms = self._ledger.keys_kept_ms
+        if kept_ms and isinstance(task_id, bytes) and not known.row_times:
+            # Its owner puts so old a task in doubt. But it would take our row as proof that the task has not run.
+            old_ms = self._wall_ms() - kept_ms
+            if any(max(each.batch.due_ms, each.batch.submitted_ms) < old_ms for each in known.open_places):
+                return NotDelayed()
+        return None
 
     def _has_unused_permit(self, task_id: TaskId) -> bool:
         return (permit := self._ledger.values.permits.get(task_id)) is not None and not permit.was_claimed

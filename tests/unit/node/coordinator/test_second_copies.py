@@ -11,6 +11,7 @@ from oncekeeper import App
 from oncekeeper.chaos.testing import InMemoryCluster
 from oncekeeper.dedup.ids import Ids, TaskId, ids_of, keyed_id
 from oncekeeper.log.locating import stored_positions
+from oncekeeper.log.memory import MemoryLog
 from oncekeeper.log.partitioning import partition_of_key
 from oncekeeper.log.port import ParkedTask
 from oncekeeper.message.envelope import TaskBatch
@@ -21,7 +22,9 @@ from oncekeeper.node.coordinator.waiting import second_copies
 from oncekeeper.node.leader.task_requeuer import append_again
 from oncekeeper.node.operations.reschedule import Rescheduled
 from oncekeeper.raft.ledger.commands import Cancel, PutLimit, RaiseVersion, Revive
+from oncekeeper.raft.ledger.ledger import Ledger
 from oncekeeper.raft.ledger.limits import Limit
+from oncekeeper.raft.ledger.settings import LedgerSettings
 from oncekeeper.raft.ledger.versions import NEWEST
 from oncekeeper.worker.messages import Ended, Mode, Part, Report
 from tests.support.coordinated import PARTITIONS, FakeNode, RescheduleCaller, World, handler, settle_all
@@ -407,3 +410,39 @@ def test_a_check_is_not_told_the_time_of_a_repeat_while_the_first_submit_is_in_t
     (check,) = told
     assert check.mode is Mode.CHECK
     assert check.claimed_ms <= submitted_ms
+
+
+@pytest.mark.parametrize("forgets", ["before the reschedule", "before its first command"])
+def test_a_reschedule_does_not_repeat_a_forgotten_task_that_the_position_has_not_passed(forgets: str) -> None:
+    ledger = Ledger(1, LedgerSettings(keyed_retention_ms=600_000))
+    world = ByQueue(1, {"mail": handler("mail")}, ledger=ledger)
+    world.log = MemoryLog(PARTITIONS, lambda: world.wall_ms)
+    node = world.start("n1")
+    task = submit(world, "a", due_ms=world.wall_ms + 100)
+    while not world.effects[task]:  # it commits no position, as if an earlier task held that back
+        world.read()
+        node.answer_all()
+        while node.works:
+            node.work_one()
+        node.answer_all()
+        world.pass_time(100)
+    node.kill()
+    assert world.ledger.describe(task).state == "executed"
+
+    def forget() -> None:
+        while world.ledger.describe(task).state == "executed":
+            world.pass_time(1_000)
+
+    class Late(RescheduleCaller):
+        async def propose(self, commands: Any, timeout_ms: int) -> Any:
+            forget()
+            return await super().propose(commands, timeout_ms)
+
+    if forgets == "before the reschedule":
+        forget()
+    answer = Late(world).reschedule(task, world.wall_ms + 1_000)
+    forget()
+    world.start("n1")
+    settle_all(world)
+    assert world.effects[task] == 1
+    assert answer != Rescheduled()
