@@ -73,8 +73,9 @@ async def _revive(
     copies = []
     old = []
     commands = []
-    settings = node.ledger.settings
-    recent_ms = now_ms - min(settings.keyed_retention_ms, settings.closed_retention_ms) // 2
+    closed_ms = node.ledger.settings.closed_retention_ms
+    remembered_ms = min(node.ledger.keys_kept_ms or closed_ms, closed_ms)
+    recent_ms = now_ms - remembered_ms // 2  # the other half is for a late command
     for step in steps:
         assert step.reopening is not None
         task_id = history.id_of(step)
