@@ -82,8 +82,9 @@ async def _revive(
         fence = step.reopening.fence
         at_ms = step.reopening.at_ms
         copies.append(ParkedTask("dead", task_id, encode_task(draft.task_of(step)), BROUGHT_BACK, wall_ms()))
-        # The ledger may forget the old end after ``Reopening``. It still knows any end since a recent retry.
-        forgotten = not at_ms or step.at_ms > recent_ms
+        # The ledger may forget an old end after ``Reopening``. It still knows any end since a recent retry.
+        is_old_end = node.ledger.now_ms - at_ms > closed_ms // 2
+        forgotten = not at_ms or (is_old_end and step.at_ms > recent_ms)
         commands.append(Revive(ids_of([task_id]), by, fence, at_ms, forgotten=forgotten, reopens=True))
         if node.ledger.now_ms - at_ms > DAY_MS:
             old.append(copies[-1])
