@@ -74,14 +74,15 @@ class TaskState(msgspec.Struct, frozen=True):
     node: str = ""
     incarnation: int = 0
     attempt: int = 0
-    """The number of the present or last attempt; for new and waiting ids that of the next one. 0 for executed,
-    cancelled and merged tasks, even if they had attempts."""
+    """The number of the present or last attempt; for new and waiting ids that of the next one. 0 for unallocated
+    ids, and for executed, cancelled and merged tasks, even if they had attempts."""
     due_ms: int = 0
     """From when a waiting task may be claimed. It must also wait for ``LedgerReads.rescheduled_to_ms``."""
     since_ms: int = 0
     """Since when a suspect, waiting, dead or cancelled task is in this state. The ledger forgets the last two some
-    weeks after this time. So it sets the time anew while other tasks wait for them, or while a dead one has a
-    permit, and so holds back later tasks (renewal.py, retention.py)."""
+    weeks after this time. So it sets the time anew while other tasks wait for them, while their messages are unread
+    (as in a paused queue), or while a dead one has a permit, and so holds back later tasks (renewal.py,
+    retention.py)."""
     why: str = ""
     """Why the id is in this state.
 
@@ -147,7 +148,8 @@ class LedgerReads:
     def time_at(self, wall_ms: int) -> int:
         """Returns the ledger time from which to compute ages that people see. It is usually ``now_ms``. But that
         stands still while no container runs. After more than five seconds of that, this adds the time that has
-        passed until ``wall_ms`` (wall clock)."""
+        passed until ``wall_ms`` (wall clock), but at most a quarter of the time for which ended tasks are
+        remembered. The ledger's clock will catch up by no more than that, either."""
         return time_at(self._state, wall_ms)
 
     @property
@@ -163,8 +165,10 @@ class LedgerReads:
 
     @property
     def database_ms(self) -> int:
-        """The time of the database's clock at the last ``Advance`` (the command that moves ledger time) whose times
-        were not outdated (standstills.py). 0 before the first, and if the nodes are no containers."""
+        """The database's clock, as reported by the last ``Advance`` (the command that moves ledger time). The next
+        one sees from it how long ledger time has stood still (standstills.py). An ``Advance`` leaves it unchanged
+        if another one has changed it since the sender looked. 0 before the first, before version 8, and if the
+        nodes are not containers."""
         return self._state.database_ms
 
     @property
@@ -559,8 +563,8 @@ class LedgerReads:
 
     @property
     def classes(self) -> Mapping[str, HandlerClass]:
-        """What the nodes have measured of each handler, by its name: whether its tasks compute or wait, and are
-        short or long."""
+        """What the nodes have measured of each handler, or its code declares, by its name: whether its tasks
+        compute or wait, and are short or long."""
         return MappingProxyType(self._state.classes)
 
     @property
@@ -580,8 +584,9 @@ class LedgerReads:
         return [task_id for ids, _, _ in parts for task_id in ids]
 
     def leads_of(self, ids: Ids) -> list[TaskId]:
-        """Returns the leads of those of the ids that were merged and have ended. The ledger keeps these only until
-        the leader has copied them to the task log, so the caller must also look there."""
+        """Returns the leads of those of the ids that were merged and have ended. The ledger keeps these only
+        briefly, so the caller must also look in the task log. The Raft leader copies them there first, except for
+        leads that are known to have submitted no tasks."""
         ended = self._state.values.ended
         return list(dict.fromkeys(lead for _, lead in ended.spans(ids) if lead is not None)) if ended else []
 

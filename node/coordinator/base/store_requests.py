@@ -7,8 +7,8 @@ of a due time, their rows have a number above all real times, which says what th
 The option ``per`` limits or orders the tasks of each *value*, such as one customer. Those that wait for a permit
 are the value's *line*. The number in its rows is made from a short hash of the value, which two values may share. A
 *sweep* goes through a range of such hashes, to find the lines that are not in memory. A *reservation* keeps the
-place of an ordered task in its line, while the task waits for a time or for other tasks. Later tasks of the line
-may overtake it only until that wait is over.
+place of an ordered or debounced task in its line, while the task waits for a time or for other tasks. Later tasks
+of the line may overtake it only until that wait is over.
 
 ``epoch`` is the number of this node's ownership of the partition. An answer for an earlier one is ignored.
 ``ticket`` is a number that the coordinator gives to a request, and that the answer repeats. A partition's
@@ -122,8 +122,9 @@ class LoadLines(msgspec.Struct, frozen=True):
     """The partition's first offset that the node has not read. If a found row lies beyond it, the node asks for
     ``LinesLoaded.log_end``, but only where rows can outlive the log, as on Kafka."""
     until_ms: int = 0
-    """The present time (wall clock). Of each line's reservations that are due after it, only the soonest is
-    wanted: until its time, none of them is due, so later tasks of the line may overtake them."""
+    """The present time (wall clock). Of each line's reservations that wait for a later time, only the soonest is
+    wanted: until its time, none of them is due, so later tasks of the line may overtake them. Those that wait for
+    other tasks or for a permit are all wanted."""
     holders: tuple[tuple[TaskId, int], ...] = ()
     """Tasks that hold a permit but are not in the node's memory, and so may be blocking their value. None of them
     still waits for a *debounce*, the time in which a newer task may replace it. The store looks for them by id, in
@@ -134,10 +135,11 @@ class LoadLines(msgspec.Struct, frozen=True):
     makes it due at once. That time is:
 
     - With ``debounce`` or ``unique`` (one task runs in place of several of its value), unless the task waits for a
-      retry: ALL. Nobody can reschedule a task between its permit and its first attempt, so a node chose the row's
-      time, perhaps by an old rule or a wrong clock.
-    - For a retry with ``debounce``: the end of that debounce, plus 100 ms because rows' times are rounded up. A
-      later time is the retry's own, or a person's choice, and must stay.
+      retry after a failure: ALL. Nobody can postpone a task between its permit and its first attempt, so a node
+      chose the row's time, perhaps by a wrong clock, or by a longer debounce that a deploy has since shortened.
+    - For such a retry with ``debounce``: the end of the debounce, plus 100 ms because rows' times are rounded up.
+      A short retry delay is not written to the store, so the row may still have the debounce's time, which a wrong
+      clock can have put in the future. A later time is the retry's own, or a person's choice, and must stay.
     - For all other tasks: 100, a time long past. So their rows are left to wait."""
 
 
@@ -158,7 +160,8 @@ class LinesLoaded(msgspec.Struct, frozen=True):
     reserved: dict[int, tuple[int, list[Reservation]]] = {}
     """For each hash that has reservations: the offset up to which they were read, and the reservations below it.
     Left out are those whose tasks wait for a paused queue or for room in memory, and all but the soonest of those
-    due after ``load.until_ms``. For a hash that only the sweep has met, the offset is 0: none was read."""
+    that wait for a real time after ``load.until_ms``. All that wait for other tasks or for a permit are here. For a
+    hash that only the sweep has met, the offset is 0: none was read."""
     is_bare: bool = False
     """Whether the store had nothing for any line of this partition. Until something is written there, a new line
     needs no load."""
