@@ -237,6 +237,8 @@ class _Walked:
         effect = self._oracle.effect(values)
         submitted = self._submitted().total()
         answer, error, again = self._go_on(values, task, effect)
+        if answer is True and effect != ONCE and self._oracle.effect(values) == ONCE:
+            effect = ONCE  # a request was still on its way at the crash, and arrived before the check looked
         # With on_doubt="rerun" there is no answer that could be a lie. The second run shows whether it does harm.
         lie = lie_about(effect, answer) if self._handler.on_doubt == "check" else ""
         if answer is False and not lie:

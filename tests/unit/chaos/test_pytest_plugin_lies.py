@@ -117,3 +117,31 @@ def test_a_check_that_misses_an_effect_is_caught(way: str, where: str, tmp_path:
     }
     assert report.libraries == (("gateway",) if in_library else ())
     assert str(report).endswith("not their lines: gateway") == in_library
+
+
+def test_an_effect_that_arrives_between_the_crash_and_the_check_is_no_lie() -> None:
+    """A request may still be on its way when the handler dies."""
+    app = App("shop")
+    sent: list[int] = []
+    orders: list[int] = []
+
+    def deliver() -> None:
+        while sent:
+            orders.append(sent.pop())
+
+    @app.task(on_doubt="check")
+    def order() -> None:
+        sent.append(1)
+        deliver()
+
+    @order.check
+    def was_ordered() -> bool:
+        deliver()
+        return bool(orders)
+
+    def setup() -> None:
+        sent.clear()
+        orders.clear()
+
+    report = CrashPoints()(order, {}, setup=setup, effects=lambda: len(orders), in_process=True)
+    assert {(each.effect, each.answer) for each in report.findings} == {("none", False), ("once", True)}

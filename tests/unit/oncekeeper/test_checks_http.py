@@ -6,7 +6,7 @@ import json
 import threading
 import time
 from collections.abc import Iterator
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from http.server import BaseHTTPRequestHandler, HTTPServer
 from types import SimpleNamespace
 from typing import Any
 from urllib.request import Request, urlopen
@@ -20,8 +20,9 @@ from oncekeeper.context import CurrentTask
 TASK = CurrentTask(9, "shop.order", 7)
 
 
-class Partner(ThreadingHTTPServer):
-    """A company that takes orders, and tells by number or by search which ones it has."""
+class Partner(HTTPServer):
+    """A company that takes orders, and tells by number or by search which ones it has. It answers requests one by
+    one, so it knows all orders that were sent before a question."""
 
     def __init__(self) -> None:
         super().__init__(("127.0.0.1", 0), Desk)
