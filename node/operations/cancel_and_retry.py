@@ -85,7 +85,8 @@ _TOO_LATE = {
     "running": "it is running, or about to; to stop it, cancel with `running` (--running)",
     "suspect": "it is in doubt, and may have run: decide that with `oncekeeper in-doubt resolve`",
     "executed": "it is executed already",
-    "dead": "it is a dead letter, and will not run again by itself; to give it up for good, close it",
+    "dead": "it is a dead letter, and will not run again by itself; to run it, retry it; "
+    "to give it up for good, close it",
     "cancelled": "it is cancelled; nothing of it will run",
 }
 _NOT_DEAD = {

@@ -66,7 +66,8 @@ CAUSES: Final = {
     ),
     "pulled_check": Advice(
         "Tasks are in doubt, and no program decides their check",
-        'Start a program that pulls them from their node. It must answer a check with "done" or "failed".',
+        'Start a program that pulls them from their node. It must answer a check with "done" or "failed". '
+        "Or decide them yourself, with `oncekeeper in-doubt resolve`.",
     ),
     "start": Advice(
         "Tasks are due, and nothing starts them",

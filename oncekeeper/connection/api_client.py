@@ -136,7 +136,10 @@ def refusal_of(status: int, answer: dict[str, Any], was_sent_before: bool) -> Re
 def _why_none_listens(directory: str) -> str:
     with suppress(OSError):  # only the cluster's user may open the lock
         if IS_POSIX and is_held(os.path.join(directory, "supervisor.lock")):
-            return f"no node of the cluster in {directory} answers, and its supervisor is starting them: ask again"
+            return (
+                f"no node of the cluster in {directory} answers, but its supervisor runs: ask again. "
+                "If a node stays down, as with --no-restart: oncekeeper cluster start NODE"
+            )
     return f"the cluster in {directory} is stopped. To start it: oncekeeper cluster up"
 
 

@@ -47,7 +47,7 @@ def test_a_cluster_whose_supervisor_runs_is_not_called_stopped(stopped: Path) ->
     with (
         hold_lock(stopped / "supervisor.lock", "a supervisor"),
         closing(Client(str(stopped))) as client,
-        pytest.raises(ClusterUnreachable, match="its supervisor is starting them"),
+        pytest.raises(ClusterUnreachable, match=r"its supervisor runs: ask again.*cluster start NODE"),
     ):
         client.request("GET", "/v1/status")
 
