@@ -12,6 +12,10 @@ places in between finds the exact place of the change.
 The check lies if it says True without an effect (the task would be lost), or False with an effect (the task would
 take effect twice). None is not a lie: the cluster asks again, and then a person.
 
+A request may still be on its way when the handler dies, so a cluster trusts False only after ``absent_after``. To
+wait that long at each place would be too slow. But a complete run has its effect by its end. So a missing effect is
+given twice the time of that run, or ``absent_after`` if that is less.
+
 Last, the handler gets a TimeoutError right after its effect, as if the other service had answered too late. That
 finds a handler which tries again by itself, or says by ``Retry`` or ``retry_on`` that there was no effect.
 """
@@ -171,6 +175,7 @@ class _Walked:
         self._scheduled_ms = 0 if handler.schedule is None else int(time.time()) // 60 * 60_000
         self._notes: list[Note] = []  # what was submitted since the last call of setup
         self._whole: Counter[str] = Counter()  # the tasks that a complete run submits
+        self._late_s = 0.0  # how long after a crash its effect may still arrive
 
     def report(self) -> CrashReport:
         watch_engines()
@@ -204,10 +209,12 @@ class _Walked:
         places: list[Place] = []
 
         def work(note: Callable[[object], None]) -> None:
+            began_s = time.monotonic()
             self._run(task, values, places.append)
+            took_s = time.monotonic() - began_s
             numbers = {place: number for number, place in enumerate(dict.fromkeys(places))}
             different = [(each.kind, each.file, each.line, each.call) for each in numbers]
-            note([different, [numbers[place] for place in places], sorted(self._own.libraries)])
+            note([different, [numbers[place] for place in places], sorted(self._own.libraries), took_s])
 
         ended = self._process(work, "a whole run")
         if not ended.notes:
@@ -219,7 +226,9 @@ class _Walked:
         except OracleError as error:
             raise CrashPointsError(f"{self._handler.name}: after a whole run {error}") from None
         self._whole = self._submitted()
-        different, order, libraries = ended.notes[-1]
+        different, order, libraries, took_s = ended.notes[-1]
+        if self._handler.on_doubt == "check":
+            self._late_s = min(2 * took_s, self._handler.absent_ms / 1000)
         different = [Place(*each) for each in different]
         return [different[number] for number in order], libraries
 
@@ -234,11 +243,13 @@ class _Walked:
         values, task = self._fresh()
         if place not in (NEVER, START):
             self._run_until(place, turn, values, task)
+            if self._late_s and self._oracle.effect(values) != ONCE:
+                time.sleep(self._late_s)
         effect = self._oracle.effect(values)
         submitted = self._submitted().total()
         answer, error, again = self._go_on(values, task, effect)
         if answer is True and effect != ONCE and self._oracle.effect(values) == ONCE:
-            effect = ONCE  # a request was still on its way at the crash, and arrived before the check looked
+            effect = ONCE  # it came later still, but before the check looked
         # With on_doubt="rerun" there is no answer that could be a lie. The second run shows whether it does harm.
         lie = lie_about(effect, answer) if self._handler.on_doubt == "check" else ""
         if answer is False and not lie:

@@ -4,17 +4,18 @@ from __future__ import annotations
 
 import sqlite3
 import threading
+import time
 import urllib.request
 from collections.abc import Iterator
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from importlib.util import module_from_spec, spec_from_file_location
 from pathlib import Path
-from types import ModuleType
+from types import ModuleType, SimpleNamespace
 
 import pytest
 
 from oncekeeper import App
-from oncekeeper.chaos.testing import CrashPoints
+from oncekeeper.chaos.testing import CrashPoints, crashpoints
 from tests.support import planted_lies
 
 # At first only the two ends of a run are tried: the rest must be found by halving what lies between.
@@ -145,3 +146,24 @@ def test_an_effect_that_arrives_between_the_crash_and_the_check_is_no_lie() -> N
 
     report = CrashPoints()(order, {}, setup=setup, effects=lambda: len(orders), in_process=True)
     assert {(each.effect, each.answer) for each in report.findings} == {("none", False), ("once", True)}
+
+
+@pytest.mark.parametrize(("absent_after", "lies"), [("10s", False), (0, True)])
+def test_a_slow_request_may_arrive_within_absent_after(absent_after, lies, monkeypatch) -> None:
+    clock = SimpleNamespace(now=0.0, time=time.time, monotonic=lambda: clock.now)
+    clock.sleep = lambda seconds: setattr(clock, "now", clock.now + seconds)
+    monkeypatch.setattr(crashpoints, "time", clock)
+    app = App("shop")
+    arrivals: list[float] = []
+
+    def orders() -> int:
+        return sum(at <= clock.now for at in arrivals)
+
+    @app.task(on_doubt="check", absent_after=absent_after)
+    def order() -> None:
+        arrivals.append(clock.now + 1)
+        clock.sleep(1)
+
+    order.check(lambda: orders() > 0)
+    report = CrashPoints()(order, {}, setup=arrivals.clear, effects=orders, in_process=True, fail=False)
+    assert bool(report.lies) == lies
