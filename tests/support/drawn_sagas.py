@@ -104,7 +104,7 @@ def write(name, *words):
 def _attempt(name, label, way):
     task = current_task()
     is_first = not any(line[:2] == ("try", label) for line in lines_of(name))
-    write(name, "try", label, task.id_text, task.fence)
+    write(name, "try", label, task.id_text, task.fence, task.attempt)
     if way == "fails" or (way == "mended" and is_first):
         write(name, "failed", label)
         raise GiveUp(way)

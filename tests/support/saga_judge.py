@@ -2,7 +2,7 @@
 
 from collections import Counter
 from contextlib import suppress
-from itertools import takewhile
+from itertools import pairwise, takewhile
 
 from oncekeeper import Refused, UnknownTask
 from tests.support import drawn_sagas as sagas
@@ -88,6 +88,15 @@ def _labels(lines, verb):
     return [line[1] for line in lines if line[0] == verb]
 
 
+def _done_by_retry(lines):
+    """The steps that have failed, and took effect after a retry, which counts the attempts from 1 again. If a
+    worker dies before it has reported a failure, the step gets its next attempt without any retry."""
+    for label in {*_labels(lines, "do")} & {*_labels(lines, "failed")}:
+        attempts = [int(line[4]) for line in lines if line[:2] == ("try", label)]
+        if any(later <= earlier for earlier, later in pairwise(attempts)):
+            yield label
+
+
 def _repeats(lines):
     for line, count in Counter(line for line in lines if line[0] in ("do", "undo")).items():
         if count > 1:
@@ -101,7 +110,7 @@ def _repeats(lines):
         if line[0] == "undo" and ("do", line[1]) not in lines[:at]:
             yield f"a step was undone before it took effect: {line[1]}"
     for void in {*_labels(lines, "void")}:
-        for label in {*_labels(lines, "do")} & {*_labels(lines, "failed")}:
+        for label in _done_by_retry(lines):
             if label.startswith(void) and lines.index(("do", label)) > lines.index(("void", void)):
                 yield f"a retry has started a step whose purpose was undone: {label}"
 
@@ -110,7 +119,7 @@ def _late_parcels(lines):
     """A retry that has come before the refund is as good as a slow first attempt."""
     for _, parcel, paid in {line for line in lines if line[0] == "withdrawn"}:
         refunds = [at for at, line in enumerate(lines) if line in (("refund", paid), ("undo", paid))]
-        for label in {*_labels(lines, "do")} & {*_labels(lines, "failed")} if refunds else ():
+        for label in _done_by_retry(lines) if refunds else ():
             is_late = label.startswith(parcel) and lines.index(("do", label)) > refunds[0]
             if is_late and not _labels(lines[lines.index(("failed", label)) : refunds[0]], "retry"):
                 yield f"a retry has started a step after its refund: {label}"
