@@ -11,6 +11,7 @@
 #include <errno.h>
 #include <fcntl.h>
 #include <pthread.h>
+#include <semaphore.h>
 #include <stdint.h>
 #include <stdlib.h>
 #include <sys/mman.h>
@@ -81,6 +82,14 @@ int cnd_timedwait(cnd_t *restrict cond, mtx_t *restrict mutex, const struct time
     if (!real) real = dlsym(RTLD_NEXT, "cnd_timedwait");
     struct timespec at = by_kernel(until);
     return real(cond, mutex, &at);
+}
+
+/* The locks of a Python that was built for an old C library, as conda-forge's is, wait in this way. */
+int sem_timedwait(sem_t *restrict semaphore, const struct timespec *restrict until) {
+    static int (*real)(sem_t *, const struct timespec *);
+    if (!real) real = dlsym(RTLD_NEXT, "sem_timedwait");
+    struct timespec at = by_kernel(until);
+    return real(semaphore, &at);
 }
 
 static int sync_as_told(const char *name, int file) {
