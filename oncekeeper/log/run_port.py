@@ -108,10 +108,15 @@ def records_of(opened: Iterable[ParkedTask]) -> list[HistoryRecord]:
     return records
 
 
-def summaries_clause(after: SummaryCursor, newest_first: bool) -> tuple[str, tuple[object, ...]]:
-    """Returns the condition and the order of ``summaries`` in SQL, and their values."""
+def summaries_clause(
+    after: SummaryCursor, newest_first: bool, hint: str = ""
+) -> tuple[str, tuple[object, ...]]:
+    """Returns the condition and the order of ``summaries`` in SQL, and their values. ``hint``: an SQL function that
+    tells the query planner that a condition leaves out few rows."""
     if not newest_first:
         return "id > ? AND id < ? ORDER BY id", (after.id or SUMMARY_IDS, SUMMARY_IDS_END)
     # The first two conditions are those of the index ``runs_by_age``, and the third finds the place in it.
-    clause = "id > ? AND id < ? AND at_ms <= ? AND (at_ms < ? OR id > ?) ORDER BY at_ms DESC, id"
+    clause = (
+        f"{hint}(id > ?) AND {hint}(id < ?) AND at_ms <= ? AND (at_ms < ? OR id > ?) ORDER BY at_ms DESC, id"
+    )
     return clause, (SUMMARY_IDS, SUMMARY_IDS_END, after.at_ms, after.at_ms, after.id)

@@ -91,6 +91,8 @@ def _identity(file: str) -> tuple[int, int]:
 class EmbeddedLog(TableRunLog):
     """A TaskLog in one SQLite file. Only one thread at a time may use it."""
 
+    _PLANNER_HINT = "likely"  # without it, SQLite 3.54 ignores the index of runs, and sorts all of them
+
     def __init__(
         self,
         database: sqlite3.Connection,

@@ -34,6 +34,9 @@ _PUT_SUMMARY = (
 
 
 class TableRunLog(TableLog):
+    _PLANNER_HINT = ""
+    """See ``summaries_clause``."""
+
     def _below_runs(self) -> int:
         """Returns the place for a new page or summary. The newest one is the lowest, which a backup relies on."""
         ((lowest,),) = self._rows(f"SELECT min(place) FROM aside WHERE place < {RUNS_BELOW}")
@@ -83,7 +86,7 @@ class TableRunLog(TableLog):
         return records_of(self._aside.find(Ids(keys=tuple(ids)), _OF_RUNS))
 
     def summaries(self, after: SummaryCursor, limit: int, newest_first: bool) -> list[HistoryRecord]:
-        clause, values = summaries_clause(after, newest_first)
+        clause, values = summaries_clause(after, newest_first, self._PLANNER_HINT)
         rows = self._rows(
             f"SELECT id, kind, message, reason, at_ms FROM aside WHERE {_OF_RUNS} AND {clause} LIMIT ?",
             (*values, limit),
