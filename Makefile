@@ -1,9 +1,6 @@
 # Everything happens in .venv, which is made on first use and again when pyproject.toml or the lock file changes.
-# The system's Python comes first if it will do. It is compiled with optimization, which those of pyenv often are not: with
-# one of these, the tests need a fifth more processor time. Another one: make PYTHON=python3.13
-FITS := import ensurepip, os, sys, sysconfig, venv; assert sys.version_info >= (3, 11); \
-  os.stat(sysconfig.get_path("include") + "/Python.h")
-PYTHON ?= $(shell /usr/bin/python3 -c '$(FITS)' 2>/dev/null && echo /usr/bin/python3 || echo python3)
+# Another Python: make PYTHON=python3.15
+PYTHON ?= python3
 VENV := .venv
 BIN := $(VENV)/bin
 PIP := $(BIN)/python -m pip --quiet --disable-pip-version-check
@@ -131,7 +128,7 @@ chaos: $(STAMP) get-toxiproxy ## the whole fault suite on three real nodes, with
 nightly: ## long tests, with fixed seeds; goes on where it stopped (PARTS='tests/kafka simulate', PARTS=--list)
 	@tools/check-machine $(PYTHON)
 	@$(MAKE) -s -j 4 $(STAMP) $(PROGRAMS) get-compose get-haproxy get-oldest-kafka get-lowest get-sqlite get-pretalx get-mariadb
-	@for each in 'postgres 12' 'postgres 18' 'python 3.14' django 'celery 5.3' 'celery 5.4' 'celery 5.5' 'celery 5.6' 'celery eventlet'; do \
+	@for each in 'postgres 12' 'postgres 18' python django 'celery 5.3' 'celery 5.4' 'celery 5.5' 'celery 5.6' 'celery eventlet'; do \
 	  PYTHON=$(PYTHON) tools/get-$$each >/dev/null || exit; done
 	@$(BIN)/python -m tests.nightly $(PARTS)
 
@@ -181,10 +178,10 @@ $(STAMP): pyproject.toml requirements.lock
 lock: $(STAMP) ## brings requirements.lock in line with pyproject.toml; UPGRADE=1: with the newest versions
 	$(BIN)/uv pip compile --quiet $(if $(UPGRADE),--upgrade) --universal --generate-hashes --custom-compile-command "make lock" \
 	  --extra sql --extra test pyproject.toml --output-file requirements.lock
-	echo 'django>=6,<7' | $(BIN)/uv pip compile --quiet $(if $(UPGRADE),--upgrade) --no-deps --python-version 3.12 --generate-hashes \
+	echo django | $(BIN)/uv pip compile --quiet $(if $(UPGRADE),--upgrade) --no-deps --generate-hashes \
 	  --custom-compile-command "make lock" - --output-file tools/django.lock
-	echo 'pretalx[redis]' | $(BIN)/uv pip compile --quiet $(if $(UPGRADE),--upgrade) --python-version 3.11 --generate-hashes \
-	  --no-annotate --custom-compile-command "make lock" - pyproject.toml --output-file tools/pretalx.lock
+	echo 'pretalx[redis]' | $(BIN)/uv pip compile --quiet $(if $(UPGRADE),--upgrade) --generate-hashes \
+	  --no-annotate --no-emit-package minify-html --custom-compile-command "make lock" - pyproject.toml --output-file tools/pretalx.lock
 
 NEWEST := build/newest
 test-newest: ## lint and unit tests with the newest versions that pyproject.toml allows

@@ -62,7 +62,7 @@ def user_name() -> str:
     number."""
     try:
         return getpass.getuser()
-    except (KeyError, OSError):  # OSError from Python 3.13 on
+    except OSError:
         return f"uid-{os.getuid()}"
 
 

@@ -42,7 +42,7 @@ go_program() { # NAME PACKAGE VERSION [WHAT ELSE TO DO WITHOUT GO]
     folder="$cache/$1-$3"
     program="$folder/${2##*/}"
     if [ ! -x "$program" ]; then
-        has go || fail "there is no Go to build $1 with: install Go 1.23 or newer${4:+, or $4}"
+        has go || fail "there is no Go to build $1 with: install Go 1.27 or newer${4:+, or $4}"
         fetching "$1 $3" "$folder"
         said=$(GOBIN="$folder" GOPATH="$cache/go" GOCACHE="$cache/go/built" CGO_ENABLED=0 GOGC=400 \
             go install -modcacherw -gcflags='all=-N -l -dwarf=false' -ldflags='-s -w' "$2@$3" 2>&1) ||

@@ -7,8 +7,8 @@ they run on that loop. Synchronous handlers may call its ``run_until_complete`` 
 from __future__ import annotations
 
 import asyncio
-import sys
 import threading
+import warnings
 from collections.abc import Awaitable, Iterator
 from contextlib import contextmanager
 from typing import Any, TypeVar
@@ -65,12 +65,13 @@ async def _awaited(awaitable: Awaitable[T]) -> T:
 def loops_on_demand() -> Iterator[None]:
     """Inside of this context, ``asyncio.get_event_loop()`` gives a handler a loop if its thread has no open one.
 
-    Python makes one only for the main thread, and not after an earlier task has called ``asyncio.run``. From Python
-    3.14 on it makes none for a script either."""
-    if sys.version_info >= (3, 14):
+    Python itself makes none, but handlers that were written for its earlier versions rely on that."""
+    if not hasattr(asyncio, "get_event_loop_policy"):  # Python 3.16 drops it
         yield
         return
-    policy = asyncio.get_event_loop_policy()
+    # Only the policy reaches code that has already imported the function by name.
+    with warnings.catch_warnings(action="ignore", category=DeprecationWarning):
+        policy = asyncio.get_event_loop_policy()
     usual = policy.get_event_loop
 
     def get_event_loop() -> asyncio.AbstractEventLoop:

@@ -26,7 +26,7 @@ from typing import Any
 from oncekeeper.node.cluster.free_ports import free_ports
 from oncekeeper.node.cluster.spawning import die_with
 
-VERSION = "v2.12.0"
+VERSION = "v2.13.0"
 VARIABLE = "ONCEKEEPER_TOXIPROXY"
 PACKAGE = "github.com/Shopify/toxiproxy/v2/cmd/server"
 CALL_S = 30.0

@@ -20,7 +20,7 @@ import tempfile
 from collections.abc import Callable
 from pathlib import Path
 
-VERSION = "4.3.0"
+VERSION = "4.4.0"
 OLDEST = "3.9.1"  # the oldest Kafka that Oncekeeper supports; tests run on it, too
 SCALA = "2.13"
 SLF4J_VERSION = "1.7.36"  # must be the version of Kafka's slf4j-api; a newer one does not fit

@@ -77,7 +77,7 @@ def run_in_child(work: Callable[[Notes], None], timeout_s: float) -> ChildEnd:
         sys.stdout.flush()
         sys.stderr.flush()
         with warnings.catch_warnings():
-            # Python 3.12 warns if a program with threads forks. The child does not need the test's threads.
+            # Python warns if a program with threads forks. The child does not need the test's threads.
             warnings.simplefilter("ignore", DeprecationWarning)
             pid = os.fork()
         if pid == 0:

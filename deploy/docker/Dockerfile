@@ -1,6 +1,6 @@
 # Oncekeeper without an application. From the repository's folder: docker build -f deploy/docker/Dockerfile -t oncekeeper .
 # docs/operate/services.md says how to add yours.
-ARG PYTHON=3.11
+ARG PYTHON=3.15
 FROM python:${PYTHON}-slim
 
 # Process 1 must remove processes whose parents have ended. A node does not do that; tini does.

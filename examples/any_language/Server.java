@@ -1,5 +1,5 @@
 // Runs tasks of Oncekeeper: writes a letter for each. docs/reference/other-languages.md explains the requests and answers.
-// It needs Jackson (com.fasterxml.jackson.core:jackson-databind) for JSON, and Java 17 or newer.
+// It needs Jackson (com.fasterxml.jackson.core:jackson-databind) for JSON, and Java 25 or newer.
 // Start it with: POST_OFFICE_SECRET=… java -cp 'FOLDER-WITH-JACKSON/*' Server.java PORT FOLDER
 
 import com.fasterxml.jackson.databind.JsonNode;

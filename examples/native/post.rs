@@ -1,6 +1,6 @@
 // Writes letters for the application in letters.py, as post.c does. Build it in this folder with:
 //
-//     rustc --edition 2021 --crate-type cdylib -o libpost.so post.rs
+//     rustc --edition 2024 --crate-type cdylib -o libpost.so post.rs
 
 use std::ffi::{c_char, c_int, CStr, CString};
 use std::fs::{rename, File};
@@ -50,14 +50,14 @@ fn handle(task: &Task) -> (c_int, String) {
 
 // A panic in one of these functions ends the process, and the task is in doubt.
 
-#[no_mangle]
+#[unsafe(no_mangle)]
 pub extern "C" fn oncekeeper_handle(task: &Task, answer: &mut *mut c_char) -> c_int {
     let (ended, said) = handle(task);
     *answer = CString::new(said).unwrap_or_default().into_raw();
     ended
 }
 
-#[no_mangle]
+#[unsafe(no_mangle)]
 pub extern "C" fn oncekeeper_check(task: &Task) -> c_int {
     match std::fs::metadata(format!("{}.letter", text(task.id))) {
         Ok(_) => DONE,
@@ -66,7 +66,7 @@ pub extern "C" fn oncekeeper_check(task: &Task) -> c_int {
     }
 }
 
-#[no_mangle]
+#[unsafe(no_mangle)]
 pub extern "C" fn oncekeeper_release(answer: *mut c_char) {
     drop(unsafe { CString::from_raw(answer) });
 }

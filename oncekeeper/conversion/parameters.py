@@ -16,6 +16,7 @@ from inspect import Parameter
 from typing import Any, NamedTuple
 
 import msgspec
+from annotationlib import Format
 
 from oncekeeper.conversion.pydantic_models import is_model, unchecked
 from oncekeeper.conversion.values import are_equal, parts_of
@@ -27,11 +28,7 @@ VARIADIC = (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
 
 def signature_of(function: Callable[..., Any]) -> inspect.Signature:
     """Like ``inspect.signature``, but does not fail because of a type hint that cannot be resolved."""
-    if sys.version_info >= (3, 14):
-        from annotationlib import Format
-
-        return inspect.signature(function, annotation_format=Format.FORWARDREF)
-    return inspect.signature(function)
+    return inspect.signature(function, annotation_format=Format.FORWARDREF)
 
 
 def called(function: Callable[..., Any]) -> Callable[..., Any]:

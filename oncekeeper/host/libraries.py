@@ -17,16 +17,16 @@ __all__ = ["TooOld", "require"]
 
 CORE: Final = {
     "pysyncobj": "0.3.17",
-    "mmh3": "5",
-    "bitarray": "3",
-    "msgspec": "0.20",
+    "mmh3": "5.3",
+    "bitarray": "3.12",
+    "msgspec": "0.22",
     "google-crc32c": "1.9.1",
     "attrs": "23.1",
-    "aiohttp": "3.14.1",
+    "aiohttp": "3.14.4",
     "websockets": "15",
     "typer": "0.16",
     "rich": "13",
-    "uvloop": "0.21",
+    "uvloop": "0.23",
     "cryptography": "45.0.1",
     "packaging": "24",
     "joserfc": "1.8",
@@ -42,9 +42,9 @@ LOWEST: Final = CORE | {
     "django-celery-beat": "2.8",
     "django-celery-results": "2.6",
     "django-tasks": "0.12",
-    "jpype1": "1.5",
-    "confluent-kafka": "2.16",
-    "psycopg": "3.2.1",
+    "jpype1": "1.8.1",
+    "confluent-kafka": "2.16.2",
+    "psycopg": "3.3.6",
 }
 """With those that only some features need."""
 

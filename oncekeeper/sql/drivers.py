@@ -47,7 +47,7 @@ def has_autocommit(driver: Any) -> bool:
 
 
 def sqlite_autocommit(own: Any) -> bool | None:
-    """Returns sqlite3's setting ``autocommit`` of Python 3.12; None if ``isolation_level`` decides instead."""
+    """Returns sqlite3's setting ``autocommit``; None if ``isolation_level`` decides instead."""
     with suppress(sqlite3.ProgrammingError):  # only the thread of aiosqlite may ask
         if isinstance(mode := getattr(own, "autocommit", None), bool):
             return mode

@@ -1,4 +1,4 @@
-"""Nodes run on conda-forge's newest Python, which lacks some functions of ``os``, as a user without a name."""
+"""Nodes run on conda-forge's Python, which lacks some functions of ``os``, as a user without a name."""
 
 from __future__ import annotations
 
@@ -88,7 +88,7 @@ class Nameless:
 @pytest.fixture
 def user() -> Iterator[Nameless]:
     with tempfile.TemporaryDirectory(prefix="oncekeeper-") as folder:  # pytest's are closed to other users
-        made = Nameless(Path(folder), tool("get-python", "3.14"))
+        made = Nameless(Path(folder), tool("get-python"))
         try:
             yield made
         finally:

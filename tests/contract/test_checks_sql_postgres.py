@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import functools
+import inspect
 import io
 import threading
 from collections.abc import Callable, Coroutine, Iterator
@@ -213,7 +214,7 @@ WAYS: dict[Way, str] = {
 def charging(proxy: CommitProxy, way: Way, tries: int = 1) -> tuple[Handler, sa.Engine]:
     """A handler that pays in this way, and tries again as many tell it to: on any error of the database."""
     app = App("shop")
-    if asyncio.iscoroutinefunction(way):
+    if inspect.iscoroutinefunction(way):
         # The pool's connections belong to one event loop, and each run here has its own.
         async_engine = create_async_engine(url(proxy, WAYS[way]), poolclass=sa.NullPool)
 

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import sqlite3
-import sys
+import inspect
 import threading
 from collections.abc import Iterator
 from concurrent.futures import wait
@@ -75,7 +74,7 @@ def outcome(
         after()
 
     task = app.task(on_doubt=checks.sql(engine), **options)(
-        charge_async if asyncio.iscoroutinefunction(work) else charge
+        charge_async if inspect.iscoroutinefunction(work) else charge
     )
     with InMemoryCluster() as cluster:
         cluster.use(app)
@@ -366,20 +365,10 @@ def test_statements_are_told_from_what_is_quoted(text: str, found: str) -> None:
 # --- autocommit that SQLAlchemy knows nothing of ----------------------------------------------------------------
 
 
-class Autocommit(sqlite3.Connection):
-    """What ``autocommit=True`` does from Python 3.12 on."""
-
-    autocommit = True
-
-    def commit(self) -> None: ...
-    def rollback(self) -> None: ...
-
-
-IS_NEW = sys.version_info >= (3, 12)
 MODES: dict[str, dict[str, Any]] = {
     "isolation_level": {"isolation_level": None},
-    "autocommit": {"autocommit": True} if IS_NEW else {"factory": Autocommit, "isolation_level": None},
-    **({"never": {"autocommit": False}} if IS_NEW else {}),
+    "autocommit": {"autocommit": True},
+    "never": {"autocommit": False},
 }
 
 

@@ -148,7 +148,7 @@ async def test_a_machine_whose_clock_is_before_the_certificates_is_told_so(
     monkeypatch.setattr(certs, "_SKEW", -timedelta(hours=1))  # both ends share this process and its clock
     async with inviting(first_machine(tmp_path / "one"), "n2") as (invitations, url, joined):
         with pytest.raises(
-            ClusterError, match=r"not yet valid, by this machine's clock, .* set it \(by NTP\)"
+            ClusterError, match=r"not yet valid.*, by this machine's clock, .* set it \(by NTP\)"
         ):
             await joins(tmp_path / "new", url, invitations.tokens["n2"])
         assert joined == []

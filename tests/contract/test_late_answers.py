@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import inspect
 import socket
 from contextlib import ExitStack
 
@@ -57,7 +58,7 @@ def test_the_errors_of_each_library_tell_whether_a_request_may_have_arrived(post
         found |= {"refused": means_doubt(refused), "unaccepted": means_doubt(unaccepted, 0.05)}
         unanswered = {"late", "reset", "cut", *open_statuses}
         assert found == {how: how in unanswered for how in found}
-        if not asyncio.iscoroutinefunction(post):
+        if not inspect.iscoroutinefunction(post):
             assert means_doubt(bank.url("reset-first"), then=refused)
             assert means_doubt(bank.url("reset-second"), then=bank.url("402-second"))
 

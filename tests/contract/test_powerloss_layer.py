@@ -113,7 +113,7 @@ def test_without_loss_the_rebuilt_directory_is_the_real_one_whichever_call_wrote
     recording = record(
         tmp_path,
         """
-        import os, shutil, subprocess, sys
+        import ctypes, os, shutil, subprocess, sys
         def make(name):
             return os.open(name, os.O_RDWR | os.O_CREAT)
         fd = make("calls")
@@ -121,7 +121,8 @@ def test_without_loss_the_rebuilt_directory_is_the_real_one_whichever_call_wrote
         os.pwritev(fd, [b"pwr", b"itev"], 50); os.posix_fallocate(fd, 0, 300); os.ftruncate(fd, 250)
         copy = os.dup(fd); os.lseek(copy, 0, os.SEEK_END); os.write(copy, b"through a copy")
         shutil.copyfile("before", "copied")
-        os.copy_file_range(os.open("before", os.O_RDONLY), make("ranged"), 40, 3)
+        offset = ctypes.byref(ctypes.c_int64(3))  # some builds of Python lack os.copy_file_range
+        ctypes.CDLL(None).copy_file_range(os.open("before", os.O_RDONLY), offset, make("ranged"), None, 40, 0)
         open("appended", "ab").write(b"one"); open("appended", "ab").write(b"two")
         os.truncate("before", 7); open("emptied", "wb").write(b"x" * 9); open("emptied", "wb").close()
         os.mkdir("folder"); os.rename("appended", "folder/moved"); os.link("copied", "folder/linked")

@@ -36,11 +36,13 @@ WAIT_S = 60
 
 def disturbed(work, step, act):
     """Calls ``act`` at one of the places in ``work`` at which Python runs signal handlers: where a function begins,
-    or a built-in one has returned. Returns False if there are not so many places."""
+    or a built-in one other than ``__enter__`` has returned. Returns False if there are not so many places."""
     places = count()
     reached = []
 
-    def at_place(frame, event, _):
+    def at_place(frame, event, builtin):
+        if event == "c_return" and builtin.__name__ == "__enter__":
+            return
         if event in ("call", "c_return") and frame.f_code.co_filename != __file__ and next(places) == step:
             reached.append(step)
             act()

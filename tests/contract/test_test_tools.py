@@ -29,7 +29,7 @@ def test_a_bare_machine_hears_at_once_of_all_that_it_lacks_and_the_readme_names_
     told = check("python3")
     assert told.returncode == 2
     needs = (ROOT / "README.md").read_text("utf-8").partition("You need")[2].partition("\n## How")[0]
-    for name in ("Python 3.11", "git", "openssl", "Java 17", "npm", "Chromium", "Redis", "promtool"):
+    for name in ("Python 3.15", "git", "openssl", "Java 25", "npm", "Chromium", "Redis", "promtool"):
         assert name in told.stderr
         assert name in needs
     assert all(f"\n- {name}," in told.stderr for name in ("cc", "go", "mvn"))

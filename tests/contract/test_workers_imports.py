@@ -166,7 +166,7 @@ async def test_an_application_whose_threads_are_greenlets_is_refused_with_a_reme
 
 LOOP = """
     import asyncio
-    loop = asyncio.get_event_loop()
+    asyncio.set_event_loop(loop := asyncio.new_event_loop())
 
     async def ask() -> int:
         await asyncio.sleep(0.01)

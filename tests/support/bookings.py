@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import atexit
+import inspect
 import os
 import threading
 from collections import Counter
@@ -482,7 +483,7 @@ class Shop:
         self.payouts.touch()
 
     def submit(self, name: str) -> Handle[None]:
-        return (self.book_async if asyncio.iscoroutinefunction(CASES[name][0]) else self.book).submit(name)
+        return (self.book_async if inspect.iscoroutinefunction(CASES[name][0]) else self.book).submit(name)
 
     def paid(self) -> Counter[str]:
         return Counter(self.payouts.read_text().splitlines())

@@ -6,7 +6,6 @@ no proxy, so they contact only the given URL.
 
 from __future__ import annotations
 
-import gc
 import importlib
 import os
 import threading
@@ -21,15 +20,7 @@ _lock = threading.Lock()  # two threads that import one package may see it half 
 
 def _imported(name):
     with _lock:
-        # An SDK parses Python code while it is imported, and so does a thread that formats a traceback. Early
-        # versions of Python 3.11 raise SystemError if a collection lets these two take turns.
-        was_enabled = gc.isenabled()
-        gc.disable()
-        try:
-            return importlib.import_module(name)
-        finally:
-            if was_enabled:
-                gc.enable()
+        return importlib.import_module(name)
 
 
 def _requests_session():

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import re
 import shutil
 import subprocess
 import sys
@@ -34,7 +35,10 @@ def c_library(source: Path, library: Path) -> None:
 
 
 def rust_library(source: Path, library: Path) -> None:
-    options = ["--edition", "2021", "--crate-type", "cdylib", "-D", "warnings"]
+    (edition,) = re.findall(
+        r"--edition (\d+)", source.read_text()
+    )  # it differs among releases
+    options = ["--edition", edition, "--crate-type", "cdylib", "-D", "warnings"]
     subprocess.run([_compiler("rustc"), *options, "-o", library, source], check=True)
 
 

@@ -487,7 +487,7 @@ def test_many_tasks_are_found_by_their_ids(log: TaskLog) -> None:
 
 
 @pytest.mark.parametrize(
-    "bad", [b'{"a":' + b"[" * 30_000 + b"]" * 30_000 + b"}", b'{"a": nothing}'], ids=["deep", "broken"]
+    "bad", [b'{"a":' + b"[" * 400_000 + b"]" * 400_000 + b"}", b'{"a": nothing}'], ids=["deep", "broken"]
 )
 def test_a_body_that_cannot_be_decoded_takes_no_neighbour_along(log: TaskLog, bad: bytes) -> None:
     good = rb'{"text": "}{\"\\", "more": {}}'

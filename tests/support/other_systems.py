@@ -80,7 +80,6 @@ def environment_of(system: str, folder: Path) -> dict[str, str]:
             no_modules.append(module)
     if system == MACOS:
         no_names["select"].append("poll")  # some builds of Python lack it
-        no_names["os"].append("waitid")  # before Python 3.13
     site = folder / f".{system}"
     site.mkdir()
     facts = f"SYSTEM, NO_MODULES, NO_NAMES = {(system, no_modules, no_names)!r}"

@@ -20,6 +20,8 @@ from typing import get_overloads
 
 import typer
 
+from tests.support.reference.commands import choices_of
+
 MODULES = {
     # Documented import paths, with their public names. None: those in ``__all__``.
     "oncekeeper": None,
@@ -122,7 +124,7 @@ def command_facts(command, subject="command oncekeeper"):
             yield f"{subject} {name}", "flag" if getattr(each, "is_flag", False) else "value"
             if each.multiple or each.nargs == -1:
                 yield f"{subject} {name} repeats", ""
-            yield from ((f"{subject} {name} {word}", "") for word in getattr(each.type, "choices", ()))
+            yield from ((f"{subject} {name} {word}", "") for word in choices_of(each))
     needed = [
         str(arguments.index(each)) if each in arguments else each.opts[0]
         for each in command.params

@@ -35,7 +35,7 @@ def bounds(lines):
 def test_every_import_is_declared_as_a_dependency_or_in_an_extra_for_users():
     names = {Requirement(line).name for line in PROJECT["dependencies"] + OF_EXTRAS}
     known = {MODULES.get(name, name.replace("-", "_")) for name in names}
-    known |= {"oncekeeper", "annotationlib", *sys.stdlib_module_names}  # annotationlib is in Python 3.14
+    known |= {"oncekeeper", *sys.stdlib_module_names}
     known |= {"notes", "procrastinate"}  # chaos/bench/busy/peers.py runs in the Python of other systems
     # Parsing all files would take seconds.
     named = re.compile(r"""^ *(?:from|import) (\w+)|(?:import_module|__import__)\(["'](\w+)""", re.MULTILINE)

@@ -112,13 +112,14 @@ def test_each_option_for_a_size_or_a_duration_takes_units(parameters):
         if re.search("bytes|memory|size", each.name):
             asked[*words, each.name] = each, "2GiB", options.size("2GiB")
         elif not getattr(each, "is_flag", False) and (
-            each.type.name == "float" or re.search("timeout|seconds|wait|drain|_m?s$", each.name)
+            each.type_descriptor.item_type is float
+            or re.search("timeout|seconds|wait|drain|_m?s$", each.name)
         ):
             asked[*words, each.name] = each, "1m30s", 90
 
     def read(parameter, text):
         try:
-            return parameter.type.convert(text, parameter, None)
+            return parameter.type_descriptor.parameter_info.parser(text)
         except Exception as error:  # noqa: BLE001 - the comparison shows it
             return error
 

@@ -50,9 +50,9 @@ def test_the_license_is_not_the_table_that_setuptools_will_refuse() -> None:
     assert (PROJECT["license"], PROJECT["license-files"]) == ("Apache-2.0", ["LICENSE"])
 
 
-def test_the_workflow_calls_targets_of_the_makefile_on_each_promised_python() -> None:
+def test_the_workflow_calls_targets_of_the_makefile_on_the_promised_python() -> None:
     workflow = text(".github/workflows/ci.yml")
-    assert PROJECT["requires-python"] == ">=3.11"
-    assert 'python: ["3.11", "3.12", "3.13", "3.14"]' in workflow
+    assert PROJECT["requires-python"] == f">={text('.python-version').strip()}"
+    assert "python-version-file: .python-version" in workflow
     (targets,) = re.findall(r"run: make .* && '(\w+)' \|\| '(\w+)'", workflow)
     assert {"nightly", "test"} == set(targets) <= set(re.findall(r"(?m)^(\w+):", text("Makefile")))

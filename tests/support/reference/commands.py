@@ -82,16 +82,21 @@ def _value(option: Any) -> str:
     """Returns the word that stands for the value of an option."""
     if option.metavar:
         return option.metavar
-    if getattr(option.type, "func", None) is seconds:
+    kind = option.type_descriptor
+    if kind.parameter_info.parser is seconds:
         return "DURATION"
-    if "int" in option.type.name:
+    if kind.item_type is int:
         return "N"
-    return "PATH" if option.type.name == "path" else option.opts[0].lstrip("-").upper().replace("-", "_")
+    return "PATH" if kind.is_path else option.opts[0].lstrip("-").upper().replace("-", "_")
+
+
+def choices_of(parameter: Any) -> list[str]:
+    return [getattr(each, "value", each) for each in parameter.type_descriptor.choices or ()]
 
 
 def _about(parameter: Any) -> str:
     sentences = [line(parameter.help or "")]
-    if choices := getattr(parameter.type, "choices", ()):
+    if choices := choices_of(parameter):
         sentences.append(f"One of {codes(choices)}.")
     if default := _default(parameter):
         sentences.append(f"Default: {default}.")

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import functools
-import sys
 import threading
 from collections.abc import Callable
 from typing import Any
@@ -284,9 +283,8 @@ def test_a_long_retry_delay_needs_no_maximum(app: App) -> None:
 
 
 def test_a_hint_that_only_type_checkers_know_is_named(app: App) -> None:
-    hint = "Order" if sys.version_info >= (3, 14) else "'Order'"
     scope: dict[str, Any] = {}
-    exec(compile(f"def send(order: {hint}): ...", "shop.py", "exec", dont_inherit=True), scope)
+    exec(compile("def send(order: Order): ...", "shop.py", "exec", dont_inherit=True), scope)
     app.task(scope["send"])
     with pytest.raises(ApplicationError, match=r"shop\.send: a type hint .*'Order'.*TYPE_CHECKING"):
         app.verify()
