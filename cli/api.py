@@ -154,7 +154,7 @@ class Api:
             try:
                 reply = self._nodes.ask_one(node, "GET", path, timeout_s=TIMEOUT_S, connect_s=TIMEOUT_S)
                 yield node, reply.document(digits.read_number) if reply.status == 200 else None
-            except (NoReply, ValueError):
+            except NoReply, ValueError:
                 yield node, None
 
 

@@ -227,7 +227,7 @@ def running_link(directory: Path) -> str:
 def _read_place(directory: Path) -> dict[str, Any]:
     try:
         found = json_module.loads((directory / "console.json").read_text("utf-8"))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return {}
     return found if isinstance(found, dict) else {}
 

@@ -11,7 +11,7 @@ from oncekeeper.text.cutting import QUOTED_CHARS, cut
 def json_in(field: str, text: str) -> msgspec.Raw:
     try:
         return msgspec.json.decode(text.removeprefix("\ufeff"), type=msgspec.Raw)
-    except (msgspec.DecodeError, UnicodeError, RecursionError):
+    except msgspec.DecodeError, UnicodeError, RecursionError:
         raise BadUsage(
             f"{field}: {cut(text, QUOTED_CHARS)} is no JSON; a text needs quotes, as in '\"yes\"'"
         ) from None

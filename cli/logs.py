@@ -121,7 +121,7 @@ def parsed(text: bytes) -> Line:
     """Returns the fields of a line. A line that is not JSON, such as a library's output, gets only a message."""
     try:
         return msgspec.json.decode(text, type=dict[str, Any])
-    except (msgspec.MsgspecError, UnicodeDecodeError):
+    except msgspec.MsgspecError, UnicodeDecodeError:
         return {"message": text.decode("utf-8", "replace")}
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 from pathlib import Path
-from typing import Annotated, TypeVar
+from typing import Annotated
 
 from typer import BadParameter, Option
 
@@ -12,8 +12,6 @@ from oncekeeper.cli.output import BadUsage
 from oncekeeper.text.lists import numbers_in
 from oncekeeper.text.text_files import text_of
 from oncekeeper.text.units import duration_ms, size_bytes
-
-T = TypeVar("T")
 
 SECONDS_MAX = 1e9
 """Over 30 years. It stands for all longer times, which clocks and timers could not count."""
@@ -54,7 +52,7 @@ def task_ids_in(words: list[str]) -> list[str]:
     return list(dict.fromkeys(found))
 
 
-def either_flag(flag: str, value: T | None, old_flag: str, old_value: T | None) -> T | None:
+def either_flag[T](flag: str, value: T | None, old_flag: str, old_value: T | None) -> T | None:
     """Returns the value of an option that has two names. Raises BadUsage if both were given."""
     if value is not None and old_value is not None:
         raise BadUsage(f"{old_flag} is the older name of {flag}: give only {flag}")

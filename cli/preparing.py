@@ -167,7 +167,7 @@ def prepare(
             open_log(cluster)
             if history:
                 open_history(history, cluster)
-        except (LogUnusable, CliError):
+        except LogUnusable, CliError:
             if is_new:
                 shutil.rmtree(directory)
             raise

@@ -242,7 +242,7 @@ def run(arguments: list[str]) -> int:
         return _fail(as_json, str(error), error.code, error.details)
     except USAGE_ERROR as error:
         return _fail(as_json, _usage_text(error, as_json), BAD_USAGE)
-    except (KeyboardInterrupt, typer.Abort):
+    except KeyboardInterrupt, typer.Abort:
         return _fail(as_json, "interrupted", INTERRUPTED)
     except BrokenPipeError:
         # The program that reads our output (head, less) has ended. Without this,

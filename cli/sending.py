@@ -242,5 +242,5 @@ def _content_of(task: dict[str, Any]) -> int:
     """Returns a hash of handler and arguments that does not depend on the order of the fields."""
     try:
         return hash((task["handler"], _encode_sorted(_decode_exactly(task["body"]))))
-    except (msgspec.MsgspecError, ArithmeticError):  # a number that is too long for either
+    except msgspec.MsgspecError, ArithmeticError:  # a number that is too long for either
         return hash((task["handler"], bytes(task["body"])))

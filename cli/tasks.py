@@ -408,7 +408,7 @@ def why(
     try:
         api, path = _located(task_id, cluster)
         answer = api.get(f"{path}/why")
-    except (BadUsage, Unanswered):
+    except BadUsage, Unanswered:
         raise
     except CliError as error:
         try:  # a run may be open for longer than the task that has begun it is remembered

@@ -123,6 +123,6 @@ def _folder() -> Path | None:
     try:
         folder = Path(variable("XDG_STATE_HOME") or Path.home() / ".local" / "state", "oncekeeper", "submits")
         folder.mkdir(0o700, parents=True, exist_ok=True)
-    except (OSError, RuntimeError):  # containers often have no home that can be written to
+    except OSError, RuntimeError:  # containers often have no home that can be written to
         return None
     return folder

@@ -14,7 +14,7 @@ import logging
 import time
 from collections import Counter
 from collections.abc import Awaitable, Callable
-from typing import Any, TypeVar
+from typing import Any
 from urllib.parse import urlencode
 
 import msgspec
@@ -37,7 +37,6 @@ PIECES_A_SECOND = 4  # if a rate is given
 KEEP_MS = 7 * 24 * 3600 * 1000
 
 _log = logging.getLogger("oncekeeper.console")
-T = TypeVar("T")
 
 
 class Refusal(msgspec.Struct):
@@ -280,7 +279,7 @@ class BulkJobs:
             await asyncio.sleep(AGAIN_S)
 
 
-def _read(answer: Answer, kind: type[T], good: tuple[int, ...] = (200,)) -> T:
+def _read[T](answer: Answer, kind: type[T], good: tuple[int, ...] = (200,)) -> T:
     if answer.status not in good:
         raise Failed(error_of(answer))
     try:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 from aiohttp import web
@@ -14,7 +14,6 @@ from oncekeeper.message.decoding_errors import UNDECODABLE
 from oncekeeper.text.strict_json import contradiction_in
 
 PERSON = web.RequestKey("person", Person)
-T = TypeVar("T")
 
 
 class RequestRefused(Exception):
@@ -24,7 +23,7 @@ class RequestRefused(Exception):
         self.field = field
 
 
-async def decode(request: web.Request, kind: type[T]) -> T:
+async def decode[T](request: web.Request, kind: type[T]) -> T:
     if request.content_type != "application/json":
         raise RequestRefused(415, "Content-Type: must be application/json", "Content-Type")
     raw = await request.read() or b"{}"

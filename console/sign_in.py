@@ -20,7 +20,7 @@ import secrets
 import time
 from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
-from typing import Any, TypeVar
+from typing import Any
 from urllib.parse import quote, urlencode, urlsplit
 
 import aiohttp
@@ -66,7 +66,6 @@ SIGNED_BY = (
 make ID tokens; with "none", everybody could."""
 
 _log = logging.getLogger("oncekeeper.console")
-T = TypeVar("T")
 
 
 class SignInFailed(Exception):
@@ -268,7 +267,7 @@ class SignInProvider:
             claims = {name: value for name, value in claims.items() if name != "email"}
         return found | claims
 
-    async def _ask(
+    async def _ask[T](
         self, session: aiohttp.ClientSession, method: str, url: str, kind: type[T], **options: Any
     ) -> T:
         """Returns the decoded answer. Errors never quote the request, because it may contain a secret."""

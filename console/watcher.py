@@ -12,7 +12,7 @@ import time
 from collections import deque
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -38,7 +38,6 @@ POINTS_MAX = 120
 DOUBTS_S = 10.0  # how old the causes of doubt may be while the number of their tasks stays the same
 
 _log = logging.getLogger("oncekeeper.console")
-S = TypeVar("S", bound=msgspec.Struct)
 
 
 class Point(msgspec.Struct, frozen=True, array_like=True):
@@ -225,7 +224,7 @@ class Watcher:
         return document
 
 
-def _convert(document: dict[str, Any], kind: type[S]) -> S:
+def _convert[S: msgspec.Struct](document: dict[str, Any], kind: type[S]) -> S:
     try:
         return msgspec.convert(document, kind)
     except msgspec.ValidationError as error:

@@ -24,13 +24,10 @@ now, so its user must check each id in the map.
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from typing import TypeVar
 
 import msgspec
 
 from oncekeeper.dedup.ids import Ids, joined
-
-V = TypeVar("V")
 
 
 class OpenClaim(msgspec.Struct, frozen=True, array_like=True, tag="o", gc=False):
@@ -222,7 +219,7 @@ def _runs_overlap(ids: Ids) -> bool:
     return False
 
 
-def cut(ids: Ids, spans: Sequence[tuple[int, V]]) -> Iterator[tuple[Ids, int, V]]:
+def cut[V](ids: Ids, spans: Sequence[tuple[int, V]]) -> Iterator[tuple[Ids, int, V]]:
     """Divides ``ids`` into one part for each of ``spans``, and yields (part, count, value).
 
     A span is (how many ids in a row, their common value). The spans must cover the ids in their order. The time

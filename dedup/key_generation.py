@@ -107,7 +107,7 @@ class KeyGeneration:
         # memory at the same time, and at ten million keys waiting for memory is most of the work. (The extra 0
         # makes ``itemgetter`` return a tuple even if there is only one number.)
         buckets = itemgetter(*numbers, 0)(self._buckets)
-        offsets = list(map(bytes.find, buckets, looked_for))
+        offsets = list(map(bytes.find, buckets, looked_for, strict=False))
         # A key that is here was found at a multiple of the key's size. Other places are -1 (not found), or a match
         # across the border of two keys, behind which the key itself may still follow.
         doubtful = [at for at, offset in enumerate(offsets) if offset & _KEY_MASK]

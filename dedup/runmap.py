@@ -23,12 +23,9 @@ from contextlib import contextmanager
 from heapq import merge
 from itertools import groupby, islice
 from operator import itemgetter
-from typing import Generic, TypeVar
 
 from oncekeeper.dedup.ids import Ids, TaskId
 
-V = TypeVar("V")
-W = TypeVar("W")
 Runs = tuple[tuple[int, int], ...]
 MANY_RUNS = 16
 """From this many runs in one call on, ``set`` and ``remove`` change a copy of the section of the lists that has
@@ -37,7 +34,7 @@ _SORTED_AT_ONCE = 8192
 """How many keys one call of ``sorted`` gets in ``each_key``."""
 
 
-class RunMap(Generic[V]):
+class RunMap[V]:
     """Maps task ids to values. Values are compared with ``==`` and are never None."""
 
     def __init__(self) -> None:
@@ -253,7 +250,7 @@ class RunMap(Generic[V]):
         self._values[low:high] = values
 
 
-def batches(
+def batches[W](
     runs: Iterable[tuple[tuple[int, int], W]], keys: Iterable[tuple[bytes, W]]
 ) -> Iterator[tuple[Ids, W]]:
     """Yields each run as a batch, and then each stretch of keys with an equal value."""
@@ -263,12 +260,12 @@ def batches(
         yield Ids((), tuple([key for key, _ in same])), value
 
 
-def in_spans(values: Iterable[W]) -> list[tuple[int, W]]:
+def in_spans[W](values: Iterable[W]) -> list[tuple[int, W]]:
     """Returns (count, value) for each stretch of equal values."""
     return [(len([*same]), value) for value, same in groupby(values)]
 
 
-def extend(spans: list[tuple[int, W]], count: int, value: W) -> None:
+def extend[W](spans: list[tuple[int, W]], count: int, value: W) -> None:
     """Appends ``count`` ids with ``value`` to the spans. The last span is extended if its value is equal."""
     if spans:
         last_count, last = spans[-1]

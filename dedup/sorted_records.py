@@ -122,7 +122,9 @@ class SortedRecords:
         while size := data.unpack(_LENGTH)[0]:
             records = _decode(data.take(size))
             names = [last, *map(name_of, records)]
-            if min(map(len, records)) < NAME_BYTES + TIME_BYTES or not all(map(lt, names, names[1:])):
+            if min(map(len, records)) < NAME_BYTES + TIME_BYTES or not all(
+                map(lt, names, names[1:], strict=False)
+            ):
                 raise ValueError("records are too short, or out of order")
             self._replace(len(self._pages) - 1, _decode(self._pages[-1]) + records)
             self.count += len(records)

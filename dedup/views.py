@@ -24,9 +24,6 @@ from __future__ import annotations
 import ctypes
 import weakref
 from collections.abc import Iterable, Iterator
-from typing import Generic, TypeVar
-
-V = TypeVar("V")
 
 PIECE_BYTES = 1 << 20
 """Approximate size of the pieces that a view yields. Making one takes less than a millisecond, so the reader does
@@ -55,7 +52,7 @@ def untracked(items: list[bytes]) -> list[bytes]:
     return items
 
 
-class Views(Generic[V]):
+class Views[V]:
     """The views of one object that are still in use. A view disappears from here when its reader drops it."""
 
     __slots__ = ("_refs",)

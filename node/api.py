@@ -12,7 +12,7 @@ to its ``applied_index``, and every offset below a partition's ``frontier``.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Protocol
 
 import msgspec
 
@@ -43,7 +43,6 @@ from oncekeeper.worker.remote_messages import ToldProgress
 if TYPE_CHECKING:
     from oncekeeper.node.history.postgres import HistoryDatabase  # it needs psycopg
 
-T = TypeVar("T")
 
 BARRIER_MS = 1000  # how long a request waits for the newest state of the ledger
 
@@ -233,7 +232,7 @@ class LedgerAndLog(Protocol):
         """Waits until ``ledger`` has all that any node had acknowledged before this call. Raises Unavailable."""
         ...
 
-    async def with_log(self, work: Callable[[TaskLog], T]) -> T:
+    async def with_log[T](self, work: Callable[[TaskLog], T]) -> T:
         """Runs ``work`` in the log's thread, with that thread's handle of the log. Raises what ``work`` raises."""
         ...
 
@@ -364,11 +363,11 @@ class NodeApi(LedgerAndLog, Protocol):
         keys the log had already; None if it cannot tell. Raises the log's KeyConflict, Unsent or UnknownAppend."""
         ...
 
-    async def read_log(self, work: Callable[[TaskLog], T]) -> T:
+    async def read_log[T](self, work: Callable[[TaskLog], T]) -> T:
         """Like ``with_log``, for a short read that a submit or a worker waits for. No search holds it up."""
         ...
 
-    async def write_log(self, work: Callable[[TaskLog], T]) -> T:
+    async def write_log[T](self, work: Callable[[TaskLog], T]) -> T:
         """Like ``with_log``, in the thread that writes. Raises Unavailable while this node has no lease."""
         ...
 
@@ -435,7 +434,7 @@ class NodeApi(LedgerAndLog, Protocol):
         ...
 
 
-def cache_of(node: NodeApi, kind: type[T]) -> T:
+def cache_of[T](node: NodeApi, kind: type[T]) -> T:
     """Returns the node's only object of this class."""
     cache: T = node.caches.setdefault(kind, kind())
     return cache

@@ -4,13 +4,11 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Mapping
-from typing import Annotated, Any, NamedTuple, TypeVar
+from typing import Annotated, Any, NamedTuple
 
 import msgspec
 
 from oncekeeper.node.api import NodeApi, PeerAnswer, PeerUnreachable
-
-T = TypeVar("T")
 
 FAN_OUT_MS = 1500  # how long a request waits for the other nodes
 
@@ -30,7 +28,7 @@ class MissingAnswer(NamedTuple):
         return self.status == 404
 
 
-async def ask_all(
+async def ask_all[T](
     node: NodeApi, path: str | Callable[[str], str], kind: type[T]
 ) -> tuple[dict[str, T], dict[str, MissingAnswer]]:
     """Sends GET ``path`` (or the path for each name) to all other nodes at once.

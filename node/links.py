@@ -15,14 +15,12 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import AsyncIterator
-from typing import Any, Final, Generic, Protocol, TypeVar
+from typing import Any, Final, Protocol
 
 import msgspec
 
 from oncekeeper.message.decoding_errors import UNDECODABLE
 from oncekeeper.worker.frames import FRAME_BYTES_MAX
-
-T = TypeVar("T")
 
 GATHERED_BYTES_MAX: Final = 1 << 20
 PACKET_BYTES_MAX: Final = FRAME_BYTES_MAX + 2 * GATHERED_BYTES_MAX
@@ -86,7 +84,7 @@ class _Window:
         return self.sent - self._arrived < AHEAD_BYTES_MIN + self._arrived - self._arrived_before
 
 
-class LinkChannel(Generic[T]):
+class LinkChannel[T]:
     """Sends and receives messages. All messages of one turn of the event loop share a packet."""
 
     def __init__(self, link: Link, decoder: msgspec.msgpack.Decoder[list[T]]) -> None:
@@ -138,7 +136,7 @@ class LinkChannel(Generic[T]):
                 else:
                     async with asyncio.timeout_at(moved_s + SEND_S):
                         await self._has_more.wait()
-        except (LinkBroken, TimeoutError):
+        except LinkBroken, TimeoutError:
             self.abort()
 
     async def _send(self, packet: bytes) -> None:

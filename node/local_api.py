@@ -9,7 +9,7 @@ import socket
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
 from importlib.metadata import version
-from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar, cast, runtime_checkable
+from typing import TYPE_CHECKING, Any, Final, Protocol, cast, runtime_checkable
 
 import msgspec
 
@@ -51,7 +51,6 @@ from oncekeeper.worker.messages import HandlerInfo
 if TYPE_CHECKING:
     from oncekeeper.node.history.postgres import HistoryDatabase
 
-T = TypeVar("T")
 
 RELEASE: Final = version("oncekeeper")
 """Read at the start, because the files of a newer release may be installed while this node runs."""
@@ -202,17 +201,17 @@ class LocalNodeApi:
     def takes_work(self) -> bool:
         return self._node.takes_work
 
-    async def with_log(self, work: Callable[[TaskLog], T]) -> T:
+    async def with_log[T](self, work: Callable[[TaskLog], T]) -> T:
         if self._node.fitness.is_log_silent:  # people and Prometheus need an answer most of all now
             raise LogUnusable("it does not answer")
         return await self._node.log.query(work)
 
-    async def read_log(self, work: Callable[[TaskLog], T]) -> T:
+    async def read_log[T](self, work: Callable[[TaskLog], T]) -> T:
         if self._node.fitness.is_log_silent:  # the caller can ask another node
             raise LogUnusable("it does not answer")
         return await self._node.log.fetch(work)
 
-    async def write_log(self, work: Callable[[TaskLog], T]) -> T:
+    async def write_log[T](self, work: Callable[[TaskLog], T]) -> T:
         node = self._node
         # This process may have been suspended while the request waited in its socket. By now the worker may be
         # dead, and another attempt of its task may have stored other tasks or another result.

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol
 
 from oncekeeper.dedup.ids import Ids
 from oncekeeper.encryption.keyring import NO_KEYS, KeyRing
@@ -32,8 +32,6 @@ from oncekeeper.raft.ledger.ledger import Ledger
 from oncekeeper.raft.port import ReplicaPort
 from oncekeeper.raft.replica import ReplicaStatus
 from oncekeeper.worker.messages import Report
-
-T = TypeVar("T")
 
 
 class Clock(Protocol):
@@ -178,7 +176,7 @@ class LogPart(Protocol):
     @property
     def delay_index(self) -> DelayIndexPart: ...
 
-    def ask(
+    def ask[T](
         self,
         work: Callable[[LogReads], T],
         answer: Callable[[T], None],
@@ -192,21 +190,21 @@ class LogPart(Protocol):
         """Reads tasks like LogReads.read, and answers like ``ask``, but in any order."""
         ...
 
-    async def run(self, work: Callable[[TaskLog], T]) -> T: ...
+    async def run[T](self, work: Callable[[TaskLog], T]) -> T: ...
 
-    async def query(self, work: Callable[[TaskLog], T]) -> T:
+    async def query[T](self, work: Callable[[TaskLog], T]) -> T:
         """Like ``run``, for work that only reads and may take long."""
         ...
 
-    async def fetch(self, work: Callable[[TaskLog], T]) -> T:
+    async def fetch[T](self, work: Callable[[TaskLog], T]) -> T:
         """Like ``query``, for work that is short. It does not wait for work that may read through the log."""
         ...
 
-    async def search_keys(self, work: Callable[[TaskLog], T]) -> T:
+    async def search_keys[T](self, work: Callable[[TaskLog], T]) -> T:
         """Like ``query``, but it does not wait for people's searches, because tasks wait for it."""
         ...
 
-    async def run_urgent(self, work: Callable[[TaskLog], T]) -> T:
+    async def run_urgent[T](self, work: Callable[[TaskLog], T]) -> T:
         """Like ``run``, in a thread that has no long jobs, because claims wait for this work."""
         ...
 

@@ -89,7 +89,7 @@ def queued_ms() -> float:
     """Returns how long the main thread has been ready to run without a processor; 0 if the system does not say."""
     try:
         return int(Path("/proc/self/schedstat").read_bytes().split()[1]) / 1e6
-    except (OSError, IndexError):
+    except OSError, IndexError:
         return 0.0
 
 

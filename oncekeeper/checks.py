@@ -137,7 +137,7 @@ class FileCheck:
         path = self.path(task, arguments)
         try:
             os.stat(path)
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return False
         except OSError:
             return None  # unknown: the share is not mounted, or the directory may not be read

@@ -14,7 +14,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from copy import copy
 from functools import partial
-from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple, TypeVar, Unpack, cast
+from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple, Unpack, cast
 from urllib.parse import urlencode
 
 import msgspec
@@ -84,7 +84,6 @@ if TYPE_CHECKING:
 
     from oncekeeper.conversion.signature import Signature
 
-T = TypeVar("T")
 
 TIMEOUT_S = 10.0
 CONNECT_TIMEOUT_S = 1.0
@@ -221,7 +220,7 @@ class Client(TaskQueries):
 
         return self._submit_unique(handler, text, store) if takes_first_id(per, chosen) else store()
 
-    def _submit_unique(
+    def _submit_unique[T](
         self, handler: str, body: bytes, store: Callable[[], Handle[T]], signature: Signature | None = None
     ) -> Handle[T]:
         """Returns the handle of the task that stands for this submit. Calls ``store`` unless there is one."""
@@ -590,7 +589,7 @@ class Client(TaskQueries):
             self._told_cluster_id = str(answer.get("cluster", ""))
         return self._told_cluster_id
 
-    def with_log(self, act: Callable[[TaskLog], T]) -> T:
+    def with_log[T](self, act: Callable[[TaskLog], T]) -> T:
         """Calls ``act`` with the task log. Only for a client that knows the cluster's directory, or in a remote
         worker."""
         fork_safety.check()

@@ -10,7 +10,7 @@ from contextlib import AbstractContextManager
 from contextvars import ContextVar, Token
 from datetime import UTC, datetime
 from enum import Enum
-from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeVar, overload
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, overload
 
 import msgspec
 
@@ -22,8 +22,6 @@ from oncekeeper.text.cutting import cut
 if TYPE_CHECKING:
     from oncekeeper.message.times import Duration
 
-R = TypeVar("R")
-D = TypeVar("D")
 NO_DEFAULT: Any = object()
 PROGRESS_CHARS_MAX = 200
 
@@ -241,13 +239,13 @@ class TasksBefore(msgspec.Struct, frozen=True):
     @overload
     def results(self, task: None = None, *, default: Any = ...) -> list[Any]: ...
     @overload
-    def results(self, task: Callable[..., Coroutine[Any, Any, R]]) -> list[R]: ...
+    def results[R](self, task: Callable[..., Coroutine[Any, Any, R]]) -> list[R]: ...
     @overload
-    def results(self, task: Callable[..., R]) -> list[R]: ...
+    def results[R](self, task: Callable[..., R]) -> list[R]: ...
     @overload
-    def results(self, task: Callable[..., Coroutine[Any, Any, R]], *, default: D) -> list[R | D]: ...
+    def results[D, R](self, task: Callable[..., Coroutine[Any, Any, R]], *, default: D) -> list[R | D]: ...
     @overload
-    def results(self, task: Callable[..., R], *, default: D) -> list[R | D]: ...
+    def results[D, R](self, task: Callable[..., R], *, default: D) -> list[R | D]: ...
     def results(self, task: Callable[..., Any] | None = None, *, default: Any = NO_DEFAULT) -> list[Any]:
         """Returns what the tasks before this one returned, in the order in which ``after`` named them. If that
         order needs more than 1,000 ranges of consecutive ids, they are sorted by id instead.

@@ -16,7 +16,7 @@ from asyncio import get_running_loop
 from collections.abc import Callable, Coroutine, Mapping
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
-from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, Any
 from urllib.parse import urlsplit
 
 import msgspec
@@ -38,8 +38,6 @@ from oncekeeper.tracing import trace_context
 if TYPE_CHECKING:
     import aiohttp
 
-P = ParamSpec("P")
-R = TypeVar("R")
 
 SIGNATURE = "Oncekeeper-Signature"
 SECRET_BYTES_MIN = 16
@@ -107,7 +105,7 @@ class Endpoint(Foreign):
     def __repr__(self) -> str:
         return f"Endpoint({self.url!r})"
 
-    def handler(self, function: Callable[P, R]) -> Callable[P, Coroutine[Any, Any, R]]:
+    def handler[**P, R](self, function: Callable[P, R]) -> Callable[P, Coroutine[Any, Any, R]]:
         """Makes a handler whose tasks run at the endpoint. Only the name and the types of ``function`` count: its
         body is never run."""
         pack = self._packer(function)

@@ -8,7 +8,7 @@ import sys
 from bisect import bisect_right
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from datetime import datetime
-from typing import TYPE_CHECKING, Any, Generic, Literal, Protocol, TypeVar, cast, overload
+from typing import TYPE_CHECKING, Any, Literal, Protocol, TypeVar, cast, overload
 
 from oncekeeper.dedup.ids import Ids, TaskId, id_text, in_order, parts_of
 from oncekeeper.errors import InvalidTask, NoCluster, ResultLost
@@ -28,7 +28,6 @@ if TYPE_CHECKING:
 
 D = TypeVar("D")
 R = TypeVar("R")
-R_co = TypeVar("R_co", covariant=True)
 _CATCH_UP_S = 10
 _RAISE: Any = object()
 _RUNS_MAX = 32  # in each part of ``Handles``
@@ -51,7 +50,7 @@ class TaskClient(Protocol):
     ) -> datetime: ...
 
 
-class Handle(Generic[R_co]):
+class Handle[R_co]:
     """One submitted task. ``id`` is its id as a text, as the command line takes it.
 
     ``was_new``: True if ``submit`` stored a new task, False if its key had been submitted before, or if this is

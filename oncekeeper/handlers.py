@@ -246,7 +246,7 @@ class Handler(CheckedOptions):
             return ""
         try:
             text = self.encode_result(value)
-        except (Exception, SystemExit):  # noqa: BLE001 - its class may raise anything, and the task is done anyway
+        except Exception, SystemExit:  # noqa: BLE001 - its class may raise anything, and the task is done anyway
             return ""  # the worker gets the same error, and notes it in the task's history
         return host.results.keep(task, text)
 

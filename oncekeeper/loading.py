@@ -85,7 +85,7 @@ def _as_celery_finds(name: str) -> object:
         return None
     try:
         found = importlib.import_module("celery.app.utils").find_app(name, imp=importlib.import_module)
-    except (AttributeError, ImportError):  # the caller reports that it has found nothing
+    except AttributeError, ImportError:  # the caller reports that it has found nothing
         return None
     return found if _is_celery(found) else None
 

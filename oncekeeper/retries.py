@@ -33,7 +33,7 @@ class Retry(OncekeeperError):
             try:
                 wait_ms = _wait_ms(after)
                 self.after_ms = round(min(max(wait_ms, 0), AFTER_MS_MAX))
-            except (ValueError, TypeError, ArithmeticError):
+            except ValueError, TypeError, ArithmeticError:
                 remark = f"after={quoted(str(after), _SHOWN_CHARS)} cannot be read, so retry_delay applies"
             else:
                 remark = "the wait was cut to 30 days" if wait_ms > AFTER_MS_MAX else ""
@@ -50,7 +50,7 @@ def http_date(text: str) -> datetime | None:
 
     try:
         found = parsedate_to_datetime(text)
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         return None
     return found if found.tzinfo else found.replace(tzinfo=UTC)
 

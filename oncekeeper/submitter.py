@@ -7,7 +7,7 @@ import uuid
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Protocol
 
 from oncekeeper.client import Client, Stored
 from oncekeeper.connection.dev_follower import DevFollower
@@ -35,9 +35,6 @@ from oncekeeper.tracing import trace_context
 if TYPE_CHECKING:
     from oncekeeper.sql.outbox import DatabaseOutbox
 
-P = ParamSpec("P")
-R = TypeVar("R")
-T = TypeVar("T")
 
 SUBMIT_TASKS_MAX = 65_536
 """The most tasks that one transaction stores. Nodes write to the same log, and must wait until it has ended."""
@@ -61,7 +58,7 @@ class SubmittingApp(Protocol):
     def _client_for_submits(self) -> Client: ...
 
 
-class Submitter(Generic[P, R]):
+class Submitter[**P, R]:
     """Submits tasks of one handler, with the options that it was made with."""
 
     def __init__(self, app: SubmittingApp, handler: Handler, options: Options) -> None:
@@ -170,7 +167,7 @@ class Submitter(Generic[P, R]):
             owned.insertions.add(values, rows, owned.transactions_here() if has_keys else ())
         return outbox
 
-    async def _in_thread(self, submit: Callable[[], T]) -> T:
+    async def _in_thread[T](self, submit: Callable[[], T]) -> T:
         if inherited.workflow.get() is not None:
             return submit()
         outbox = self._app.outbox

@@ -32,7 +32,7 @@ def digest_of(function: Callable[..., Any]) -> str:
 def _hints(owner: object) -> dict[str, Any]:
     try:
         return typing.get_type_hints(owner, include_extras=True)
-    except (NameError, TypeError):  # a hint cannot be resolved, so only the names count
+    except NameError, TypeError:  # a hint cannot be resolved, so only the names count
         return dict.fromkeys(getattr(owner, "__annotations__", ()), Any)
 
 

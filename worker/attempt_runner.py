@@ -221,7 +221,7 @@ class AttemptRunner:
             return None
         try:
             held = HeldResult(TaskResult(task.id, task.handler, self._handler.encode_result(value)), mark)
-        except (Exception, SystemExit):  # noqa: BLE001 - ``_returned`` gets the same error, and knows what it means
+        except Exception, SystemExit:  # noqa: BLE001 - ``_returned`` gets the same error, and knows what it means
             return None
         hosts[-1].on_code_ended(task, held)
         if mark is not None:
@@ -384,7 +384,7 @@ async def _run_async_step(run: Run, task: CurrentTask, arguments: Any) -> Any:
     items = attempt_of(task).items = StepItems(task, hosts[-1])
     try:
         return await run(task, arguments)
-    except (Interruption, asyncio.CancelledError, GeneratorExit):
+    except Interruption, asyncio.CancelledError, GeneratorExit:
         items.is_awaited = False
         raise
     finally:

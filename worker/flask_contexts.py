@@ -129,7 +129,7 @@ class _Teardown:
 def _collecting(errors: list[BaseException]) -> Iterator[None]:
     try:
         yield
-    except (Interruption, KeyboardInterrupt):
+    except Interruption, KeyboardInterrupt:
         raise
     except BaseException as error:  # noqa: BLE001 - as a failure, it would repeat a task that has taken effect
         errors.append(error)

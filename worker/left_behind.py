@@ -96,7 +96,7 @@ def _starts_of_programs() -> Iterator[int]:
         try:
             with open(f"/proc/{name}/stat", "rb") as file:
                 fields = file.read().rpartition(b")")[2].split()  # proc(5), from the third field on
-        except (FileNotFoundError, ProcessLookupError, PermissionError):
+        except FileNotFoundError, ProcessLookupError, PermissionError:
             continue  # it has ended, or belongs to somebody else
         is_ours = len(fields) > 19 and int(fields[1]) in parents and int(name) != os.getpid()
         if is_ours and fields[0] != b"Z":

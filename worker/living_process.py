@@ -29,6 +29,6 @@ def _start_of(pid: int) -> int | None:
             return 0
         with open(f"/proc/{pid}/stat", "rb", buffering=0) as file:
             fields = file.read().rpartition(b")")[2].split()  # proc(5), from the third field on
-    except (FileNotFoundError, ProcessLookupError, PermissionError):
+    except FileNotFoundError, ProcessLookupError, PermissionError:
         return None
     return int(fields[19]) if fields and fields[0] != b"Z" else None

@@ -11,11 +11,9 @@ import threading
 import warnings
 from collections.abc import Awaitable, Iterator
 from contextlib import contextmanager
-from typing import Any, TypeVar
+from typing import Any
 
 from oncekeeper.context import running_task
-
-T = TypeVar("T")
 
 
 def loop_of_thread() -> asyncio.AbstractEventLoop | None:
@@ -26,7 +24,7 @@ def loop_of_thread() -> asyncio.AbstractEventLoop | None:
     return None if loop is None or loop.is_closed() or loop.is_running() else loop
 
 
-def run_to_end(loop: asyncio.AbstractEventLoop, awaitable: Awaitable[T]) -> T:
+def run_to_end[T](loop: asyncio.AbstractEventLoop, awaitable: Awaitable[T]) -> T:
     """Runs the loop until ``awaitable`` has ended, also if it stops the loop, or a subtask calls ``sys.exit()``."""
     future = asyncio.ensure_future(awaitable, loop=loop)
     # After a SystemExit the callback comes in a later run of the loop, and must not stop that.
@@ -57,7 +55,7 @@ def share(loop: asyncio.AbstractEventLoop, *, is_served: bool) -> None:
     loop.run_until_complete = run_until_complete  # type: ignore[method-assign, assignment]
 
 
-async def _awaited(awaitable: Awaitable[T]) -> T:
+async def _awaited[T](awaitable: Awaitable[T]) -> T:
     return await awaitable
 
 

@@ -62,6 +62,6 @@ def thread_times() -> tuple[int, int]:
         # but the kernel updates it only every few milliseconds. So we use thread_time_ns for that.
         with open("/proc/thread-self/schedstat", "rb", buffering=0) as file:
             queued = int(file.read().split()[1])
-    except (OSError, ValueError, IndexError):  # a kernel without this file
+    except OSError, ValueError, IndexError:  # a kernel without this file
         queued = 0
     return time.thread_time_ns(), queued

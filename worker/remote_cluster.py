@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Callable
-from typing import TypeVar
 
 from oncekeeper.connection.api_client import ApiClient
 from oncekeeper.connection.discovery import (
@@ -18,8 +17,6 @@ from oncekeeper.connection.discovery import (
 )
 from oncekeeper.errors import LogUnusable, Refused
 from oncekeeper.storing.remote_log import WorkersLog
-
-T = TypeVar("T")
 
 REACH_S = 60.0
 AGAIN_S = 0.2
@@ -46,7 +43,7 @@ def learn_cluster(name: str | None = None) -> None:
     own_clusters[cluster.token] = OwnCluster(told.cluster_id, told.has_marks)
 
 
-def _patiently(ask: Callable[[], T]) -> T:
+def _patiently[T](ask: Callable[[], T]) -> T:
     until = time.monotonic() + REACH_S
     while True:
         try:

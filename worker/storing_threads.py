@@ -10,7 +10,7 @@ import asyncio
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any, TypeVar
+from typing import Any
 
 from oncekeeper.context import (
     CurrentTask,
@@ -19,8 +19,6 @@ from oncekeeper.host.systems import at_fork
 from oncekeeper.submits.owned_writes import OUTAGE_S
 from oncekeeper.worker.held_results import AwaitedResults
 from oncekeeper.worker.results import EXTEND_S
-
-T = TypeVar("T")
 
 _POLL_S = 1.0  # how often a task that waits for a thread gets more time
 _pool = [ThreadPoolExecutor(32, "oncekeeper-keep")]
@@ -35,7 +33,7 @@ def _begin_in_child() -> None:
 at_fork(after_in_child=_begin_in_child)
 
 
-async def in_storing_thread(task: CurrentTask, function: Callable[..., T], *arguments: Any) -> T:
+async def in_storing_thread[T](task: CurrentTask, function: Callable[..., T], *arguments: Any) -> T:
     """Calls ``function`` in a thread. While the log cannot be reached, other tasks may occupy all these threads.
     This task then gets more time while it waits, for up to OUTAGE_S."""
     done = asyncio.get_running_loop().run_in_executor(_pool[0], function, *arguments)

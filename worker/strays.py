@@ -53,7 +53,7 @@ def has_limit(limit: int, pid: int) -> bool:
     try:
         with open(f"/proc/{pid}/limits", "rb") as file:
             return b" %d " % limit in file.read()
-    except (FileNotFoundError, ProcessLookupError, PermissionError):
+    except FileNotFoundError, ProcessLookupError, PermissionError:
         return False
 
 

@@ -86,7 +86,7 @@ class TicketTable:
         self._words[ticket.row + _START_BY] = 0
         try:
             fcntl.lockf(self.fd, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, ticket.row)
-        except (BlockingIOError, PermissionError):
+        except BlockingIOError, PermissionError:
             return False
         is_free = not self._words[ticket.row + _PID] and not (only_unstarted and self.state(ticket))
         if is_free:

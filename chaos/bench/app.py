@@ -61,5 +61,5 @@ def find_effect(path: Path, number: int) -> bool:
             while at >= 0 and at % NUMBER.size:
                 at = content.find(record, at + 1)
             return at >= 0
-    except (FileNotFoundError, ValueError):
+    except FileNotFoundError, ValueError:
         return False  # there is no file, or an empty one, so there was no effect yet

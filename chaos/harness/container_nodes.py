@@ -54,5 +54,5 @@ class ContainerNodes(NodeProcesses):
         try:
             reply = self.api.ask_one(name, method, path, body, timeout_s=seconds, connect_s=seconds)
             return reply.status, reply.document()
-        except (NoReply, ValueError):
+        except NoReply, ValueError:
             return 0, {}

@@ -130,7 +130,7 @@ class NodeProcesses:
             try:
                 reply = api.ask_one(address, method, path, body, timeout_s=seconds, connect_s=seconds)
                 return reply.status, reply.document()
-            except (NoReply, ValueError):
+            except NoReply, ValueError:
                 return 0, {}
 
     def status(self) -> dict[str, Any] | None:

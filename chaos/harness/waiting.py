@@ -5,9 +5,6 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable
-from typing import TypeVar
-
-T = TypeVar("T")
 
 WAIT_S = 120.0
 """Far longer than anything takes on a quiet machine, because a busy machine may be very slow."""
@@ -17,7 +14,7 @@ class NotInTime(AssertionError):
     """A condition did not become true in time. The message says what was seen last."""
 
 
-def eventually(
+def eventually[T](
     what: str, condition: Callable[[], T | None], seconds: float = WAIT_S, pause_s: float = 0.0
 ) -> T:
     """Calls ``condition`` until it returns something true, and returns that. Raises NotInTime at the deadline.
@@ -33,7 +30,7 @@ def eventually(
     return seen
 
 
-async def eventually_async(what: str, condition: Callable[[], T | None], seconds: float = WAIT_S) -> T:
+async def eventually_async[T](what: str, condition: Callable[[], T | None], seconds: float = WAIT_S) -> T:
     """Like ``eventually``, but lets the event loop run meanwhile, for conditions that depend on the loop."""
     began = time.monotonic()
     while not (seen := condition()):

@@ -116,7 +116,7 @@ def read_plan(directory: Path) -> KafkaPlan:
     path = directory / FILE
     try:
         plan = msgspec.json.decode(path.read_bytes(), type=KafkaPlan)
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         raise KafkaError(
             f"{directory}: holds no Kafka brokers (no {FILE}); make them with: "
             f"oncekeeper kafka up --dir {directory}"

@@ -95,7 +95,7 @@ class Platform:
             with closing(http.client.HTTPConnection("127.0.0.1", self.serving[name], timeout=5)) as link:
                 link.request("GET", path)
                 return link.getresponse().status
-        except (OSError, http.client.HTTPException):
+        except OSError, http.client.HTTPException:
             return None
 
     def _count_connections(self) -> None:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from random import Random
-from typing import Any, TypeVar
+from typing import Any
 from zlib import crc32
 
 from oncekeeper.chaos.simulation.workload import POLICY
@@ -26,8 +26,6 @@ from oncekeeper.worker.attempts import hosts
 from oncekeeper.worker.handlers import calls_of
 from oncekeeper.worker.messages import Work
 from oncekeeper.worker.results import KeptResults
-
-T = TypeVar("T")
 
 PARENTS = ("pay", "mail", "count", "bad")
 CHILDREN = ("pay", "mail", "count")
@@ -75,7 +73,7 @@ class _WorkerClient(Client):
     def _missing_for_marks(self) -> str:
         return ""
 
-    def with_log(self, act: Callable[[TaskLog], T]) -> T:
+    def with_log[T](self, act: Callable[[TaskLog], T]) -> T:
         return act(self._world.log)
 
     def _append_once(self, batches: Sequence[TaskBatch], mark: ReturnMark) -> bool:

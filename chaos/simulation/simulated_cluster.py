@@ -114,7 +114,7 @@ class SimulatedCluster:
         world = self.world
         clients = self.clients
         draw = self.world.random
-        names = draw.choice(((), (), ("a",), ("a", "b"))) if draw.random() < 0.6 else ()
+        names: tuple[str, ...] = draw.choice(((), (), ("a",), ("a", "b"))) if draw.random() < 0.6 else ()
         if draw.random() < 0.12:
             world.deploy()
             names = (*names, CODED)

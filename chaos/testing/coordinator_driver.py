@@ -8,7 +8,7 @@ caller decides in which order things happen.
 from __future__ import annotations
 
 from collections import deque
-from typing import Generic, Protocol, TypeVar, assert_never
+from typing import Protocol, assert_never
 
 from oncekeeper.dedup.ids import TaskId
 from oncekeeper.log.children import children_of
@@ -50,10 +50,7 @@ class SharedWorld(Protocol):
     def tell_grown(self, partitions: set[int]) -> None: ...
 
 
-W = TypeVar("W", bound=SharedWorld)
-
-
-class CoordinatorDriver(Generic[W]):
+class CoordinatorDriver[W: SharedWorld]:
     """One incarnation of a node, without its workers. A subclass takes tasks from ``works`` and reports on them."""
 
     def __init__(self, world: W, settings: CoordinatorSettings, incarnation: int) -> None:

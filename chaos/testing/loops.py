@@ -9,7 +9,7 @@ import operator
 from collections.abc import Callable, Coroutine
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
-from typing import Any, TypeVar
+from typing import Any
 
 from oncekeeper.chaos.testing.steps import Walk
 from oncekeeper.context import CurrentTask
@@ -17,10 +17,8 @@ from oncekeeper.worker.flask_contexts import with_own_app_context
 from oncekeeper.worker.handlers import Calls
 from oncekeeper.worker.loops import loop_of_thread, run_to_end
 
-T = TypeVar("T")
 
-
-def beside_the_loop(work: Callable[[], T]) -> T:
+def beside_the_loop[T](work: Callable[[], T]) -> T:
     """Calls ``work``, which runs an event loop. Uses another thread if this one has a running event loop
     already."""
     try:
@@ -52,7 +50,7 @@ class HandlerLoop:
             self._others = asyncio.all_tasks(self._loop)
         return self._loop
 
-    def run(self, coroutine: Coroutine[Any, Any, T], walk: Walk | None = None) -> T:
+    def run[T](self, coroutine: Coroutine[Any, Any, T], walk: Walk | None = None) -> T:
         loop = self.loop
         run = walk.run if walk is not None else operator.call
         return beside_the_loop(lambda: run(lambda: run_to_end(loop, coroutine)))
@@ -112,7 +110,7 @@ def check_as_a_worker(
     )
 
 
-def _on_its_own(function: Callable[[], T]) -> T:
+def _on_its_own[T](function: Callable[[], T]) -> T:
     """Calls a function in this thread, as if no event loop ran here, and in a context for one task."""
     with ExitStack() as undo:
         undo.callback(asyncio._set_running_loop, asyncio._get_running_loop())

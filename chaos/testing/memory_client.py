@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -29,8 +29,6 @@ from oncekeeper.raft.ledger.answers import Allocated
 from oncekeeper.raft.ledger.commands import AllocateIds
 from oncekeeper.submits.id_source import IdSource
 from oncekeeper.submits.unique import FirstIds
-
-T = TypeVar("T")
 
 
 class _Ids(IdSource):
@@ -120,7 +118,7 @@ class InMemoryClient(Client):
     def _ask_about_run(self, method: str, run: str, what: str, given: Mapping[str, Any]) -> dict[str, Any]:
         return ask_about_run(self._world, self._run_until, run, what, given)
 
-    def with_log(self, act: Callable[[TaskLog], T]) -> T:
+    def with_log[T](self, act: Callable[[TaskLog], T]) -> T:
         return act(self._world.log)
 
     def queue_of(self, handler: str) -> str:

@@ -19,7 +19,7 @@ from datetime import datetime
 from functools import partial
 from itertools import count
 from pathlib import Path
-from typing import Any, ParamSpec, TypeVar
+from typing import Any
 from unittest import mock
 
 from oncekeeper.app import App
@@ -51,9 +51,6 @@ from oncekeeper.worker.handlers import calls_of_app
 from oncekeeper.worker.results import KeptResults
 from oncekeeper.worker.setup import as_a_worker, call_hook, call_stop_hooks
 from oncekeeper.worker.step_reports import StepReports
-
-P = ParamSpec("P")
-R = TypeVar("R")
 
 _NO_RESULT: Any = object()
 
@@ -127,7 +124,7 @@ class InMemoryCluster:
         for hook in app.start_hooks if self._has_hooks else ():
             beside_the_loop(partial(call_hook, hook, self._loop.loop))
 
-    def submit(self, task: Submitter[P, R], *args: P.args, **kwargs: P.kwargs) -> Handle[R]:
+    def submit[**P, R](self, task: Submitter[P, R], *args: P.args, **kwargs: P.kwargs) -> Handle[R]:
         """Submits a task, which does not run yet. ``task`` may also be ``task.options(key=...)``."""
         self.use(task.app)
         return task.submit(*args, **kwargs)
@@ -348,7 +345,7 @@ class InMemoryCluster:
         """Returns "waiting", "delayed", "running", "suspect", "executed", "dead" or "cancelled"."""
         return self.describe(task).state.value
 
-    def result(self, task: Handle[R], timeout: float | None = None) -> R:
+    def result[R](self, task: Handle[R], timeout: float | None = None) -> R:
         """Runs the cluster until the task has ended, and returns its result. Raises the same errors as
         ``Handle.result``.
 

@@ -19,13 +19,11 @@ import sysconfig
 import threading
 from collections.abc import Callable, Collection, Sequence
 from types import FrameType, ModuleType
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
 import oncekeeper
-
-T = TypeVar("T")
 
 # The C functions of these modules only change the memory of the process.
 _MODULES = (
@@ -130,7 +128,7 @@ class Walk:
         self._outside: FrameType | None = None
         self._last = START
 
-    def run(self, function: Callable[[], T]) -> T:
+    def run[T](self, function: Callable[[], T]) -> T:
         before = sys.gettrace(), sys.getprofile()  # there may be a debugger, or a tool that measures coverage
         self._outside = sys._getframe()
         if self._threads:

@@ -5,7 +5,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping, Sequence
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from oncekeeper.context import CurrentTask
 from oncekeeper.dedup.ids import TaskId
@@ -38,8 +38,6 @@ from oncekeeper.raft.ledger.versions import NEWEST
 from oncekeeper.worker.handlers import Calls
 from oncekeeper.worker.messages import HandlerInfo
 from oncekeeper.worker.step_reports import StepReports
-
-T = TypeVar("T")
 
 EPOCH_MS = 1_767_225_600_000  # 2026-01-01T00:00:00Z
 STEP_MS_MAX = 300_000  # by how much the ledger's clock moves at once if nothing happens meanwhile
@@ -171,7 +169,7 @@ class WorldAsNode:
     async def barrier(self, timeout_ms: int) -> None:
         """The only replica is always up to date."""
 
-    async def with_log(self, work: Callable[[TaskLog], T]) -> T:
+    async def with_log[T](self, work: Callable[[TaskLog], T]) -> T:
         return work(self._world.log)
 
     @property
@@ -190,7 +188,7 @@ class WorldAsNode:
         self._world.tell_grown({*partitions})
 
 
-def at_once(work: Coroutine[Any, Any, T]) -> T:
+def at_once[T](work: Coroutine[Any, Any, T]) -> T:
     """Runs a coroutine to its end. It may await nothing but ``sleep(0)``."""
     try:
         while True:
@@ -200,7 +198,7 @@ def at_once(work: Coroutine[Any, Any, T]) -> T:
         return result
 
 
-def refusing(operation: Coroutine[Any, Any, T]) -> T:
+def refusing[T](operation: Coroutine[Any, Any, T]) -> T:
     """Runs an operation. If it refuses, raises the error that a client would raise."""
     try:
         return at_once(operation)

@@ -15,7 +15,7 @@ import logging
 import random
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import suppress
-from typing import Final, Generic, TypeVar, assert_never
+from typing import Final, assert_never
 
 import msgspec
 
@@ -32,7 +32,6 @@ from oncekeeper.worker.messages import Ended, Mode, Part, Report
 
 _log = logging.getLogger("oncekeeper.worker")
 
-Pools = TypeVar("Pools", bound=AgentPools)
 
 ANSWER_S: Final = 5.0
 """How long a node may take to accept a worker that has no lease."""
@@ -70,7 +69,7 @@ class AgentSettings(msgspec.Struct, frozen=True, kw_only=True):
     replaces_app: bool = False
 
 
-class Agent(Generic[Pools]):
+class Agent[Pools: AgentPools]:
     """``connects``: one function for each address of the cluster. They raise LinkBroken or NotWelcome.
     ``clock_ms``: the clock of the pools' leases."""
 

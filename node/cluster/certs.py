@@ -303,7 +303,7 @@ def _info(
     def signed_by(authority: x509.Certificate) -> bool:
         try:
             certificate.verify_directly_issued_by(authority)
-        except (ValueError, TypeError, InvalidSignature):
+        except ValueError, TypeError, InvalidSignature:
             return False
         return True
 

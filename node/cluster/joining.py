@@ -327,6 +327,6 @@ def _ask(host: Address, context: ssl.SSLContext, method: str, path: str, body: b
         return content
     try:
         said = msgspec.json.decode(content, type=dict[str, str])["error"]
-    except (msgspec.MsgspecError, KeyError):
+    except msgspec.MsgspecError, KeyError:
         said = f"answered {answer.status}"
     raise ConfigError(said)

@@ -72,7 +72,7 @@ def live_holder(path: Path) -> int:
 def _pid_in(path: Path) -> int:
     try:
         return int(path.read_text("ascii"))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return 0
 
 

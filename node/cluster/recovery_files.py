@@ -168,7 +168,7 @@ def vote_alone_if_told(config: NodeConfig) -> None:
 def _last_entry(cluster: ClusterDirectory, node: str) -> tuple[int, int]:
     try:
         return last_entry(cluster.node_dir(node) / "raft", cluster.cluster_id)
-    except (JournalError, SnapshotError, StoreLost):
+    except JournalError, SnapshotError, StoreLost:
         return 0, 0
 
 

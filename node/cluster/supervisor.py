@@ -167,7 +167,7 @@ class Supervisor:
             if changed_ns != self._read_at_ns:
                 self.cluster = open_cluster(self.cluster.dir)
                 self._read_at_ns = changed_ns
-        except (OSError, ConfigError, ClusterError):
+        except OSError, ConfigError, ClusterError:
             return  # go on with the nodes that we know; the next command says what is wrong with the file
 
     async def _keep(self, node: str) -> None:
@@ -295,7 +295,7 @@ def drain_s(cluster: ClusterDirectory, node: str) -> float:
     and some time to settle them."""
     try:
         return load_config(cluster.config_path(node)).drain_ms_max / 1000 + SETTLE_S_MAX
-    except (ConfigError, ClusterError, OSError):
+    except ConfigError, ClusterError, OSError:
         return SILENT_S_MAX  # the file is gone, or was changed since the node was started
 
 

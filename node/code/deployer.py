@@ -247,7 +247,7 @@ class Deployer:
             if answer.status != 200:
                 return 0
             state = msgspec.convert(answer.body["nodes"][0], DeployedCode)
-        except (PeerUnreachable, LookupError, msgspec.ValidationError):
+        except PeerUnreachable, LookupError, msgspec.ValidationError:
             return 0
         if state.signed and state.signed[0] not in self._store.signed:
             await self._learn(state)

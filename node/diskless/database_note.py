@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
-from typing import TypeVar
 
 import psycopg
 
@@ -19,8 +18,6 @@ from oncekeeper.node.diskless.lost_times import read_lost_times, record_lost_tim
 from oncekeeper.node.diskless.mode import StoredNote
 from oncekeeper.node.telemetry.lost_commits import LostCommits
 from oncekeeper.raft.ledger.ledger import Ledger
-
-T = TypeVar("T")
 
 
 class DatabaseNote(StoredNote):
@@ -43,7 +40,7 @@ class DatabaseNote(StoredNote):
         return ask_database(log, read_lost_times)
 
 
-def ask_database(log: TaskLog, question: Callable[[Connection], T]) -> T:
+def ask_database[T](log: TaskLog, question: Callable[[Connection], T]) -> T:
     assert isinstance(log, PostgresLog)
     try:
         return question(log.open())

@@ -8,14 +8,12 @@ import threading
 import time
 from collections.abc import Callable
 from concurrent.futures import Future
-from typing import Final, TypeVar
+from typing import Final
 
 import psycopg
 
 from oncekeeper.errors import OncekeeperError
 from oncekeeper.log.postgresql.server_record import REFUSALS, Hindrance, hindrance_of
-
-T = TypeVar("T")
 
 PAUSE_S_MIN = 0.1
 PAUSE_S_MAX = 2.0
@@ -24,7 +22,7 @@ TELL_S: Final = 30.0
 _log = logging.getLogger("oncekeeper.node")
 
 
-async def when_database_answers(ask: Callable[[], T]) -> T:
+async def when_database_answers[T](ask: Callable[[], T]) -> T:
     """Calls ``ask`` until it returns, or raises an error that waiting would not end."""
     pause_s = PAUSE_S_MIN
     tell_s = 0.0
@@ -49,7 +47,7 @@ def _may_pass(error: BaseException | None) -> bool:
     return hindrance_of(error) not in (*REFUSALS, Hindrance.WRONG_URL)
 
 
-def in_daemon_thread(ask: Callable[[], T]) -> asyncio.Future[T]:
+def in_daemon_thread[T](ask: Callable[[], T]) -> asyncio.Future[T]:
     """Unlike with ``asyncio.to_thread``, a process that stops does not wait for a silent database."""
     answer: Future[T] = Future()
 

@@ -42,7 +42,7 @@ class _ListenerLine:
         asking = self._listener.ask(statement, values)
         try:
             return asyncio.run_coroutine_threadsafe(asking, self._loop).result()
-        except (RuntimeError, CancelledError):  # the event loop has ended
+        except RuntimeError, CancelledError:  # the event loop has ended
             asking.close()
             raise LogUnusable("this container stops") from None
 

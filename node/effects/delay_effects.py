@@ -11,7 +11,7 @@ import time
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from attrs import define, field
 from msgspec.structs import replace
@@ -42,8 +42,6 @@ from oncekeeper.node.effects.bulk_turns import BulkTurns
 from oncekeeper.node.effects.key_probes import KeyProbes
 from oncekeeper.node.effects.retrying_log import DISK_RETRY_MS, RetryingLog
 from oncekeeper.node.ports import Clock, LogPart, LogReads
-
-T = TypeVar("T")
 
 _log = logging.getLogger("oncekeeper.node")
 
@@ -238,7 +236,7 @@ class DelayEffects:
     async def _probe(self, queue: str) -> bool:
         return await self._search_keys(queue, lambda log: log.has_scattered_keys(queue))
 
-    async def _search_keys(self, queue: str, search: Callable[[TaskLog], T]) -> T:
+    async def _search_keys[T](self, queue: str, search: Callable[[TaskLog], T]) -> T:
         """A search of a long backlog goes in steps. Each queue has one step under way, so that the searches of
         other queues wait for no more than that."""
         step = partial(self._patiently, partial(self._log.search_keys, search))
@@ -273,12 +271,12 @@ class DelayEffects:
         find = partial(handlers_of, effect.ids)
         self._feed(m.HandlersFound(await self._patiently(partial(self._log.query, find))))
 
-    def _ask(self, work: Callable[[LogReads], T]) -> asyncio.Future[T]:
+    def _ask[T](self, work: Callable[[LogReads], T]) -> asyncio.Future[T]:
         answer: asyncio.Future[T] = asyncio.get_running_loop().create_future()
         self._log.ask(work, answer.set_result, answer.set_exception)
         return answer
 
-    async def _patiently(self, ask: Callable[[], Awaitable[T]]) -> T:
+    async def _patiently[T](self, ask: Callable[[], Awaitable[T]]) -> T:
         while True:
             try:
                 found = await ask()

@@ -98,7 +98,7 @@ class FollowedIndex(CurrentIndex):
         try:
             async with asyncio.timeout(within_s):
                 await self._query(lambda log: log.delays.catch_up(within_s))
-        except (LogUnusable, TimeoutError):
+        except LogUnusable, TimeoutError:
             self.expect()
 
     def may_lack(self, epoch: int) -> bool:

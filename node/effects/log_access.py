@@ -13,7 +13,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from oncekeeper.errors import LogUnusable
 from oncekeeper.log.defaults import LogDefaults
@@ -24,8 +24,6 @@ from oncekeeper.log.port import Costs, Item, TaskLog, UnknownAppend
 from oncekeeper.node.effects.delay_indexes import CurrentIndex, FollowedIndex, RemoteIndex
 from oncekeeper.node.ports import DelayIndexPart, GroupPart, LogNews, OnRead, ReadSpan
 from oncekeeper.node.views.cluster.old_workers import overlooks_marks
-
-T = TypeVar("T")
 
 PAGE_TASKS = 16_384
 """How many tasks a GroupLog fetches again at once. A fetch takes long however few they are."""
@@ -43,18 +41,18 @@ class LogAccess(ABC):
         return ""
 
     @abstractmethod
-    async def run(self, work: Callable[[TaskLog], T]) -> T: ...
+    async def run[T](self, work: Callable[[TaskLog], T]) -> T: ...
 
-    async def query(self, work: Callable[[TaskLog], T]) -> T:
+    async def query[T](self, work: Callable[[TaskLog], T]) -> T:
         return await self.run(work)
 
-    async def fetch(self, work: Callable[[TaskLog], T]) -> T:
+    async def fetch[T](self, work: Callable[[TaskLog], T]) -> T:
         return await self.query(work)
 
-    async def search_keys(self, work: Callable[[TaskLog], T]) -> T:
+    async def search_keys[T](self, work: Callable[[TaskLog], T]) -> T:
         return await self.query(work)
 
-    async def run_urgent(self, work: Callable[[TaskLog], T]) -> T:
+    async def run_urgent[T](self, work: Callable[[TaskLog], T]) -> T:
         return await self.query(work)  # the thread that writes may be busy with retention
 
     def hides_marks_from(self, release: str) -> bool:
@@ -66,7 +64,7 @@ class NearLog(LogAccess):
 
     reader: Any
 
-    def ask(
+    def ask[T](
         self, work: Callable[[Any], T], answer: Callable[[T], None], failed: Callable[[LogUnusable], None]
     ) -> None:
         try:
@@ -96,7 +94,7 @@ class LogThread(NearLog):
         self._writer = open_log()
         self._executor = ThreadPoolExecutor(max_workers=1, thread_name_prefix="log")
 
-    async def run(self, work: Callable[[TaskLog], T]) -> T:
+    async def run[T](self, work: Callable[[TaskLog], T]) -> T:
         return await asyncio.get_running_loop().run_in_executor(self._executor, work, self._writer)
 
     def close(self) -> None:
@@ -136,10 +134,10 @@ class _Handle:
         self._is_closed = False
         self._executor = ThreadPoolExecutor(max_workers=1, thread_name_prefix=name)
 
-    def start(self, work: Callable[[TaskLog], T]) -> asyncio.Future[T]:
+    def start[T](self, work: Callable[[TaskLog], T]) -> asyncio.Future[T]:
         return asyncio.get_running_loop().run_in_executor(self._executor, self._work, work, time.monotonic())
 
-    def ask(
+    def ask[T](
         self, work: Callable[[Any], T], answer: Callable[[T], None], failed: Callable[[LogUnusable], None]
     ) -> None:
         def answered(asked: asyncio.Future[T]) -> None:
@@ -156,7 +154,7 @@ class _Handle:
         if not self._is_closed:  # the timer that repeats a failed read may fire while the node stops
             self.start(work).add_done_callback(answered)
 
-    def _work(self, work: Callable[[TaskLog], T], asked_s: float) -> T:
+    def _work[T](self, work: Callable[[TaskLog], T], asked_s: float) -> T:
         if asked_s < self._failed_s:
             raise LogUnusable(f"not tried, because the log was out of reach a moment ago: {self._why}")
         try:
@@ -181,10 +179,10 @@ class _TwoThreads(LogAccess):
     _writer: _Handle
     _reader: _Handle
 
-    async def run(self, work: Callable[[TaskLog], T]) -> T:
+    async def run[T](self, work: Callable[[TaskLog], T]) -> T:
         return await self._writer.start(work)
 
-    async def query(self, work: Callable[[TaskLog], T]) -> T:
+    async def query[T](self, work: Callable[[TaskLog], T]) -> T:
         return await self._reader.start(work)
 
 
@@ -216,13 +214,13 @@ class GroupLog(_TwoThreads, NearLog):
         self.delay_index = FollowedIndex(self._follower, group, self.fetch)
         self._follower.start()
 
-    async def fetch(self, work: Callable[[TaskLog], T]) -> T:
+    async def fetch[T](self, work: Callable[[TaskLog], T]) -> T:
         return await self._fetcher.start(work)
 
-    async def search_keys(self, work: Callable[[TaskLog], T]) -> T:
+    async def search_keys[T](self, work: Callable[[TaskLog], T]) -> T:
         return await self._keys.start(work)
 
-    async def run_urgent(self, work: Callable[[TaskLog], T]) -> T:
+    async def run_urgent[T](self, work: Callable[[TaskLog], T]) -> T:
         return await self.run(work)  # the thread that reads may be busy with a search
 
     def hides_marks_from(self, release: str) -> bool:
@@ -291,7 +289,7 @@ class RemoteLog(_TwoThreads):
     def trouble(self) -> str:
         return self._news.trouble
 
-    def ask(
+    def ask[T](
         self, work: Callable[[Any], T], answer: Callable[[T], None], failed: Callable[[LogUnusable], None]
     ) -> None:
         self._reader.ask(work, answer, failed)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from oncekeeper.errors import LogUnusable
 from oncekeeper.log.port import TaskLog, UnknownAppend, Unsent
@@ -13,7 +13,6 @@ from oncekeeper.log.port import TaskLog, UnknownAppend, Unsent
 if TYPE_CHECKING:
     from oncekeeper.node.ports import LogPart
 
-T = TypeVar("T")
 
 _log = logging.getLogger("oncekeeper.node")
 
@@ -30,7 +29,7 @@ class RetryingLog:
         self._log = log
         self._notes = notes
 
-    async def run(self, work: Callable[[TaskLog], T]) -> T:
+    async def run[T](self, work: Callable[[TaskLog], T]) -> T:
         """Runs ``work`` in the log's thread until it succeeds. So ``work`` must do no harm when it is repeated."""
         while True:
             if self._until_sure is not None:

@@ -142,5 +142,5 @@ def output_lines(packed: bytes, at_ms: int, texts: SealedTexts) -> tuple[OutputL
 
 def event_from(row: tuple[Any, ...], texts: SealedTexts, waits: bool = False) -> RecordedEvent:
     _, index, number, kind, ids, *rest, reason = row
-    told = *rest, texts.show(reason, waits)
+    told: tuple[Any, ...] = *rest, texts.show(reason, waits)
     return RecordedEvent(index, number, EventKind(kind), decode_ids(ids), *told)

@@ -16,7 +16,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from concurrent.futures import Future
 from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 import psycopg
@@ -59,8 +59,6 @@ from oncekeeper.node.history.model import (
 )
 from oncekeeper.node.history.sealed_texts import HEAD_CHARS, NO_RESULT, PREFIX, SealedTexts, heads
 from oncekeeper.worker.causes import Cause
-
-T = TypeVar("T")
 
 FORMAT = 1
 AWAY_S = 3.0  # for this long after a failure, reads fail at once, and do not wait for the server
@@ -259,7 +257,7 @@ class HistoryDatabase:
         self._away: tuple[float, str] = (0.0, "")
         self._readers = asyncio.Semaphore(_READERS_MAX)
 
-    async def ask(self, call: Callable[..., T], *arguments: Any) -> T:
+    async def ask[T](self, call: Callable[..., T], *arguments: Any) -> T:
         """Calls a method of this object in a thread. Raises HistoryAway also if the server hangs.
 
         If the server hangs, the thread may wait for ever. So we start our own thread. The node needs the threads
@@ -495,4 +493,5 @@ def event_in(row: tuple[Any, ...], texts: SealedTexts) -> RecordedEvent:
     at, first, count, keys, index, number, kind, *rest, reason = row
     ids = _ids(first, count, keys)
     kind = EventKind[kind.upper()]
-    return RecordedEvent(index, number, kind, ids, _ms(at), *(*rest, texts.show(reason)))
+    told: tuple[Any, ...] = *rest, texts.show(reason)
+    return RecordedEvent(index, number, kind, ids, _ms(at), *told)

@@ -125,7 +125,7 @@ class Shipper:
                 postgres_copy.drop_partitions(self._db, now_ms - self._config.days * postgres_copy.DAY_MS)
             self._stored_bytes = postgres_copy.stored_bytes(self._db)
             postgres_copy.analyze(self._db)
-        except (errors.LockNotAvailable, errors.QueryCanceled):
+        except errors.LockNotAvailable, errors.QueryCanceled:
             # Somebody reads the tables, maybe a backup that takes hours. Old partitions are dropped later.
             self._tend_s = time.monotonic() + TEND_AGAIN_S
 

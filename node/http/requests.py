@@ -14,7 +14,7 @@ from codecs import BOM_UTF8
 from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping
 from functools import cache
-from typing import Annotated, Any, NamedTuple, TypeVar, get_type_hints
+from typing import Annotated, Any, NamedTuple, get_type_hints
 
 import msgspec
 from aiohttp import web
@@ -29,7 +29,6 @@ from oncekeeper.node.operations.submit import IdBlocks
 from oncekeeper.text.cutting import QUOTED_CHARS, cut, quoted
 from oncekeeper.text.strict_json import contradiction_in
 
-S = TypeVar("S", bound=msgspec.Struct)
 Handler = Callable[..., Awaitable[Any]]
 
 JSON = "application/json"
@@ -147,7 +146,7 @@ async def _check_clear(raw: bytes) -> None:
         raise ApiError(400, f"body: {twice}", "body")
 
 
-def _signed(given: S, who: str) -> S:
+def _signed[S: msgspec.Struct](given: S, who: str) -> S:
     """Makes ``who`` the author, whatever the request says. If ``who`` is "", the token belongs to no person or
     program, and nothing changes."""
     return msgspec.structs.replace(given, by=who) if who and hasattr(given, "by") else given
@@ -161,7 +160,7 @@ def _read_path(name: str, text: str) -> Any:
         raise ApiError(400, rule if rule.startswith(name) else f"{name}: {rule}", name) from None
 
 
-def read_query(query: Any, kind: type[S]) -> S:
+def read_query[S: msgspec.Struct](query: Any, kind: type[S]) -> S:
     for name in query:
         if name not in kind.__struct_fields__:
             allowed = ", ".join(sorted(kind.__struct_fields__)) or "none"
@@ -206,7 +205,7 @@ def without_mark(raw: bytes) -> bytes:
     return raw
 
 
-def read_body(raw: bytes, kind: type[S]) -> S:
+def read_body[S: msgspec.Struct](raw: bytes, kind: type[S]) -> S:
     """Decodes a JSON body. An empty one counts as an empty object."""
     try:
         return msgspec.json.decode(raw or b"{}", type=kind, dec_hook=_read_special)

@@ -26,7 +26,6 @@ import logging
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import TypeVar
 
 from attrs import define, field
 
@@ -38,8 +37,6 @@ from oncekeeper.log.port import TaskLog, UnknownAppend, Unsent
 from oncekeeper.node.effects.retrying_log import RetryingLog
 from oncekeeper.raft.ledger.answers import Outcome
 from oncekeeper.raft.ledger.ledger import Ledger
-
-T = TypeVar("T")
 
 _log = logging.getLogger("oncekeeper.node")
 
@@ -138,7 +135,7 @@ class DelayCleaner:
         if is_sure and (places := closed_places(self._ledger, found)):
             self.dropped += await self._ask(lambda log: log.delays.drop(places))
 
-    async def _ask(self, question: Callable[[TaskLog], T]) -> T:
+    async def _ask[T](self, question: Callable[[TaskLog], T]) -> T:
         """Asks the store, in the log's thread. An error ends this pass, because the next pass may do the work."""
 
         def asked(log: TaskLog) -> T | _Unreadable:

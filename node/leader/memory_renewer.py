@@ -25,7 +25,6 @@ import asyncio
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
 from functools import partial
-from typing import TypeVar
 
 from attrs import define, field
 
@@ -57,8 +56,6 @@ from oncekeeper.runs.draft import GUARD_MS
 from oncekeeper.runs.names import TURN, run_in
 from oncekeeper.runs.step_records import step_record_ids
 from oncekeeper.submits.owned_records import record_ids
-
-T = TypeVar("T")
 
 _log = logging.getLogger("oncekeeper.node")
 
@@ -189,7 +186,7 @@ class MemoryRenewer:
                     steps.append(ids_of([history.id_of(history.entrusted)]))
         return steps
 
-    async def with_log(self, work: Callable[[TaskLog], T]) -> T:
+    async def with_log[T](self, work: Callable[[TaskLog], T]) -> T:
         return await self._log.query(work)
 
     async def _renew_ends(self, ids: Ids) -> None:

@@ -18,7 +18,6 @@ import logging
 from collections.abc import Callable, Collection
 from functools import partial
 from itertools import takewhile
-from typing import TypeVar
 
 from attrs import define
 
@@ -36,8 +35,6 @@ from oncekeeper.runs.history import page_id, summary_id
 from oncekeeper.runs.history_reader import lowest_page
 from oncekeeper.runs.names import letter_key
 from oncekeeper.runs.pages import RunSummary, summary_in
-
-T = TypeVar("T")
 
 _log = logging.getLogger("oncekeeper.node")
 
@@ -59,7 +56,7 @@ class RunCleaner:
     _wall_ms: Callable[[], int]
     _step_ms: int = STEP_MS
 
-    async def with_log(self, work: Callable[[TaskLog], T]) -> T:
+    async def with_log[T](self, work: Callable[[TaskLog], T]) -> T:
         return await self._log.run(work)
 
     def wake(self, partitions: Collection[int]) -> None:

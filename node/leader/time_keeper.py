@@ -79,7 +79,7 @@ class TimeKeeper:
     async def _advance(self, elapsed_ms: int) -> None:
         try:
             await self._proposer.propose((self._command(elapsed_ms),), timeout_ms=ADVANCE_MS)
-        except (Unavailable, OutcomeUnknown):
+        except Unavailable, OutcomeUnknown:
             # The disks may stall. Further steps would be committed all at once, and lapse the sessions of nodes
             # that only waited for the same disks.
             while self._is_leader() and not await self._barrier():

@@ -36,7 +36,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable, Mapping
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 import msgspec
 from attrs import define
@@ -66,8 +66,6 @@ from oncekeeper.node.views.task.state import PENDING, ledger_state
 from oncekeeper.raft.ledger.answers import Answer, Answered, Outcome
 from oncekeeper.raft.ledger.commands import Command, Hold
 from oncekeeper.raft.ledger.ledger import Ledger
-
-T = TypeVar("T")
 
 HOLD_MS = 5_000
 PROPOSE_MS = 5_000
@@ -216,7 +214,7 @@ def _why_not(node: NodeApi, task_id: TaskId, refused: Refused) -> ApiError:
 
 
 class WithLog(Protocol):
-    def __call__(self, work: Callable[[TaskLog], T], /) -> Awaitable[T]: ...
+    def __call__[T](self, work: Callable[[TaskLog], T], /) -> Awaitable[T]: ...
 
 
 @define(eq=False, slots=False)
@@ -249,7 +247,7 @@ class Rescheduler:
                 pass
             except _Overtaken:
                 was_overtaken = True
-            except (Unavailable, Unsent, LogUnusable):
+            except Unavailable, Unsent, LogUnusable:
                 if was_overtaken:
                     return Overdue()
                 raise

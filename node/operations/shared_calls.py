@@ -8,10 +8,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Generic, TypeVar
-
-Q = TypeVar("Q")
-A = TypeVar("A")
 
 SHARED_MAX = 256  # requests in one call
 COMPANY_S = 0.001  # the wait for each request that is expected
@@ -19,7 +15,7 @@ COMPANY_S_MAX = 0.008
 OVERDUE_S = 0.1  # if a call takes longer, the next one begins beside it
 
 
-class SharedCalls(Generic[Q, A]):
+class SharedCalls[Q, A]:
     """``call`` gets the questions of several requests, and returns an answer or an error for each. If it raises,
     all of them get that error.
 

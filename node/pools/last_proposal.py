@@ -53,5 +53,5 @@ def read_last_proposal(directory: Path) -> LastProposal | None:
         return LastProposal(*_WORDS.unpack((directory / NAME).read_bytes()))
     except FileNotFoundError:
         return None
-    except (OSError, struct.error):
+    except OSError, struct.error:
         return LastProposal()

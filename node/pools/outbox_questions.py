@@ -4,15 +4,14 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from typing import Generic, TypeVar
 
 from oncekeeper.sql.outbox_look import OutboxLook
 
-W = TypeVar("W")  # a worker process, or the lease of a remote worker
 
+class OutboxQuestions[W]:
+    """``ready`` returns a worker that moves rows, or None if none takes work now. ``send`` asks it.
 
-class OutboxQuestions(Generic[W]):
-    """``ready`` returns a worker that moves rows, or None if none takes work now. ``send`` asks it."""
+    ``W`` is a worker process, or the lease of a remote worker."""
 
     def __init__(self, ready: Callable[[], W | None], send: Callable[[W], None]) -> None:
         self._ready = ready

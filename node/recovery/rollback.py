@@ -76,7 +76,7 @@ class RollbackWatch:
         try:
             async with asyncio.timeout(READ_S):
                 record = await self.parts.log.run_urgent(lambda log: log.generation())
-        except (TimeoutError, Unsent, UnknownAppend, LogUnusable):
+        except TimeoutError, Unsent, UnknownAppend, LogUnusable:
             _log.warning(
                 "the task log cannot be reached, so a rollback of this node's disk would not be noticed"
             )

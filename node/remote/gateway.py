@@ -99,7 +99,7 @@ class Gateway:
                 channel.send(r.TurnedAway(str(error), error.is_final))
             except Unavailable as error:
                 channel.send(r.TurnedAway(str(error), is_final=False))
-            except (LinkBroken, TimeoutError):
+            except LinkBroken, TimeoutError:
                 channel.abort()
             finally:
                 del self._channels[channel]

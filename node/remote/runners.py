@@ -191,7 +191,7 @@ class Runners:
         try:
             async with asyncio.timeout(VALIDATE_S):
                 return await self.remote.questions.validate(handler, bodies, queue)
-        except (TimeoutError, WorkerStartError):
+        except TimeoutError, WorkerStartError:
             return None
 
     async def count_equal(self, handler: str, queue: str, pairs: Sequence[tuple[bytes, bytes]]) -> int:

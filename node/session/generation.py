@@ -458,7 +458,7 @@ class GenerationGuard:
         new = replace(self.record, reach=more)
         try:
             self._written(seen, await self._log.run_urgent(lambda log: put(log, new)))
-        except (Unsent, UnknownAppend, LogUnusable):
+        except Unsent, UnknownAppend, LogUnusable:
             self._wants_horizon = True
             self.hurry()
 

@@ -46,6 +46,6 @@ class MemberNews:
             answer: PeerAnswer = await self._ask_peer(node, "GET", "/v1/members/list", timeout_ms=ASK_MS)
             if answer.status == 200:
                 return answer.body["index"], msgspec.convert(answer.body["members"], Members)
-        except (PeerUnreachable, msgspec.ValidationError):
+        except PeerUnreachable, msgspec.ValidationError:
             pass  # it is down, or its answer has another form: ask again later
         return 0, Members(())

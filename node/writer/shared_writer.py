@@ -96,7 +96,7 @@ class SharedWriter:
                 continue
             try:
                 submits = protocol.decode_request(program.recv(protocol.PACKET_BYTES_MAX))
-            except (OSError, msgspec.DecodeError):  # it has gone, or is of a newer release
+            except OSError, msgspec.DecodeError:  # it has gone, or is of a newer release
                 self._drop(program)
                 continue
             self._awaited.discard(program)
@@ -117,7 +117,7 @@ class SharedWriter:
         """Raises OSError if this process can open no more files. It ends then, and programs go on by themselves."""
         try:
             program, _ = self._listener.accept()
-        except (BlockingIOError, ConnectionAbortedError):
+        except BlockingIOError, ConnectionAbortedError:
             return
         with suppress(OSError):  # it has gone already
             if protocol.is_trusted(program, self._directory):

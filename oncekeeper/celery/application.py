@@ -114,7 +114,11 @@ def _declare(app: App, worker: CeleryWorker, runner: TaskRunner, **others: Any) 
 
     queue = getattr(task, "queue", None) or conf.task_default_queue
     rate = rate_of(task) if runner.is_hosted else None  # Celery's own worker keeps it
-    usual = {"name": fit(task.name), "queue": fit(getattr(queue, "name", queue)), "rate": rate}
+    usual: dict[str, Any] = {
+        "name": fit(task.name),
+        "queue": fit(getattr(queue, "name", queue)),
+        "rate": rate,
+    }
     values = value_options(task)
     declared = app.task(
         **(usual | values.options | others),

@@ -5,13 +5,10 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Callable
-from typing import TypeVar
 
 from oncekeeper import Client, ClusterUnreachable, SubmitFailed, UnknownSubmit, current_task
 from oncekeeper.celery.first_use import SCHEME as SCHEME
 from oncekeeper.celery.first_use import connect
-
-T = TypeVar("T")
 
 UNREACHED = (ClusterUnreachable, SubmitFailed, UnknownSubmit)
 _AGAIN_S = 0.5
@@ -24,7 +21,7 @@ worker's own cluster, because only there can what they send be stored together w
 _clients: dict[str, Client] = {}
 
 
-def persistently(act: Callable[[], T]) -> T:
+def persistently[T](act: Callable[[], T]) -> T:
     """In a handler: calls ``act`` until the cluster can be reached. To give up would lose a part of a canvas."""
     is_told = False
     while True:

@@ -80,7 +80,7 @@ class _Loader(Loader):
 
     def exec_module(self, module: ModuleType) -> None:
         # Tools such as pkg_resources choose by the class of a module's loader, so the module gets the real one.
-        module.__loader__ = self._real
+        module.__loader__ = self._real  # type: ignore[assignment]
         if module.__spec__ is not None:
             module.__spec__.loader = self._real
         self._real.exec_module(module)

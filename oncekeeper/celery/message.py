@@ -202,7 +202,7 @@ def _plain_parts(message: Message) -> tuple[list[Any], dict[str, Any], Mapping[s
         return None
     try:
         return _decode_parts(message.body)
-    except (msgspec.MsgspecError, RecursionError):  # Python also writes NaN, and halves of surrogate pairs
+    except msgspec.MsgspecError, RecursionError:  # Python also writes NaN, and halves of surrogate pairs
         return None
 
 

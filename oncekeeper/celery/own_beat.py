@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Callable
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from celery.utils.time import maybe_make_aware
 
@@ -14,8 +14,6 @@ from oncekeeper.celery.beat import is_scheduled_in
 from oncekeeper.celery.beat_runs import BeatRun, key_of_due
 from oncekeeper.celery.clients import SCHEME, UNREACHED, client_of
 from oncekeeper.celery.consumers import consumers_of
-
-T = TypeVar("T")
 
 _log = logging.getLogger("oncekeeper.celery")
 
@@ -82,7 +80,7 @@ class _KeyedScheduler:
             return type(self._scheduler).apply_async(self._scheduler, entry, *args, **kwargs)
 
 
-def _patiently(act: Callable[[], T], awaited: str = "the cluster") -> T:
+def _patiently[T](act: Callable[[], T], awaited: str = "the cluster") -> T:
     """After an error, beat would go on and leave the run out."""
     told_s = None
     while True:

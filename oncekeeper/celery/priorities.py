@@ -35,7 +35,7 @@ def priority_of(priority: int | None, options: Mapping[str, Any], most: int | No
     """Returns our priority for Celery's. ``most``: the ``x-max-priority`` of the queue, if it has one."""
     try:
         number = int(priority or 0)
-    except (TypeError, ValueError):  # kombu's transports for Redis and others ignore such a value
+    except TypeError, ValueError:  # kombu's transports for Redis and others ignore such a value
         number = 0
     if _is_like_redis(options):
         steps = options.get("priority_steps") or _REDIS_STEPS

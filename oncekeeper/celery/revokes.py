@@ -69,7 +69,7 @@ def _kinds_of(signal: str | int | None) -> list[str]:
     """Returns what the signal does to a hosted task. Celery's own worker sends the signal itself."""
     try:
         name = os_signal.Signals(signals.signum(signal or "TERM")).name.removeprefix("SIG")
-    except (TypeError, AttributeError, ValueError):
+    except TypeError, AttributeError, ValueError:
         return []  # Celery's worker logs that there is no such signal, and only revokes the id
     if name == "USR1":
         return [INTERRUPT]

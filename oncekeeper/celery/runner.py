@@ -266,7 +266,7 @@ class TaskRunner:
         the same: a dead letter would say that it had no effect, and a retry would repeat the effect."""
         try:
             return self._through_tracer(attempt)
-        except (TimeIsUp, KeyboardInterrupt, InDoubt):
+        except TimeIsUp, KeyboardInterrupt, InDoubt:
             raise
         except BaseException as error:
             if not attempt.has_returned or not (self.is_hosted or isinstance(error, Exception)):
@@ -463,7 +463,7 @@ def sending(
     with Sends(app.client, task_id, arguments.since, is_repeated) as sends:
         try:
             yield sends
-        except (InDoubt, LateCommitFailed):  # what follows the task must not build on writes that are lost
+        except InDoubt, LateCommitFailed:  # what follows the task must not build on writes that are lost
             raise
         except Exception:
             sends.retry_if_asked()

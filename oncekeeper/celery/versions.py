@@ -62,7 +62,7 @@ def _missing() -> Iterator[str]:
                 found: object = import_module(module)
                 for word in name.split("."):
                     found = getattr(found, word)
-            except (ImportError, AttributeError):
+            except ImportError, AttributeError:
                 yield f"{module}.{name}"
 
 

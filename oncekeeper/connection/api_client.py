@@ -417,7 +417,7 @@ def _exchange(sock: socket.socket, method: str, request: bytes) -> tuple[Reply, 
         # In pieces, because the timeout holds for a whole call of sendall, and the link may be slow.
         for at in range(0, len(request), _SENT_BYTES):
             sock.sendall(request[at : at + _SENT_BYTES])
-    except (ConnectionError, ssl.SSLEOFError):
+    except ConnectionError, ssl.SSLEOFError:
         return _read_reply(sock, method)[0], False  # a server may refuse a request without reading all of it
     return _read_reply(sock, method)
 

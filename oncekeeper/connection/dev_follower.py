@@ -9,13 +9,11 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from oncekeeper.connection.discovery import Cluster, find_cluster
 from oncekeeper.connection.queries import TaskQueries
 from oncekeeper.errors import NoCluster
-
-C = TypeVar("C", bound=TaskQueries)
 
 # All other methods of a client reach the cluster through these.
 _FORWARDED = (
@@ -24,7 +22,7 @@ _FORWARDED = (
 )
 
 
-class DevFollower(Generic[C]):
+class DevFollower[C: TaskQueries]:
     def __init__(self, outer: C, connect: Callable[[Cluster], C]) -> None:
         self._outer = outer
         self._connect = connect

@@ -9,9 +9,7 @@ from __future__ import annotations
 import socket
 import time
 from collections.abc import Callable
-from typing import Any, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 
 class NodeSilent(TimeoutError):
@@ -40,7 +38,7 @@ class WatchedSocket:
     def recv_into(self, buffer: Any) -> int:
         return self._watched(self._sock.recv_into, buffer)
 
-    def _watched(self, call: Callable[[Any], T], argument: Any) -> T:
+    def _watched[T](self, call: Callable[[Any], T], argument: Any) -> T:
         began_s = time.monotonic()
         while True:
             try:

@@ -11,12 +11,12 @@ import operator
 import sys
 import types
 import typing
+from annotationlib import Format
 from collections.abc import Callable, Iterator
 from inspect import Parameter
 from typing import Any, NamedTuple
 
 import msgspec
-from annotationlib import Format
 
 from oncekeeper.conversion.pydantic_models import is_model, unchecked
 from oncekeeper.conversion.values import are_equal, parts_of
@@ -94,7 +94,7 @@ def is_foreign_class(hint: Any) -> bool:
     members = typing.get_args(hint) if _is_union(hint) else (hint,)
     try:
         found = [msgspec.inspect.type_info(each) for each in members if each is not type(None)]
-    except (TypeError, NameError):
+    except TypeError, NameError:
         return False
     bare = [each.type if isinstance(each, msgspec.inspect.Metadata) else each for each in found]
     return all(isinstance(each, msgspec.inspect.CustomType) and not is_model(each.cls) for each in bare)

@@ -45,7 +45,7 @@ class Returns:
         self.hint = hint
         try:
             self._kind = msgspec.inspect.type_info(hint)
-        except (TypeError, NameError):
+        except TypeError, NameError:
             self._kind = ANY  # such results arrive as plain JSON values
         self._is_json = is_json
         self._is_tagged = keep_types and is_loose(self._kind)

@@ -260,7 +260,7 @@ class Signature:
                 and are_equal([tuple(values.values()) for values in named], list(map(self._values, arrived)))
             )
             or (self._plain_fields == self._kinds.keys() and is_plain(named))
-            or not any(map(self._has_changed, named, arrived))
+            or not any(map(self._has_changed, named, arrived, strict=True))
         )
         if is_whole and self._caller.wrappers is not None:
             return [

@@ -95,7 +95,7 @@ def untag(plain: Any) -> Any:
 def _in_zone(moment: datetime, name: str) -> datetime:
     try:
         zone = ZoneInfo(name)
-    except (ZoneInfoNotFoundError, ValueError, OSError):
+    except ZoneInfoNotFoundError, ValueError, OSError:
         raise ValueError(
             f"this machine does not know the time zone {quoted(name, 40)}: update tzdata"
         ) from None

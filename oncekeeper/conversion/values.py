@@ -129,7 +129,7 @@ def safe_types(kind: kinds.Type) -> frozenset[type]:
 def are_equal(one: object, other: object) -> bool:
     try:
         return bool(one == other)
-    except (ArithmeticError, RecursionError):  # Decimal("sNaN") refuses to be compared
+    except ArithmeticError, RecursionError:  # Decimal("sNaN") refuses to be compared
         return False
 
 
@@ -350,7 +350,7 @@ def _field_kinds(kind: Kind, arrived: Any) -> Mapping[str, Kind]:
 def _kind_of(hint: Any) -> Kind:
     try:
         return _type_info(hint)
-    except (TypeError, NameError):
+    except TypeError, NameError:
         return None
 
 

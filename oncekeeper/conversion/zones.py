@@ -36,7 +36,7 @@ def has_changing_offset(value: datetime | time) -> bool:
         return False
     try:
         return value.tzinfo.utcoffset(None) is None
-    except (AttributeError, TypeError):  # the application's own class of zones, which expects a date
+    except AttributeError, TypeError:  # the application's own class of zones, which expects a date
         return True
 
 

@@ -14,7 +14,7 @@ from oncekeeper.raised.error_rule import no_effect
 from oncekeeper.raised.late_errors import doubt_after_return
 from oncekeeper.submits.owner_here import end_owning
 
-Middleware = Callable[[CurrentTask], Generator[None, None, None]]
+Middleware = Callable[[CurrentTask], Generator[None]]
 Hook = Callable[[], object]
 
 FailureHook = Callable[[CurrentTask, Exception], object]
@@ -35,7 +35,7 @@ def failure_middleware(function: FailureHook) -> Middleware:
         raise InvalidHandler(f"on_failure: {_name(function)} must not be async: nothing would await it")
 
     @wraps(function)
-    def around(task: CurrentTask) -> Generator[None, None, None]:
+    def around(task: CurrentTask) -> Generator[None]:
         try:
             yield
         except AlreadyExecuted:
@@ -58,7 +58,7 @@ class Hooks:
     def __init__(self, middleware: Sequence[Middleware], task: CurrentTask) -> None:
         self._middleware = middleware
         self._task = task
-        self._entered: list[tuple[Middleware, Generator[None, None, None]]] = []
+        self._entered: list[tuple[Middleware, Generator[None]]] = []
 
     def __enter__(self) -> None:
         """Raises what a middleware raises before its ``yield``: then the handler has not run."""

@@ -86,7 +86,7 @@ def forgotten(target: str, directory: Path) -> Iterator[str]:
             continue
         try:
             text = read_text(file, is_ascii=True)
-        except (OSError, BadText):
+        except OSError, BadText:
             continue
         if decorator.search(text) and any(map(word.search, _IMPORTED.findall(text))):
             parts = file.relative_to(directory).with_suffix("").parts

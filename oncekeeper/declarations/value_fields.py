@@ -160,7 +160,7 @@ def _members(kind: kinds.Type) -> list[kinds.Type]:
 def _kind_of(hint: Any) -> kinds.Type:
     try:
         return kinds.type_info(hint)
-    except (TypeError, NameError):  # only pydantic understands it, such as a union of models
+    except TypeError, NameError:  # only pydantic understands it, such as a union of models
         return kinds.AnyType()
 
 

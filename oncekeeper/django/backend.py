@@ -11,7 +11,7 @@ import re
 import secrets
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from datetime import UTC, datetime
-from typing import Any, TypeVar, Unpack
+from typing import Any, Unpack
 
 from django.apps import apps
 from django.core import checks
@@ -30,13 +30,12 @@ from oncekeeper.task_info import UNGUESSABLE
 
 __all__ = ["OncekeeperBackend", "task_options"]
 
-F = TypeVar("F", bound=Callable[..., Any])
 
 _ID = re.compile(r"k[0-9a-f]{32}")  # not numbers: a visitor of the site could guess them
 _NOT_OURS = ("name", "queue", "priority", "schedule", "tz", "catch_up", "overlap")
 
 
-def task_options(
+def task_options[F: Callable[..., Any]](
     *, check: Callable[..., Answer] | None = None, **options: Unpack[TaskOptions]
 ) -> Callable[[F], F]:
     """Decorator, below Django's ``@task``: gives the task options of ``App.task``, such as ``on_doubt``,

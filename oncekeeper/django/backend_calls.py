@@ -33,7 +33,7 @@ def call(task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
         )
     try:
         return normalize_json(value)
-    except (Exception, SystemExit):  # noqa: BLE001 - an error here would say that the task had no effect
+    except Exception, SystemExit:  # noqa: BLE001 - an error here would say that the task had no effect
         return value  # the worker converts or drops it, as for every handler
 
 

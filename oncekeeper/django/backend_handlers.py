@@ -122,7 +122,7 @@ def check_known_to_workers(known: Declared) -> None:
 
 
 @app.middleware
-def django_tasks(running: CurrentTask) -> Generator[None, None, None]:
+def django_tasks(running: CurrentTask) -> Generator[None]:
     """Sends the signals. That is not done in the handler, because ``checks.django`` would roll back what the
     receivers of a failure write, and would commit only after they were told of the success."""
     if (known := declared.get(running.handler)) is None:

@@ -35,7 +35,7 @@ def as_declared(
 ) -> tuple[list[Any], dict[str, Any]]:
     """Returns the arguments with the keys that the hints of the task's function declare."""
     positional, named = _parameters(task.func, task.takes_context)
-    by_position = list(map(_keyed, args, chain(positional, repeat(named["*"]))))
+    by_position = list(map(_keyed, args, chain(positional, repeat(named["*"])), strict=False))
     return by_position, {name: _keyed(each, named.get(name, named["**"])) for name, each in kwargs.items()}
 
 
@@ -75,7 +75,7 @@ def _keyed(value: Any, kind: kinds.Type) -> Any:
         case kinds.CollectionType(), list():
             return [_keyed(each, kind.item_type) for each in value]
         case kinds.TupleType(), list() if len(value) == len(kind.item_types):
-            return list(map(_keyed, value, kind.item_types))
+            return list(map(_keyed, value, kind.item_types, strict=True))
     return value
 
 

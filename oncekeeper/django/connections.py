@@ -17,7 +17,7 @@ def look_after_connections(app: App) -> None:
     running_async = 0  # only the event loop changes it
 
     @app.middleware
-    def django_connections(task: CurrentTask) -> Generator[None, None, None]:
+    def django_connections(task: CurrentTask) -> Generator[None]:
         nonlocal running_async
         handler = app.handlers[task.handler]
         if is_testing():

@@ -7,14 +7,12 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import wait
 from contextlib import contextmanager, suppress
 from contextvars import copy_context
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from asgiref.sync import AsyncToSync
 from django.db import connections
 
 from oncekeeper.errors import SubmitFailed
-
-T = TypeVar("T")
 
 THREAD_S_MAX = 10.0  # how long an event loop waits until Django's thread is free
 
@@ -35,7 +33,7 @@ def djangos_executor() -> Any:
     return getattr(AsyncToSync.executors, "current", None)
 
 
-def in_djangos_thread(work: Callable[[], T], executor: Any = None) -> T:
+def in_djangos_thread[T](work: Callable[[], T], executor: Any = None) -> T:
     """Calls ``work`` where it finds the caller's transaction, if there is one. An event loop waits meanwhile.
     ``executor``: what ``djangos_executor`` has returned in another thread."""
     if executor is None and asyncio._get_running_loop() is None:

@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import TYPE_CHECKING, Any, cast
 
 from asgiref.sync import sync_to_async
 from django.db import connections, transaction
@@ -27,7 +27,6 @@ if TYPE_CHECKING:
     from oncekeeper.app import App
     from oncekeeper.client import Client
 
-T = TypeVar("T")
 
 _HERE = object()
 
@@ -98,7 +97,7 @@ class DjangoOutbox(DatabaseOutbox):
     def row_client(self, client: Callable[[], Client], row: Any = None, has_key: bool = False) -> RowClient:
         return _RowClient(self._in_reach, client, row, has_key)
 
-    async def call_async(self, submit: Callable[[], T]) -> T:
+    async def call_async[T](self, submit: Callable[[], T]) -> T:
         found: T = await sync_to_async(submit)()
         return found
 

@@ -122,7 +122,7 @@ class AesGcmRing:
         try:
             end = HEAD_BYTES + _length_at(text, 36)[0]
             secret = decrypt(text[24:36], text[end:], text[:end])
-        except (InvalidTag, ValueError, struct.error):  # the last two: it is too short
+        except InvalidTag, ValueError, struct.error:  # the last two: it is too short
             rule = f"it was changed after it was encrypted with key {key_of(text)}"
             raise InvalidTask("message", rule) from None
         return text[HEAD_BYTES:end] + secret

@@ -11,7 +11,7 @@ import functools
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import AbstractContextManager, nullcontext, suppress
-from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
@@ -24,9 +24,6 @@ from oncekeeper.message.envelope import BODY_BYTES_MAX
 
 if TYPE_CHECKING:
     from oncekeeper.handlers import Handler
-
-P = ParamSpec("P")
-R = TypeVar("R")
 
 
 class ForeignError(OncekeeperError):
@@ -63,7 +60,7 @@ class Foreign:
 class Embedded(Foreign, ABC):
     """Code in another language that is loaded into the worker processes."""
 
-    def handler(self, function: Callable[P, R]) -> Callable[P, R]:
+    def handler[**P, R](self, function: Callable[P, R]) -> Callable[P, R]:
         """Makes a handler whose tasks this code runs. Only the name and the types of ``function`` count: its body
         is never run."""
         pack = self._packer(function)

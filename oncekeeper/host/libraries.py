@@ -100,7 +100,7 @@ def _installed(library: str) -> str:
         if spec is None or spec.origin is None:
             return ""
         beside = os.listdir(os.path.dirname(next(iter(spec.submodule_search_locations or ()), spec.origin)))
-    except (OSError, ValueError):  # it is in a zip file, or a test has put a mock into sys.modules
+    except OSError, ValueError:  # it is in a zip file, or a test has put a mock into sys.modules
         return ""
     named = re.compile(rf"{name}-(\d[^-]*)(-py.*)?\.(dist|egg)-info", re.IGNORECASE)
     return max((found[1] for found in map(named.fullmatch, beside) if found), key=_numbers, default="")

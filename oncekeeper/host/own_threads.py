@@ -10,14 +10,13 @@ import os
 from collections.abc import Callable
 from contextvars import copy_context
 from functools import partial
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 
 from oncekeeper.host import fork_safety
 
 if TYPE_CHECKING:
     from concurrent.futures import ThreadPoolExecutor
 
-T = TypeVar("T")
 
 THREADS_MAX: Final = 32
 
@@ -30,7 +29,7 @@ class OwnThreads:
         self._name = name
         self._pools: dict[int, ThreadPoolExecutor] = {}  # by pid: a forked child has no threads of its parent
 
-    async def call(self, function: Callable[..., T], /, *arguments: object) -> T:
+    async def call[T](self, function: Callable[..., T], /, *arguments: object) -> T:
         """Like ``asyncio.to_thread``, so the function sees the caller's context variables."""
         import asyncio  # not at the top: programs without an event loop would wait for its import
 

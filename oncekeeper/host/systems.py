@@ -134,7 +134,7 @@ def is_held(path: str | os.PathLike[str]) -> bool:
     """Whether a live process holds the lock."""
     try:
         file = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return False
     try:
         # A shared lock, so that two processes that ask at the same time do not take each other for the holder.
@@ -244,7 +244,7 @@ def _output(*command: str, path: str = os.defpath) -> str:
 
     try:
         ran = subprocess.run(command, capture_output=True, env={"PATH": path}, process_group=0, check=True)
-    except (OSError, subprocess.CalledProcessError):
+    except OSError, subprocess.CalledProcessError:
         return ""
     return ran.stdout.decode(errors="replace")
 
@@ -254,5 +254,5 @@ def rss_bytes(pid: int) -> int:
     try:
         with open(f"/proc/{pid}/statm", "rb") as file:
             return int(file.read().split()[1]) * os.sysconf("SC_PAGE_SIZE")
-    except (OSError, IndexError):
+    except OSError, IndexError:
         return 0  # the process has ended, or this is not Linux

@@ -17,7 +17,7 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import msgspec
 
@@ -86,7 +86,8 @@ _decode_links = msgspec.json.Decoder(_Links).decode
 def child_of(parent: TaskId | None, batch: TaskBatch) -> TaskBatch:
     if parent is None:
         return batch
-    return ChildBatch(**(msgspec.structs.asdict(batch) | {"parent": parent}))
+    fields: dict[str, Any] = msgspec.structs.asdict(batch) | {"parent": parent}
+    return ChildBatch(**fields)
 
 
 def list_id(parent: TaskId) -> bytes:
@@ -158,7 +159,7 @@ def _leads_of(tasks: Sequence[TaskId], log: TaskLog) -> tuple[dict[TaskId, TaskI
                 raise ValueError("a newer release has written it")
             for lead, texts in found.merged.items():
                 leads |= dict.fromkeys(filter(wanted.__contains__, parse_runs(texts)), parse_id(lead))
-        except (msgspec.DecodeError, ValueError):
+        except msgspec.DecodeError, ValueError:
             unread.add(link.id)
     return leads, [each for each in tasks if link_id(each) in unread] if unread else []
 
@@ -172,7 +173,7 @@ def _own_children(parents: Iterable[TaskId], log: TaskLog) -> Children:
             if (found := _decode(each.text)).version > LIST_FORMAT:
                 raise ValueError("a newer release has written it")
             listed.append(Listed(by_id[each.id], parse_runs(found.ids), parse_after(found.after)))
-        except (msgspec.DecodeError, ValueError):
+        except msgspec.DecodeError, ValueError:
             unlisted.append(by_id[each.id])
     return Children(listed, unlisted)
 

@@ -101,6 +101,6 @@ def _apart(log: TaskLog, group: dict[int, Batches], error: Exception) -> list[di
 def _is_refused(log: TaskLog, submit: Batches) -> bool:
     try:
         log.known(submit)
-    except (KeyConflict, LogUnusable):
+    except KeyConflict, LogUnusable:
         return True
     return False

@@ -27,7 +27,6 @@ from oncekeeper.log.delay_port import (
 from oncekeeper.log.port import PAGE_BYTES, Fetched, ParkedTask, TaskLog
 
 P = TypeVar("P", covariant=True)
-T = TypeVar("T")
 
 EVER_MS = 1 << 60
 """Later than the due time of every row, also of those that wait for no time."""
@@ -163,7 +162,7 @@ class ParkedCursor(NamedTuple):
         return [], ParkedCursor(self.tasks_max, self.kinds[1:]) if self.kinds[1:] else None
 
 
-async def pages(
+async def pages[T](
     with_log: Callable[[Callable[[TaskLog], Any]], Awaitable[Any]], *cursors: PageCursor[T]
 ) -> AsyncIterator[T]:
     """Yields the pages of one cursor after the other, except empty ones. ``with_log`` runs a function in the

@@ -11,8 +11,8 @@ from oncekeeper.text.cutting import cut
 
 _EXPLAINED_CHARS = 300  # the most that an error quotes of a wrong message
 UNDECODABLE = (msgspec.MsgspecError, RecursionError, UnicodeDecodeError)
-"""What decoding JSON raises: RecursionError for more nested brackets than the thread's stack holds, UnicodeDecodeError
-for text that is not UTF-8."""
+"""What decoding JSON raises: RecursionError for more nested brackets than the thread's stack holds,
+UnicodeDecodeError for text that is not UTF-8."""
 _AT = re.compile(r"(?s)(.*?)(?: - at `(?:key in )?\$?(.*)`)?")
 _FIELD = re.compile(r"Object (missing required|contains unknown) field `(.*)`")
 

@@ -6,13 +6,10 @@ import logging
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future
-from typing import TypeVar
 
 from oncekeeper.context import CurrentTask, RunningAttempt, attempt_of, enter
 from oncekeeper.errors import InDoubt
 from oncekeeper.raised.reading import one_line
-
-T = TypeVar("T")
 
 _log = logging.getLogger("oncekeeper.worker")
 
@@ -31,7 +28,7 @@ def distrust_if_interrupted(attempt: RunningAttempt) -> None:
         )
 
 
-def ask_apart(task: CurrentTask, ask: Callable[[], T]) -> Future[T | None]:
+def ask_apart[T](task: CurrentTask, ask: Callable[[], T]) -> Future[T | None]:
     """Calls the check on a new thread. The handler's own thread may still have an open transaction, and there the
     check would find rows that are never committed."""
     answer: Future[T | None] = Future()
@@ -57,7 +54,7 @@ def ask_apart(task: CurrentTask, ask: Callable[[], T]) -> Future[T | None]:
     return answer
 
 
-def answer_of(ask: Callable[[], T]) -> T | None:
+def answer_of[T](ask: Callable[[], T]) -> T | None:
     try:
         return ask()
     except InDoubt:

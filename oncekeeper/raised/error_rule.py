@@ -24,7 +24,7 @@ import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import wait
 from enum import Enum
-from typing import TypeVar, cast
+from typing import cast
 
 from oncekeeper.context import CurrentTask, attempt_of
 from oncekeeper.errors import AlreadyExecuted, InDoubt, InvalidHandler, ResultLost, SecondTransaction
@@ -34,8 +34,6 @@ from oncekeeper.raised.reading import chain, field_of, is_a, one_line, single
 from oncekeeper.raised.unanswered import is_unanswered
 from oncekeeper.retries import GiveUp, Retry
 
-T = TypeVar("T")
-E = TypeVar("E", bound=BaseException)
 Exceptions = type[BaseException] | tuple[type[BaseException], ...]
 
 NO_ANSWER = "no_answer"
@@ -66,7 +64,7 @@ _STRICT_OUTCOMES = {"hold": ErrorOutcome.DOUBT, "skip": ErrorOutcome.FINAL}
 would see that every task of a handler fails, and their dependents would start."""
 
 
-def no_effect(error: E) -> E:
+def no_effect[E: BaseException](error: E) -> E:
     """Marks an error as evidence that the attempt had no effect: the handler has not begun, or a program in
     another language has said so. Returns the error."""
     field_of(BaseException, "__dict__", error)[_NO_EFFECT] = True
@@ -187,7 +185,7 @@ class ErrorRule:
 
     # --- asking the check ---------------------------------------------------------------------------------------
 
-    def decide(self, task: CurrentTask, error: BaseException, ask: Callable[[], T] | None) -> T | None:
+    def decide[T](self, task: CurrentTask, error: BaseException, ask: Callable[[], T] | None) -> T | None:
         """Returns the answer of the check ``ask`` if the task took effect, and None if it has failed. Raises
         InDoubt. It blocks."""
         if not self.leaves_open(error):
@@ -232,7 +230,7 @@ class ErrorRule:
                 return
             pause_s *= 2
 
-    def conclude(self, error: BaseException, answer: T | None) -> T | None:
+    def conclude[T](self, error: BaseException, answer: T | None) -> T | None:
         """Takes the check's last answer. Returns and raises as ``decide``."""
         if answer is None and not _is_evidence(error):
             raise InDoubt(f"its check cannot tell whether it took effect before {one_line(error)}") from error

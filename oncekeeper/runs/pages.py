@@ -7,7 +7,7 @@ format each needs.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 
@@ -15,8 +15,6 @@ from oncekeeper.errors import LogUnusable
 from oncekeeper.message.formats import too_new
 from oncekeeper.runs.entries import FORMAT, Entry, Opened, RunState, encode
 from oncekeeper.runs.notes import RunNotes
-
-T = TypeVar("T")
 
 SUMMARY_FORMAT: Final = 1
 
@@ -76,7 +74,7 @@ def summary_in(text: bytes) -> RunSummary:
     return _decoded(text, _decode_summary)
 
 
-def _decoded(text: bytes, decoder: msgspec.json.Decoder[T]) -> T:
+def _decoded[T](text: bytes, decoder: msgspec.json.Decoder[T]) -> T:
     """Raises LogUnusable."""
     try:
         if why := too_new(_decode_number(text).v, FORMAT):

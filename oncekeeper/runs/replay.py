@@ -16,7 +16,7 @@ import os
 import sys
 from collections.abc import Callable, Sequence
 from itertools import takewhile
-from typing import Any, NoReturn, TypeVar
+from typing import Any, NoReturn
 
 from oncekeeper.errors import InvalidHandler, InvalidTask
 from oncekeeper.runs import entries as e
@@ -26,8 +26,6 @@ from oncekeeper.runs.draft import Draft
 from oncekeeper.runs.function_thread import FunctionThread
 from oncekeeper.runs.history import DECISIONS_MAX, HISTORY_BYTES_MAX, RunHistory
 from oncekeeper.text.cutting import cut_bytes
-
-D = TypeVar("D", bound=e.Decision)
 
 _SHOWN_BYTES = 120
 _OURS = (
@@ -80,7 +78,7 @@ class RunReplay:
 
     # --- decisions ----------------------------------------------------------------------------------------------
 
-    def decide(self, kind: type[D], fits: Callable[[D], bool], make: Callable[[], D]) -> D:
+    def decide[D: e.Decision](self, kind: type[D], fits: Callable[[D], bool], make: Callable[[], D]) -> D:
         """Returns the next decision: the recorded one, which must fit, or else a new one."""
         recorded = self._next()
         if recorded is None:
@@ -91,7 +89,7 @@ class RunReplay:
         self._pass()
         return recorded
 
-    def begin(
+    def begin[D: e.Decision](
         self, kind: type[D], fits: Callable[[D], bool], make: Callable[[int], D], doing: Doing, loss: str = ""
     ) -> D:
         """Does ``decide`` for a step, a sleep or a receive. ``make`` gets its serial. Raises RunCancelled.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable, Coroutine, Iterable, Mapping
-from typing import Any, Generic, NoReturn, ParamSpec, Protocol, TypeVar, Unpack, cast, overload
+from typing import Any, NoReturn, ParamSpec, Protocol, TypeVar, Unpack, cast, overload
 
 from msgspec.structs import replace
 
@@ -24,7 +24,7 @@ P = ParamSpec("P")
 R = TypeVar("R")
 
 
-class RunStarter(Generic[P, R]):
+class RunStarter[**P, R]:
     """Starts runs of one workflow, with the options that it was made with. Inside a workflow these are children."""
 
     def __init__(self, submitter: Submitter[P, R]) -> None:

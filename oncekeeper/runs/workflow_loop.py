@@ -15,7 +15,7 @@ from collections.abc import Callable, Coroutine, Iterable
 from contextvars import Context, copy_context
 from itertools import count
 from types import FrameType
-from typing import Any, NoReturn, TypeVar
+from typing import Any, NoReturn
 
 from oncekeeper.errors import InvalidHandler, RunCancelled
 from oncekeeper.raised.reading import module_of
@@ -24,8 +24,6 @@ from oncekeeper.runs.blocks import open_shields
 from oncekeeper.runs.handwritten import clauses_here, created_in_clean_up, is_cleaning_up
 from oncekeeper.runs.replay import RunReplay
 from oncekeeper.runs.workflow_task import WorkflowTask
-
-T = TypeVar("T")
 
 _CLEAN_UP_CALLS = 100_000
 _TIMER_S_MAX = 100 * 366 * 86_400
@@ -82,7 +80,7 @@ class WorkflowLoop(_Loop):
         self._cancels.strand = asyncio.current_task
         self._cancels.strands = self._tasks.keys
 
-    def run(self, coroutine: Coroutine[Any, Any, T]) -> T:
+    def run[T](self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Returns what the coroutine returns. As ``asyncio.run`` does, it cancels the tasks that are left."""
         asyncio._set_running_loop(self._as_loop)
         try:
@@ -233,7 +231,7 @@ class WorkflowLoop(_Loop):
     def create_future(self) -> asyncio.Future[Any]:
         return asyncio.Future(loop=self._as_loop)
 
-    def create_task(self, coroutine: Coroutine[Any, Any, T], **options: Any) -> asyncio.Task[T]:
+    def create_task[T](self, coroutine: Coroutine[Any, Any, T], **options: Any) -> asyncio.Task[T]:
         try:
             if not self._cancels.is_lasting:
                 self._cancels.check("step")  # or else the new task would not get it

@@ -10,7 +10,7 @@ import time
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import suppress
 from functools import partial
-from typing import Any, Generic, NamedTuple, TypeVar, overload
+from typing import Any, NamedTuple, TypeVar, overload
 
 import msgspec
 
@@ -37,7 +37,6 @@ from oncekeeper.submits import inherited
 from oncekeeper.submits.options import Options
 from oncekeeper.submitter import Submitter
 
-R = TypeVar("R", covariant=True)
 T = TypeVar("T")
 
 NAME_CHARS_MAX = 200
@@ -54,7 +53,7 @@ _NO_RESULT: Any = object()
 _OF_TASK: dict[str, RunState] = {"dead": "failed", "cancelled": "cancelled"}
 
 
-class MessageKind(Generic[T]):
+class MessageKind[T]:
     """The name of a message together with its type. With it, a type checker compares ``send`` and ``receive``."""
 
     @overload
@@ -66,7 +65,7 @@ class MessageKind(Generic[T]):
         self.kind = kind
 
 
-class _Item(NamedTuple, Generic[T]):
+class _Item[T](NamedTuple):
     cursor: str
     value: T
 
@@ -105,7 +104,7 @@ def type_of(kind: Any) -> Returns:
     return Returns("", kind, False, False)
 
 
-class WorkflowRun(Generic[R]):
+class WorkflowRun[R]:
     """One run of a workflow. ``id`` is also the id of the task that starts it, and ``was_new`` is as in
     ``Handle``."""
 
@@ -317,7 +316,7 @@ class WorkflowRun(Generic[R]):
             try:
                 ask = partial(self._request, "GET", "stream", wait_ms=_FOLLOW_MS, after=after)
                 return await _followers.call(ask), True
-            except (UnknownTask, ClusterUnreachable):
+            except UnknownTask, ClusterUnreachable:
                 pass  # the patient question below knows what these mean
             finally:
                 _free_followers.release()

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import sqlalchemy as sa
 from sqlalchemy import event, orm
@@ -45,7 +45,6 @@ if TYPE_CHECKING:
     from oncekeeper.client import Client
     from oncekeeper.handlers import Handler
 
-T = TypeVar("T")
 
 WHICH = {
     # No two servers start in the same microsecond, and every user may ask this.
@@ -212,7 +211,7 @@ class EngineOutbox(DatabaseOutbox):
     def move(self, client: Client) -> int:
         return self._blocking(partial(super().move, client))
 
-    def _blocking(self, work: Callable[[], T]) -> T:
+    def _blocking[T](self, work: Callable[[], T]) -> T:
         """Calls ``work``, which uses our engine. An async engine needs an event loop for that, and connections that
         belong to this loop."""
         if not self._engine.dialect.is_async:
@@ -270,7 +269,7 @@ class EngineOutbox(DatabaseOutbox):
         return apart() if is_apart else rows_of(self._engine)
 
 
-def _on_own_loop(work: Callable[[], T]) -> T:
+def _on_own_loop[T](work: Callable[[], T]) -> T:
     with ThreadPoolExecutor(1) as thread:  # the calling thread may have an event loop already
         return thread.submit(lambda: asyncio.run(greenlet_spawn(work))).result()
 

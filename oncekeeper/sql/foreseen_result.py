@@ -58,14 +58,15 @@ def _parsed(code: CodeType) -> ast.AST | None:
     """Returns None without a source, or if the file has changed since it was imported."""
     try:
         tree = ast.parse("".join(inspect.findsource(code)[0]))
-    except (OSError, SyntaxError):
+    except OSError, SyntaxError:
         return None
     codes = [compile(tree, code.co_filename, "exec", dont_inherit=True)]
     for each in codes:
         codes += [inner for inner in each.co_consts if isinstance(inner, CodeType)]
     for node in ast.walk(tree) if code in codes else ():
-        is_function = isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)
-        if is_function and min(part.lineno for part in (node, *node.decorator_list)) == code.co_firstlineno:  # type: ignore[attr-defined]
+        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef) and code.co_firstlineno == min(
+            [node.lineno, *(each.lineno for each in node.decorator_list)]
+        ):
             return node
     return None
 

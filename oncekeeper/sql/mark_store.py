@@ -12,7 +12,7 @@ import os
 import sqlite3
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from typing import Any, TypeVar
+from typing import Any
 
 import sqlalchemy as sa
 from sqlalchemy.exc import IntegrityError, SQLAlchemyError
@@ -27,8 +27,6 @@ from oncekeeper.sql.mark_table import MarkTable, cluster_of_marks
 from oncekeeper.sql.statements import first_word
 from oncekeeper.sql.witness import Witness
 from oncekeeper.sql.writers import our_own
-
-T = TypeVar("T")
 
 POSTGRES_SCHEMA = """
     SELECT nspname FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
@@ -95,7 +93,7 @@ class MarkStore:
 
         return self._with_engine(read)
 
-    def _with_engine(self, work: Callable[[sa.Engine], T]) -> T:
+    def _with_engine[T](self, work: Callable[[sa.Engine], T]) -> T:
         """Calls ``work`` in a thread without an event loop. For an async engine it gets a pool of its own, because
         connections belong to the event loop that opened them."""
 

@@ -116,7 +116,7 @@ class SqlMarks:
             if answer and task.run_key and (text := self._store.kept_result(task)) is not None:
                 return Found(msgspec.Raw(text))
             return Found(self._result(**arguments)) if answer and self._result is not None else answer
-        except (SQLAlchemyError, OSError):
+        except SQLAlchemyError, OSError:
             return None  # the node asks again later, and finally leaves it to a person
 
     def _foreseen(self, task: CurrentTask) -> bytes | None:

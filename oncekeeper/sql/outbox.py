@@ -10,7 +10,7 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
 
@@ -30,7 +30,6 @@ if TYPE_CHECKING:
     from oncekeeper.client import Client
     from oncekeeper.handlers import Handler
 
-T = TypeVar("T")
 
 POLL_S = 0.05
 """The pause between two queries for new rows. PostgreSQL's NOTIFY would be quicker. But it holds one lock for the
@@ -65,7 +64,7 @@ class DatabaseOutbox:
         through the outbox."""
         return None
 
-    async def call_async(self, submit: Callable[[], T]) -> T:
+    async def call_async[T](self, submit: Callable[[], T]) -> T:
         """Calls ``submit`` for ``submit_async``, in a thread that may use the database."""
         return await in_thread(submit)
 

@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from datetime import datetime
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
@@ -28,7 +28,6 @@ if TYPE_CHECKING:
     from oncekeeper.client import Client
     from oncekeeper.message.times import Delay
 
-T = TypeVar("T")
 
 KNOWN_S_MAX = 10.0
 """How long a handle waits until the cluster knows its task, which may never have been committed."""
@@ -104,7 +103,7 @@ class RowClient:
     ) -> datetime:
         return self._when_moved(task_id, lambda: self._client().reschedule(task_id, delay=delay, due=due))
 
-    def _when_moved(self, task_id: TaskId, ask: Callable[[], T]) -> T:
+    def _when_moved[T](self, task_id: TaskId, ask: Callable[[], T]) -> T:
         """Calls ``ask`` when the row has left the outbox. With a key, always waits for the row first: otherwise a
         cancel could hit another task with the same key."""
         if not (self._has_key or self.in_test):
@@ -188,7 +187,7 @@ class RowClient:
                     return row
         return None
 
-    def _unless_refused(self, answer: T) -> T:
+    def _unless_refused[T](self, answer: T) -> T:
         """Returns the cluster's answer. Raises KeyConflict if our row was refused, so that the answer is about
         another task. Waits a little for the nodes to take the row."""
         if self._has_key and self._row is not None:

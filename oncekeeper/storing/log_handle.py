@@ -8,7 +8,7 @@ import time
 from collections.abc import Callable, Collection, Sequence
 from copy import copy
 from functools import partial
-from typing import TypeVar, cast
+from typing import cast
 
 from oncekeeper.connection.cluster_watch import ClusterWatch
 from oncekeeper.errors import LogUnusable, SubmitFailed
@@ -17,8 +17,6 @@ from oncekeeper.log.group_commit import Batches, Committed, Outcome, store_toget
 from oncekeeper.log.plugins import LogPlugin
 from oncekeeper.log.port import TaskLog, Unsent, is_refused_login
 from oncekeeper.log.wake import WakeSender
-
-T = TypeVar("T")
 
 LOGIN_AGAIN_S = 5.0
 """A refused login is tried again after this time. Each try costs the server a process, and a line in its log."""
@@ -64,7 +62,7 @@ class LogHandle:
         log = self._log  # another thread may close it
         return log is not None and log.has_met_others
 
-    def use(self, act: Callable[[TaskLog], T]) -> T:
+    def use[T](self, act: Callable[[TaskLog], T]) -> T:
         """Calls ``act`` with the log. Raises LogUnusable or SubmitFailed if the log cannot be opened."""
         if not self.may_open:
             raise LogUnusable("this process cannot read the log, because its parent had it open at the fork")
@@ -79,7 +77,7 @@ class LogHandle:
             finally:
                 self._is_in_use = was_in_use
 
-    def _use_either(self, act: Callable[[TaskLog], T], nodes_log: Callable[[], TaskLog]) -> T:
+    def _use_either[T](self, act: Callable[[TaskLog], T], nodes_log: Callable[[], TaskLog]) -> T:
         if time.monotonic() < self._login_at_s:
             return act(nodes_log())
         try:

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 from base64 import b64decode
 from collections.abc import Callable, Iterator, Sequence
-from typing import TypeVar
 
 import msgspec
 from msgspec.structs import astuple
@@ -33,8 +32,6 @@ from oncekeeper.log.port import (
 from oncekeeper.log.run_port import HistoryRecord, PageWrite
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.message.rows import encode_batch
-
-T = TypeVar("T")
 
 CONNECT_S = 1.0
 QUICK_S = 2.0
@@ -108,10 +105,12 @@ class _NodesLog(LogDefaults):
     def close(self) -> None:
         """Does nothing, because the connections belong to the client."""
 
-    def _read_pages(self, call: Callable[[list[T]], calls.LogCall], asked: list[T]) -> list[TaskResult]:
+    def _read_pages[T](self, call: Callable[[list[T]], calls.LogCall], asked: list[T]) -> list[TaskResult]:
         return [TaskResult(*each) for answer in self._answers(call, asked) for each in answer.results]
 
-    def _answers(self, call: Callable[[list[T]], calls.LogCall], asked: list[T]) -> Iterator[calls.LogAnswer]:
+    def _answers[T](
+        self, call: Callable[[list[T]], calls.LogCall], asked: list[T]
+    ) -> Iterator[calls.LogAnswer]:
         at = 0
         while at < len(asked):
             answer = self._read(call(asked[at : at + calls.ASKED_MAX]))

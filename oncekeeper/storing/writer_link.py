@@ -84,7 +84,7 @@ class WriterLink:
         """Hands submits to the writer, and returns ``WriterAnswer.known``. Call it only if ``is_ready``."""
         try:
             request = protocol.encode(submits)
-        except (TypeError, ValueError, OverflowError):  # the log will name the field
+        except TypeError, ValueError, OverflowError:  # the log will name the field
             return [NOT_STORED] * len(submits)
         if len(request) > protocol.PACKET_BYTES_MAX or self._socket is None:
             return [NOT_STORED] * len(submits)

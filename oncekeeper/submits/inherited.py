@@ -15,13 +15,11 @@ import threading
 from collections.abc import Callable
 from contextvars import ContextVar
 from functools import partial, wraps
-from typing import Any, TypeVar
+from typing import Any
 
 from oncekeeper.context import CurrentTask, Phase, attempt_of, enter, leave, running_task, starter
 from oncekeeper.errors import InvalidHandler
 from oncekeeper.host import fork_safety
-
-T = TypeVar("T")
 
 _THREAD_POOL_METHODS = (
     "apply_async",
@@ -35,7 +33,7 @@ _THREAD_POOL_METHODS = (
 _variables: list[ContextVar[Any]] = []
 
 
-def variable(name: str, default: T) -> ContextVar[T]:
+def variable[T](name: str, default: T) -> ContextVar[T]:
     """Returns a context variable that threads and calls in pools inherit."""
     made = ContextVar(name, default=default)
     _variables.append(made)

@@ -19,7 +19,7 @@ import re
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from itertools import count, groupby
-from typing import Protocol, TypeVar, cast
+from typing import Protocol, cast
 
 import msgspec
 
@@ -31,8 +31,6 @@ from oncekeeper.log.port import RecordName, ReturnMark, SubmitNote, TaskLog, Tas
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.message.formats import too_new
 from oncekeeper.message.rows import decode_batch, encode_batch
-
-T = TypeVar("T")
 
 EARLY_FORMAT = 1
 NO_BATCHES = b"[]"  # the text of an erased note
@@ -59,7 +57,7 @@ class OwnedStore(Protocol):
         """Returns the id that a node tells, for a client that has only addresses. Raises SubmitFailed."""
         ...
 
-    def with_log(self, act: Callable[[TaskLog], T]) -> T: ...
+    def with_log[T](self, act: Callable[[TaskLog], T]) -> T: ...
 
     def put_owned(
         self, batches: Sequence[TaskBatch], mark: ReturnMark | None, waiting: CurrentTask | None = None

@@ -10,20 +10,17 @@ import logging
 import sys
 import time
 from collections.abc import Callable
-from typing import TypeVar
 
 from oncekeeper.context import CurrentTask, attempt_of
 from oncekeeper.errors import LogUnusable, SubmitFailed, UnknownSubmit
 from oncekeeper.log.port import TooLarge
-
-T = TypeVar("T")
 
 _AGAIN_S = 0.2
 
 _log = logging.getLogger("oncekeeper.client")
 
 
-def patiently(task: CurrentTask, act: Callable[[], T], what: str = "a submit") -> T:
+def patiently[T](task: CurrentTask, act: Callable[[], T], what: str = "a submit") -> T:
     """Calls ``act`` until the log can be reached. Raises its last error if the task must not wait any longer."""
     began_s = None
     while True:

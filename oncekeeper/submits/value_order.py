@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Sequence
-from typing import TypeVar
 
 from oncekeeper.dedup.ids import Ids, TaskId, ids_of
 from oncekeeper.dedup.value_rules import parse_rule
@@ -12,7 +11,6 @@ from oncekeeper.errors import InvalidTask
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.message.value_keys import sort_key, value_keys
 
-T = TypeVar("T")
 ROUND_VALUES_MIN = 1_024
 """A round has a row in each partition, so smaller rounds would make many small rows."""
 
@@ -43,7 +41,7 @@ class ValueOrder:
             values = [each for each in values if len(each) > done]
         self._positions += [at for each in values for at in each[done:]]
 
-    def sorted(self, items: Sequence[T]) -> list[T]:
+    def sorted[T](self, items: Sequence[T]) -> list[T]:
         """``items``: one for each task, in the caller's order."""
         return [items[at] for at in self._positions]
 

@@ -3,12 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
-from typing import TypeVar
 
 from oncekeeper.errors import InvalidTask
 from oncekeeper.text.cutting import listed
-
-T = TypeVar("T")
 
 NEW_CONTAINERS = "If new containers will bring the handler, name its queue. In a command, also say --new."
 RESTART = "If the handler is new, restart the nodes: oncekeeper cluster restart"
@@ -101,7 +98,7 @@ def check_option_names(
             raise TypeError(f"{what}: {name} is no option; {hint}")
 
 
-def either(name: str, value: T, old_name: str, old_value: T) -> tuple[str, T]:
+def either[T](name: str, value: T, old_name: str, old_value: T) -> tuple[str, T]:
     """For an option with two names: returns the name that the caller used, for error messages, and the value.
     Raises InvalidTask if both were given."""
     if old_value is None:

@@ -186,6 +186,6 @@ def why_no_json(content: bytes) -> str:
         return json_mistake(error)
     except BadText as error:
         return str(error)
-    except (UnicodeError, RecursionError):
+    except UnicodeError, RecursionError:
         pass  # the other decoder names these
     return ""

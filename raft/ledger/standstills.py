@@ -20,7 +20,7 @@ Nodes with disks have no common clock, so their ``Advance`` has no ``database_ms
 
 from __future__ import annotations
 
-from typing import Final, TypeVar
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -28,8 +28,6 @@ from oncekeeper.raft.ledger.absences import absent_named
 from oncekeeper.raft.ledger.commands import Advance
 from oncekeeper.raft.ledger.records import Session, WorkerLease
 from oncekeeper.raft.ledger.state import LedgerState
-
-Holder = TypeVar("Holder", bound=Session | WorkerLease)
 
 STANDSTILLS_SINCE: Final = 8  # the first version of the ledger's rules whose clock catches up
 STANDSTILL_MS: Final = 5_000
@@ -90,7 +88,7 @@ def _leap_ms(state: LedgerState, passed_ms: int) -> int:
 
 
 def _prolong_holders(state: LedgerState, by_ms: int) -> None:
-    def prolonged(holders: dict[int, Holder]) -> dict[int, Holder]:
+    def prolonged[Holder: Session | WorkerLease](holders: dict[int, Holder]) -> dict[int, Holder]:
         return {number: replace(each, expires_ms=each.expires_ms + by_ms) for number, each in holders.items()}
 
     state.sessions.update(prolonged(state.sessions))

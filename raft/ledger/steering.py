@@ -26,7 +26,7 @@ doubt*, of which nobody knows yet whether their attempt took effect.
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 
@@ -35,8 +35,6 @@ from oncekeeper.dedup.ids import Ids
 from oncekeeper.dedup.runmap import RunMap
 from oncekeeper.dedup.suspects import Suspect
 from oncekeeper.dedup.task_states import TaskValue
-
-T = TypeVar("T")
 
 STEERING_SINCE: Final = 8
 """The first version of the ledger's rules that has these tables."""
@@ -171,7 +169,7 @@ class Steering:
         return [(part, number, max(0, (due_ms or 0) - wall_ms)) for part, number, due_ms in parts]
 
 
-def _map_of(items: Iterable[tuple[Ids, T]]) -> RunMap[T]:
+def _map_of[T](items: Iterable[tuple[Ids, T]]) -> RunMap[T]:
     found: RunMap[T] = RunMap()
     for ids, value in items:
         found.set(ids, value)

@@ -29,7 +29,7 @@ def copy_store(source: Path, target: Path, cluster_id: str) -> int:
             _copy(source, target)
             # Opening also removes an unfinished write from the end of the copy.
             journal, _ = open_store(target, cluster_id, has_peers=False)
-        except (FileNotFoundError, SnapshotGap):
+        except FileNotFoundError, SnapshotGap:
             if not left:
                 raise
             continue

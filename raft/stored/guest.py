@@ -64,7 +64,7 @@ class GuestReplica:
     async def barrier(self, timeout_ms: int = 5000) -> bool:
         try:
             await self.catch_up()
-        except (StoreAway, RowTrimmed, RowLost):
+        except StoreAway, RowTrimmed, RowLost:
             return False
         return True
 

@@ -18,11 +18,9 @@ New rules need a new FORMAT.
 from __future__ import annotations
 
 from enum import IntEnum
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 import msgspec
-
-T = TypeVar("T")
 
 FORMAT: Final = 1
 LEAD_MS: Final = 3_000
@@ -185,7 +183,7 @@ def encode(value: RowBody | SnapshotHead) -> bytes:
     return bytes((FORMAT,)) + msgspec.msgpack.encode(value)
 
 
-def decode(body: bytes, kind: type[T]) -> T:
+def decode[T](body: bytes, kind: type[T]) -> T:
     """Raises ListUnusable."""
     if body[:1] != bytes((FORMAT,)):
         raise ListUnusable(

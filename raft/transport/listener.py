@@ -142,7 +142,7 @@ class Listener:
         for _ in range(ACCEPTS_AT_ONCE):
             try:
                 end, source = port.accept()
-            except (BlockingIOError, InterruptedError, ConnectionAbortedError):
+            except BlockingIOError, InterruptedError, ConnectionAbortedError:
                 return
             except OSError:  # usually because there are no more file descriptors
                 self._drop_oldest()

@@ -141,7 +141,7 @@ def check_each(
             try:
                 super().do_handshake()
                 check(self.getpeercert())
-            except (ssl.SSLWantReadError, ssl.SSLWantWriteError):
+            except ssl.SSLWantReadError, ssl.SSLWantWriteError:
                 raise
             except ssl.SSLError as error:
                 refused(reason_of(error))
@@ -207,7 +207,7 @@ class Channel:
     def _shake(self) -> None:
         try:
             self._tls.do_handshake()
-        except (ssl.SSLWantReadError, ssl.SSLWantWriteError):
+        except ssl.SSLWantReadError, ssl.SSLWantWriteError:
             return
         except ssl.SSLError as error:
             raise TlsRefused(reason_of(error), str(error)) from error
@@ -220,7 +220,7 @@ class Channel:
                 found.append(part)
                 if not (self._in.pending or self._tls.pending()):
                     return found  # all is read. A further read would raise, which costs more than this check
-        except (ssl.SSLWantReadError, ssl.SSLWantWriteError):
+        except ssl.SSLWantReadError, ssl.SSLWantWriteError:
             return found
         except ssl.SSLZeroReturnError as error:
             raise TlsRefused(REFUSED_BY_PEER, "the peer closed the session") from error

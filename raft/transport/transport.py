@@ -179,7 +179,7 @@ class Transport:
             # If nothing answers the first packet, the system itself would wait for minutes.
             async with asyncio.timeout(self.timings.connect_ms / 1000):
                 _, protocol = await loop.create_connection(lambda: PeerConnection(self, peer), host, port)
-        except (OSError, TimeoutError):
+        except OSError, TimeoutError:
             return None  # no node answers there: the caller tries again later
         except Exception:
             log.exception("dialling %s has failed", peer.name)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from dataclasses import replace
 from random import Random
-from typing import TypeVar
 
 from tests.applications.drawing_errors import add_errors
 from tests.applications.plan import (
@@ -19,8 +18,6 @@ from tests.applications.plan import (
     World,
     jobs_of,
 )
-
-T = TypeVar("T")
 
 JOBS_MAX = 6
 KINDS = ["limits", "ordered", "waiting", "unfinished", "debounce"]
@@ -54,7 +51,7 @@ class _Drawing:
     def chance(self, share: float) -> bool:
         return self.random.random() < share
 
-    def one_of(self, weights: dict[T, float]) -> T:
+    def one_of[T](self, weights: dict[T, float]) -> T:
         return self.random.choices(list(weights), list(weights.values()))[0]
 
     def application(self) -> Application:

@@ -142,7 +142,7 @@ def pull(cluster: Cluster, node: str, module: ModuleType, jobs: list[str], over:
         pid = cluster.pids[node]
         try:
             tasks = cluster.request("POST", "/v1/pull", body, node)["tasks"]
-        except (NoAnswer, Refused):  # a node that starts does not know the handlers yet
+        except NoAnswer, Refused:  # a node that starts does not know the handlers yet
             over.wait(AGAIN_S)
             continue
         request = str(uuid.uuid4())

@@ -13,7 +13,7 @@ import json
 import threading
 from collections.abc import Callable, Coroutine, Iterator, Mapping
 from contextlib import contextmanager, redirect_stderr, redirect_stdout
-from typing import Any, TypeVar
+from typing import Any
 from urllib.parse import urlencode
 
 from aiohttp import CookieJar
@@ -26,7 +26,6 @@ from oncekeeper.console.server import READS, ConsoleServer
 from oncekeeper.errors import Refused
 from tests.applications.cluster import Cluster, NoAnswer, whole
 
-T = TypeVar("T")
 Window = Callable[[str, Mapping[str, object]], dict[str, Any] | None]
 
 COMMANDS = {
@@ -75,7 +74,7 @@ def console(cluster: Cluster) -> Iterator[Window]:
     loop = asyncio.new_event_loop()
     thread = threading.Thread(target=loop.run_forever, daemon=True)
 
-    def wait(work: Coroutine[Any, Any, T]) -> T:
+    def wait[T](work: Coroutine[Any, Any, T]) -> T:
         return asyncio.run_coroutine_threadsafe(work, loop).result(120)
 
     async def sign_in() -> TestClient[Any, Any]:

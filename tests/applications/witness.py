@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterable
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextvars import ContextVar
 from pathlib import Path
-from typing import Any, NoReturn, TypeVar
+from typing import Any, NoReturn
 
 from sqlalchemy import TextClause, text
 
@@ -24,8 +24,6 @@ from oncekeeper import Found, GiveUp, Handle, InDoubt, current_task
 from oncekeeper.connection.discovery import CA_VARIABLE, TOKEN_VARIABLE, find_cluster
 from tests.applications.plan import SILENT
 from tests.support.late_bank import answer_to
-
-T = TypeVar("T")
 
 NODE_VARIABLE = "DRAWN_NODE"
 WORKER_VARIABLE = "DRAWN_WORKER"  # the name of a remote worker
@@ -61,15 +59,15 @@ class Unsure(Exception):
     """For ``doubt_on``."""
 
 
-def deployed(old: T, new: T) -> T:
+def deployed[T](old: T, new: T) -> T:
     return old if os.environ.get(OLD_VARIABLE) else new
 
 
-def in_pool(call: Callable[[], T]) -> T:
+def in_pool[T](call: Callable[[], T]) -> T:
     return _pool.submit(call).result()
 
 
-def in_thread(call: Callable[[], T]) -> T:
+def in_thread[T](call: Callable[[], T]) -> T:
     answer: Future[T] = Future()
 
     def work() -> None:
@@ -217,10 +215,10 @@ class Run:
 
         threading.Thread(target=wait, daemon=True).start()
 
-    def in_pool(self, call: Callable[[], T]) -> T:
+    def in_pool[T](self, call: Callable[[], T]) -> T:
         return _effects_pool.submit(call).result()
 
-    def in_thread(self, call: Callable[[], T], writes_rows: bool = False) -> T:
+    def in_thread[T](self, call: Callable[[], T], writes_rows: bool = False) -> T:
         if writes_rows:
             self._write("own thread")
         return in_thread(call)

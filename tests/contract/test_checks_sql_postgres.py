@@ -224,7 +224,7 @@ def charging(proxy: CommitProxy, way: Way, tries: int = 1) -> tuple[Handler, sa.
                 try:
                     await way(async_engine, order_id)
                     return
-                except (sa.exc.DBAPIError, OSError):
+                except sa.exc.DBAPIError, OSError:
                     if not left:
                         raise
 
@@ -237,7 +237,7 @@ def charging(proxy: CommitProxy, way: Way, tries: int = 1) -> tuple[Handler, sa.
             try:
                 way(engine, order_id)
                 return
-            except (sa.exc.DBAPIError, psycopg2.Error):
+            except sa.exc.DBAPIError, psycopg2.Error:
                 if not left:
                     raise
 

@@ -379,7 +379,7 @@ def test_what_was_deferred_while_the_broker_went_away_is_repeated_and_stands_onc
         def stored_now() -> bool:
             try:
                 store(log).defer([deferral(2000, 500)])
-            except (Unsent, UnknownAppend):
+            except Unsent, UnknownAppend:
                 return False
             return True
 

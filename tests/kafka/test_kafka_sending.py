@@ -114,7 +114,7 @@ def again_until(log: KafkaLog, batches: list[TaskBatch]) -> None:
         try:
             log.append(batches)
             return
-        except (Unsent, UnknownAppend):
+        except Unsent, UnknownAppend:
             if time.monotonic() > until:
                 raise
 

@@ -14,11 +14,9 @@ from collections.abc import Container, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
-from typing import TypeVar
 
 from oncekeeper.node.cluster.free_ports import PORTS_VARIABLE, port_range
 
-T = TypeVar("T")
 LINES_OF_A_FAILURE = 30
 JOBS = min((os.cpu_count() or 1) + 1, 8)
 """Tests of real nodes often wait, so one more than there are cores. Any more would only slow each other down."""
@@ -39,7 +37,7 @@ def state_of(tree: Path) -> str:
     return f"{commit}-{hashlib.sha256(changes).hexdigest()[:8]}" if changes else commit
 
 
-def chosen(commands: dict[str, T], starts: list[str]) -> dict[str, T]:
+def chosen[T](commands: dict[str, T], starts: list[str]) -> dict[str, T]:
     """Returns the commands whose names begin with one of these texts; all, if there is none."""
     if unknown := [start for start in starts if not any(name.startswith(start) for name in commands)]:
         groups = sorted({name.partition("/")[0] for name in commands})

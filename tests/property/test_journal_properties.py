@@ -171,7 +171,7 @@ def test_a_flipped_bit_anywhere_is_harmless_or_refused_but_never_believed(seed: 
     files.flip_bit(path, any_bit(files, path, rng))
     try:
         found = state_of(reopened(files))
-    except (JournalDamaged, JournalRefused):
+    except JournalDamaged, JournalRefused:
         return
     assert found == expected, f"seed {seed}, {path}"
 

@@ -463,7 +463,7 @@ def a_check_decides_after_an_interruption(shop: Shop, how: str, limit: str, erro
 
     names = [f"{how}-{limit}-{each}" for each in ("late", "absent", "unsure")]
     shop.set(f"unsure {names[2]}")
-    late, absent, unsure = map(send, names, (3.5, None, 0))
+    late, absent, unsure = map(send, names, (3.5, None, 0), strict=True)
     eventually("two have ended", lambda: late.ready() and absent.ready())
     eventually("one is in doubt", lambda: next(shop.client.tasks("suspect", handler="celery.transfer"), None))
     assert (late.state, type(absent.result).__name__, unsure.state) == ("SUCCESS", error, "PENDING")

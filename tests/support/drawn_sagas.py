@@ -399,7 +399,7 @@ class Player:
         await self.step(own := f"{label}h.", "works")
         try:
             await self.play(label, block)
-        except (StepFailed, RunCancelled, LookupError):
+        except StepFailed, RunCancelled, LookupError:
             await self._undo_by_hand(own, way)
             raise
         write(self.name, "kept", own)
@@ -425,7 +425,7 @@ class Player:
     async def rounds(self, workflow, rounds, label):
         try:
             await self.play(label or f"{9 - len(rounds)}.", rounds[0])
-        except (StepFailed, LookupError):
+        except StepFailed, LookupError:
             if not label:
                 write(self.name, "raised")
             raise

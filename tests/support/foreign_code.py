@@ -35,9 +35,7 @@ def c_library(source: Path, library: Path) -> None:
 
 
 def rust_library(source: Path, library: Path) -> None:
-    (edition,) = re.findall(
-        r"--edition (\d+)", source.read_text()
-    )  # it differs among releases
+    (edition,) = re.findall(r"--edition (\d+)", source.read_text())  # it differs among releases
     options = ["--edition", edition, "--crate-type", "cdylib", "-D", "warnings"]
     subprocess.run([_compiler("rustc"), *options, "-o", library, source], check=True)
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Callable, Collection, Mapping, Sequence
 from contextlib import asynccontextmanager
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import aiohttp
 
@@ -54,7 +54,6 @@ from oncekeeper.raft.members import Member, Members, MembersChange
 from oncekeeper.sql.outbox_look import OutboxLook
 from oncekeeper.worker.messages import Ended, HandlerInfo, HandlerTimes, Part, Work
 
-T = TypeVar("T")
 TOKEN = "a" * 64
 PARTITIONS = 3
 NOW_MS = 1_780_000_000_000
@@ -211,13 +210,13 @@ class FakeNode:
             raise self.append_raises
         return len(self.log.append_new(batches)[1])
 
-    async def with_log(self, work: Callable[[TaskLog], T]) -> T:
+    async def with_log[T](self, work: Callable[[TaskLog], T]) -> T:
         return work(self.log)
 
-    async def read_log(self, work: Callable[[TaskLog], T]) -> T:
+    async def read_log[T](self, work: Callable[[TaskLog], T]) -> T:
         return work(self.log)
 
-    async def write_log(self, work: Callable[[TaskLog], T]) -> T:
+    async def write_log[T](self, work: Callable[[TaskLog], T]) -> T:
         if self.append_raises is not None:
             raise self.append_raises
         return work(self.log)

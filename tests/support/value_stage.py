@@ -74,7 +74,7 @@ class Program:
         ]
         try:
             handles = self._send(handler, [(each.value, each.name, mishap) for each in tasks], way, options)
-        except (UnknownSubmit, SubmitFailed, ClusterUnreachable, CliError):
+        except UnknownSubmit, SubmitFailed, ClusterUnreachable, CliError:
             handles = []
         for task in tasks:
             task.is_sure, task.stored = bool(handles), math.inf if way == "outbox" else time.time()

@@ -319,7 +319,7 @@ class AimedFaults(Strikes):
         async def ask() -> None:
             try:
                 (answer,) = await node.propose((AllocateIds(1),), 5_000)
-            except (Unavailable, OutcomeUnknown):
+            except Unavailable, OutcomeUnknown:
                 return  # allowed: the node reports it, and a person can ask again
             judge.reached.add("crowd is answered")
             if isinstance(answer, Rejected):

@@ -8,15 +8,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterable
-from typing import Any, TypeVar
+from typing import Any
 
 from oncekeeper.chaos.simulation.machines.loop import ProcessLoop, Scheduler
 from oncekeeper.chaos.simulation.machines.network import Network, Path
 from oncekeeper.dedup.byte_reader import ByteReader
 from oncekeeper.raft.stored.rows import ListState, Row, RowBody, SnapshotHead, decode, encode
 from oncekeeper.raft.stored.store import Load, NewRows, RowLost, RowTrimmed, StoreAway
-
-T = TypeVar("T")
 
 OUTAGE = "the database is away for long"
 ANSWER_S = 1.5
@@ -83,7 +81,7 @@ class DatabaseLink:
     def _answer(self, act: Callable[[Any], None], value: object) -> None:
         self._travel(self._back, lambda: self._scheduler.after(0.0, self._loop, self._loop.enter, act, value))
 
-    async def _ask(self, statement: Callable[[], T]) -> T:
+    async def _ask[T](self, statement: Callable[[], T]) -> T:
         database = self._database
         starts = self._database.starts
         answer: asyncio.Future[T | Exception] = self._loop.create_future()

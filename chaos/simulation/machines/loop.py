@@ -479,6 +479,6 @@ class ProcessLoop(_Loop, Actor):  # type: ignore[misc]
             while not task.done() and getattr(coroutine, "cr_frame", None) is not None:
                 try:
                     coroutine.close()
-                except (Exception, Killed, RuntimeError):  # noqa: BLE001  # the run is over
+                except Exception, Killed, RuntimeError:  # noqa: BLE001  # the run is over
                     continue
         self._tasks.clear()

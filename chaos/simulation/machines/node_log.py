@@ -4,7 +4,7 @@ write."""
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 from oncekeeper.chaos.simulation.machines.loop import Killed
 from oncekeeper.chaos.simulation.world import NodeIncarnation, World
@@ -13,8 +13,6 @@ from oncekeeper.log.delay_port import WaitsFor, WaitStore, waits_for
 from oncekeeper.log.port import TaskLog, UnknownAppend, Unsent
 from oncekeeper.node.effects.log_access import NearLog
 from oncekeeper.node.ports import OnRead, ReadSpan
-
-T = TypeVar("T")
 
 
 class NodeLog(NearLog):
@@ -35,7 +33,7 @@ class NodeLog(NearLog):
         delay_s = self._world.read_s_max * self._world.random.random()
         self._process.loop.call_later(delay_s, super().read, wanted, answer, failed)
 
-    async def run(self, work: Callable[[Any], T]) -> T:
+    async def run[T](self, work: Callable[[Any], T]) -> T:
         result: T = await self._process.loop.run_in_executor(None, work, self._writer)
         return result
 
@@ -54,7 +52,7 @@ class _Writer:
     def __getattr__(self, name: str) -> Any:
         return getattr(self._log, name)
 
-    def write(self, name: str, act: Callable[..., T], *args: Any) -> T:
+    def write[T](self, name: str, act: Callable[..., T], *args: Any) -> T:
         world = self.world
         process = self.process
         if process.loop.dead:

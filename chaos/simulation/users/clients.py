@@ -353,7 +353,7 @@ class Clients:
             # Do not use retry(), which first checks whether the task is dead. Here we want to test that the ledger
             # itself refuses a wrong request.
             await self.ask(lambda face: revive(face, task_id, "client", timeout_ms=1500))
-        except (Unreached, ApiError):  # the task was cancelled before it was stored, so there is no message
+        except Unreached, ApiError:  # the task was cancelled before it was stored, so there is no message
             return
         self.world.judge.note("client", "RETRIED", task_id)
         acknowledged()

@@ -5,7 +5,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
 
 from oncekeeper.chaos.simulation.machines.nodes import SimulatedNodes
 from oncekeeper.chaos.simulation.users.clients import Clients, SimulatedUser, Unreached
@@ -14,8 +13,6 @@ from oncekeeper.node.cluster.roster import peers_of
 from oncekeeper.node.local_api import LocalNodeApi
 from oncekeeper.node.operations.change_members import add_member, change_vote, remove_member
 from oncekeeper.raft.members import Member, Members
-
-T = TypeVar("T")
 
 ANSWER_S = 16.0
 PAUSE_S = 0.2
@@ -137,7 +134,7 @@ class MemberChanger(SimulatedUser):
         await face.barrier(1000)
         return face.members
 
-    async def _ask(self, act: Callable[[LocalNodeApi], Awaitable[T]]) -> T | None:
+    async def _ask[T](self, act: Callable[[LocalNodeApi], Awaitable[T]]) -> T | None:
         """Asks until a node answers. Returns None if it refuses."""
         while True:
             try:

@@ -7,16 +7,13 @@ which is NO_PAST. ``ledger.has_pasts`` says whether any task in the cluster has 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from typing import TypeVar
 
 from oncekeeper.dedup.pasts import NO_PAST, Past
 from oncekeeper.node.coordinator.base.messages import LedgerReads
 from oncekeeper.node.coordinator.base.slices import TaskSlice
 
-T = TypeVar("T")
 
-
-def divided(piece: TaskSlice, spans: Iterable[tuple[int, T]]) -> Iterator[tuple[TaskSlice, T]]:
+def divided[T](piece: TaskSlice, spans: Iterable[tuple[int, T]]) -> Iterator[tuple[TaskSlice, T]]:
     """Cuts the piece into consecutive parts, and yields each with its value. ``spans``: for each part in order,
     (how many tasks it has, a value that holds for all of them)."""
     at = 0

@@ -39,7 +39,6 @@ from __future__ import annotations
 
 from collections import Counter, deque
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from typing import TypeVar
 
 import msgspec
 
@@ -48,9 +47,6 @@ from oncekeeper.dedup.runmap import RunMap
 from oncekeeper.log.delay_port import ENQUEUE, RUN, LogPosition, WaitRow, WaitsFor, gathered, waits_for
 from oncekeeper.node.coordinator.base.store_requests import ALL, EnqueueDue, FetchDue, LoadDue, PageLoad
 from oncekeeper.node.coordinator.waiting.timing_wheel import TimingWheel
-
-T = TypeVar("T")
-
 
 LOOK_MS_MAX = 1_000
 """The longest time between two calls of ``poll`` while rows are in the wheel or due, because the wall clock may be
@@ -353,7 +349,7 @@ class DueQueue:
 
     # --- how they ended -------------------------------------------------------------------------------------
 
-    def fetched(self, fetch: FetchDue, found: Sequence[tuple[WaitRow, T]]) -> list[tuple[WaitRow, int, T]]:
+    def fetched[T](self, fetch: FetchDue, found: Sequence[tuple[WaitRow, T]]) -> list[tuple[WaitRow, int, T]]:
         """Returns what to run: (row, epoch of its partition, message).
 
         Tasks that were moved or deleted in the store meanwhile are missing in ``found``, and are no longer busy. If

@@ -20,9 +20,6 @@ from __future__ import annotations
 import heapq
 import itertools
 from collections.abc import Hashable
-from typing import Generic, TypeVar
-
-T = TypeVar("T", bound=Hashable)
 
 _BITS = 6
 _SLOTS = 1 << _BITS
@@ -30,7 +27,7 @@ _LEVELS = 8
 DUE_MS_MAX = (1 << _BITS * _LEVELS) - 1  # the latest time that the levels span; a later one raises ValueError
 
 
-class TimingWheel(Generic[T]):
+class TimingWheel[T: Hashable]:
     """Items (the timers) by due time. An item is in the wheel once: inserting it again moves it. All times are
     milliseconds since the epoch (wall clock)."""
 

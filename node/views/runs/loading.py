@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from msgspec.structs import replace
 
@@ -17,13 +17,11 @@ from oncekeeper.runs.history_reader import HistoryReader
 from oncekeeper.runs.pages import RunSummary, summary_in
 from oncekeeper.worker.messages import HandlerInfo
 
-T = TypeVar("T")
-
 
 class LogAtHand(Protocol):
     """The part of a node that reaches the task log."""
 
-    async def with_log(self, work: Callable[[TaskLog], T]) -> T: ...
+    async def with_log[T](self, work: Callable[[TaskLog], T]) -> T: ...
 
 
 class RunsAtHand(LedgerAndLog, Protocol):

@@ -89,7 +89,7 @@ class ScanCursor(msgspec.Struct, array_like=True):
             cursor = msgspec.json.decode(
                 base64.urlsafe_b64decode(after.removeprefix("scan.") + "=="), type=cls
             )
-        except (ValueError, msgspec.MsgspecError):
+        except ValueError, msgspec.MsgspecError:
             raise NoCursor(after) from None
         for source, place in cursor.places.items():
             is_known = source in ("dead", "suspect") or source in map(str, cursor.ends)

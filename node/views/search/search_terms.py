@@ -113,7 +113,7 @@ class Terms:
 def _values(body: bytes) -> list[_Value]:
     try:
         left: list[tuple[str, object]] = [("", _decode(body.decode()))]
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return []  # no handler can read these arguments either
     values: list[_Value] = []
     while left:

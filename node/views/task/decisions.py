@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Sequence
-from typing import Annotated, Literal, TypeVar
+from typing import Annotated, Literal
 from urllib.parse import urlencode
 
 import msgspec
@@ -21,8 +21,6 @@ from oncekeeper.node.fan_out import MissingAnswer, ask_all
 from oncekeeper.node.history.model import EventKind, RecordedEvent
 from oncekeeper.node.views.task.attempts import ASKED_MAX
 from oncekeeper.node.views.task.shared_history import read_shared
-
-T = TypeVar("T")
 
 LOOKED_AT_MAX = 1000  # decisions of one page, and tasks
 NEWEST = 1 << 62
@@ -138,10 +136,7 @@ async def events_and_silent(
     return {task_id: earliest(some) for task_id, some in found.items()}, silent
 
 
-Copy = TypeVar("Copy", Decision, RecordedEvent)
-
-
-def earliest(copies: Iterable[Copy]) -> list[Copy]:
+def earliest[Copy: (Decision, RecordedEvent)](copies: Iterable[Copy]) -> list[Copy]:
     """Returns one copy of each decision, in the order of the ledger.
 
     An older program notes when it applies a decision, so the earliest time is the nearest to the true one."""
@@ -151,7 +146,7 @@ def earliest(copies: Iterable[Copy]) -> list[Copy]:
     return list(found.values())
 
 
-async def _ask(
+async def _ask[T](
     node: NodeApi, own: Awaitable[T], path: str, kind: type[T]
 ) -> tuple[list[T], dict[str, MissingAnswer]]:
     ours, (answers, silent) = await asyncio.gather(own, ask_all(node, path, kind))

@@ -4,11 +4,8 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator
-from typing import Generic, TypeVar
 
 from oncekeeper.dedup.ids import Ids, TaskId, joined
-
-T = TypeVar("T")
 
 _SHORT = 8  # the ids of a run up to this length are indexed one by one
 
@@ -52,7 +49,7 @@ class IdSet:
         return Ids(tuple(runs), tuple(key for key in ids.keys if key not in self._keys))
 
 
-class ByIds(Generic[T]):
+class ByIds[T]:
     """Values that each belong to some ids."""
 
     def __init__(self) -> None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, TypeVar, cast
+from typing import TYPE_CHECKING, cast
 
 from oncekeeper.node.api import NodeApi
 from oncekeeper.node.fan_out import MissingAnswer
@@ -12,7 +12,6 @@ from oncekeeper.node.history.model import HistoryAway, SearchTooLong
 if TYPE_CHECKING:
     from oncekeeper.node.history.shared import SharedHistory
 
-T = TypeVar("T")
 
 DATABASE = "PostgreSQL"
 """How answers name the history database among the nodes that did not answer."""
@@ -25,7 +24,7 @@ def shared_history(node: NodeApi) -> SharedHistory | None:
     )
 
 
-async def read_shared(
+async def read_shared[T](
     node: NodeApi, read: Callable[[SharedHistory], list[T]], silent: dict[str, MissingAnswer]
 ) -> list[T]:
     """Returns nothing for a node with a disk. If PostgreSQL does not answer, adds it to ``silent``.

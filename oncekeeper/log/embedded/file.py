@@ -82,7 +82,7 @@ def connect(file: Path, create: bool) -> sqlite3.Connection:
         database.execute("PRAGMA wal_autocheckpoint = 0")  # see ``checkpoint``
         # The first write after a checkpoint shortens the WAL file to this size. So a longer WAL needs a checkpoint.
         database.execute(f"PRAGMA journal_size_limit = {WAL_BYTES}")
-    except (sqlite3.Error, LogUnusable):
+    except sqlite3.Error, LogUnusable:
         database.close()
         raise
     return database

@@ -13,7 +13,6 @@ import re
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import TimeoutError as FutureTimeout
-from typing import TypeVar
 
 from confluent_kafka import (
     OFFSET_INVALID,
@@ -31,7 +30,6 @@ from oncekeeper.log.kafka.settings import KafkaSettings
 from oncekeeper.log.kafka.topic_rules import Topic
 from oncekeeper.log.kafka.versions import OF_2_4, BrokerVersions, telling_versions
 
-T = TypeVar("T")
 Place = tuple[str, int]
 """Topic and partition."""
 
@@ -164,7 +162,7 @@ class Admin:
 
     # --- asking -----------------------------------------------------------------------------------------------
 
-    def ask(self, what: str, call: Callable[[float], T]) -> T:
+    def ask[T](self, what: str, call: Callable[[float], T]) -> T:
         """Returns what ``call`` returns. ``call`` gets the number of seconds that it may take. Raises LogUnusable
         with the reason if there is no answer.
 

@@ -26,7 +26,6 @@ import threading
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
-from typing import TypeVar
 
 from attrs import define, field
 from confluent_kafka import Consumer, KafkaError, KafkaException, Message, TopicPartition
@@ -54,7 +53,6 @@ from oncekeeper.log.kafka.topic_rules import SEEN_MS, Topic, index_is_too_old
 from oncekeeper.log.kafka.versions import BrokerVersions
 from oncekeeper.message.times import wall_ms
 
-T = TypeVar("T")
 _log = logging.getLogger("oncekeeper.kafka")
 
 ASK_S = 1.0
@@ -388,7 +386,7 @@ class FollowedReads:
             self._file.close()
             self._file = None
 
-    def ask(self, question: Callable[[DelayIndexReads], T]) -> T:
+    def ask[T](self, question: Callable[[DelayIndexReads], T]) -> T:
         """Runs ``question`` on the present index file."""
         life = self._follower.life
         if self._file is None or life != self._life:
@@ -401,7 +399,7 @@ class FollowedReads:
             self._guarded(lambda file: file.open(), self._file)
         return self._guarded(question, self._file)
 
-    def _guarded(self, question: Callable[[DelayIndexReads], T], file: DelayIndexReads) -> T:
+    def _guarded[T](self, question: Callable[[DelayIndexReads], T], file: DelayIndexReads) -> T:
         try:
             return question(file)
         except IndexUnusable as error:
@@ -412,7 +410,7 @@ class FollowedReads:
                     self._follower.damaged(f"{self._follower.file}: it is gone" if is_gone else str(error))
             raise
 
-    def _read(self, question: Callable[[DelayIndexReads], T], decides: bool = True) -> T:
+    def _read[T](self, question: Callable[[DelayIndexReads], T], decides: bool = True) -> T:
         self._be_current(decides)
         return self.ask(question)
 

@@ -23,7 +23,6 @@ from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
 from itertools import compress
 from pathlib import Path
-from typing import TypeVar
 
 from attrs import define, field
 
@@ -83,7 +82,6 @@ from oncekeeper.message.envelope import SMALL_BODY_BYTES, TaskBatch
 
 _NO_LISTS_S = 10.0  # how often a process asks for the topic of results that it may not create
 
-Kept = TypeVar("Kept", bound=KeptTopic)
 
 _log = logging.getLogger("oncekeeper.kafka")
 
@@ -470,7 +468,7 @@ class KafkaLog(LogDefaults):
             self._results = self._open_kept(KeptTopic, RESULT, self._topics.of_results())
         return self._results
 
-    def _open_kept(self, store: type[Kept], kind: str, topic: Topic) -> Kept:
+    def _open_kept[Kept: KeptTopic](self, store: type[Kept], kind: str, topic: Topic) -> Kept:
         # Other tasks rely on these records, so all replicas must have them.
         sender = Sender(self.address, self._settings.with_all_acks(), self._send_timeout_ms)
         try:

@@ -17,7 +17,7 @@ from __future__ import annotations
 import hashlib
 import sqlite3
 from collections.abc import Callable, Iterable, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 from attrs import define, field
@@ -36,8 +36,6 @@ from oncekeeper.log.sealed_parking import open_parked, seal_parked, show_parked
 from oncekeeper.message.times import wall_ms
 from oncekeeper.message.wire import decode_task
 from oncekeeper.text.cutting import cut_bytes
-
-T = TypeVar("T")
 
 _RECORDS = 2000
 _BYTES = 8 << 20
@@ -169,7 +167,7 @@ class ParkedTopics:
 
     # --- the index ----------------------------------------------------------------------------------------------
 
-    def _with_index(self, ask: Callable[[sqlite3.Connection], T]) -> T:
+    def _with_index[T](self, ask: Callable[[sqlite3.Connection], T]) -> T:
         """Runs ``ask`` on the database, after it has everything that is in the topics now."""
         try:
             now_ms = wall_ms()
@@ -261,7 +259,7 @@ def parked_of(kind: str, record: Message) -> ParkedTask | None:
         task_id = parse_id(found["id"].decode())
         reason = found["reason"].decode()
         return ParkedTask(kind, task_id, bytes(record.value() or b""), reason, int(found["at_ms"]))
-    except (KeyError, ValueError):
+    except KeyError, ValueError:
         return None
 
 

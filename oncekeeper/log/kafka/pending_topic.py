@@ -111,7 +111,7 @@ class PendingTopic:
         """Deletes a pending write. If that fails, the leader stores its tasks again, which does no harm."""
         try:
             self._send(write, [None] * write.parts)
-        except (Unsent, UnknownAppend, LogUnusable):
+        except Unsent, UnknownAppend, LogUnusable:
             return
         self._seen.pop(write.name, None)
 

@@ -99,7 +99,7 @@ class TaskSender:
                 self._sender.send(self._rows(pieces, rows), limit)
         except LogUnusable as error:
             raise Unsent(str(error)) from error
-        except (Unsent, UnknownAppend):
+        except Unsent, UnknownAppend:
             for topic, _, _ in pieces:
                 self._topics.forget(topic.name)  # the topic may have been deleted or changed
             raise

@@ -174,7 +174,7 @@ class Topics:
         if name not in self._known and time.monotonic() >= self._no_pending_until:
             try:
                 topic = self._made(name, 1, compacted_topic_config(), PENDING_WISHES)
-            except (Forbidden, SettingsRefused):
+            except Forbidden, SettingsRefused:
                 self._no_pending_until = time.monotonic() + _ASK_AGAIN_S
             else:
                 check_compacted_topic(topic, Demands())

@@ -133,7 +133,7 @@ def read_lives(file: Path) -> tuple[Lives, dict[int, int]]:
     try:
         text = after_format_line(file.read_text("utf-8", "replace"), LIVES_FORMAT)
         kept = msgspec.json.decode(text, type=tuple[str, list[tuple[int, int, int]], dict[int, int]])
-    except (OSError, msgspec.DecodeError):
+    except OSError, msgspec.DecodeError:
         return Lives("", []), {}  # the file is not synced, so a power cut may have damaged it
     except ValueError as error:
         raise LogUnusable(

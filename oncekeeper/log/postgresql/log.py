@@ -253,7 +253,7 @@ class PostgresLog(TableRunLog):
     def keep_results(self, results: Sequence[TaskResult]) -> None:
         try:
             super().keep_results(results)
-        except (Unsent, UnknownAppend):  # the connection has ended, or another process took the same place
+        except Unsent, UnknownAppend:  # the connection has ended, or another process took the same place
             super().keep_results(results)
 
     def append_pages(self, writes: Sequence[PageWrite]) -> tuple[list[bool], list[Appended]]:

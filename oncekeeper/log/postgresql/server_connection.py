@@ -390,7 +390,7 @@ class ServerConnection(psycopg.Connection[TupleRow]):
         while closed := self._record.unconfirmed():
             try:
                 waits = self._end_backends_of(closed)
-            except (errors.InsufficientPrivilege, errors.UndefinedFunction, errors.FeatureNotSupported):
+            except errors.InsufficientPrivilege, errors.UndefinedFunction, errors.FeatureNotSupported:
                 waits = {}  # the server hides its backends, so only its own limits can end them
             self._record.confirm_gone(each for each in closed if each not in waits)
             ours = [wait for each, wait in waits.items() if each.purpose == self.purpose]

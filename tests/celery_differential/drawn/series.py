@@ -67,7 +67,7 @@ def _judge(case: dict, brokers: Brokers, folder: Path) -> dict:
     homes = [folder / name / f"case{case['seed']}" for name in sides]
     began_s = time.monotonic()
     playing = [_start(case, brokers, side, home) for side, home in zip(sides.values(), homes, strict=True)]
-    found = differences(case, *map(_seen_by, playing, homes))
+    found = differences(case, *map(_seen_by, playing, homes, strict=True))
     if not found:
         shutil.rmtree(folder, ignore_errors=True)
     set_up = {name: case[name] for name in ("seed", "version", "pool", "place", "backend", "slots")}

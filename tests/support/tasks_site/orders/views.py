@@ -33,7 +33,7 @@ async def add_later(a, b):
 
 
 @task(takes_context=True)
-def restock(context: "OnlyForTypeCheckers", amounts: dict[int, int], *, shelves: list[dict[int, str]] | None):  # noqa: F821
+def restock(context: OnlyForTypeCheckers, amounts: dict[int, int], *, shelves: list[dict[int, str]] | None):  # noqa: F821
     return repr((amounts, shelves))
 
 

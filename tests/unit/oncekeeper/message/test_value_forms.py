@@ -21,7 +21,7 @@ ONE_WAY, OTHER_WAY = set([0, 8, 16]), set([16, 8, 0])  # noqa: C405
 @dataclass
 class Span:
     times: tuple[datetime, int]
-    inner: "Span | None" = None
+    inner: Span | None = None
 
 
 class Filter(pydantic.BaseModel):

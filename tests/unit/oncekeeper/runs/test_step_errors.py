@@ -96,7 +96,7 @@ def test_other_errors_are_only_a_step_failed(app, charge, errors, error, caught)
     def pay() -> str:
         try:
             return charge()
-        except (Plain, ValueError):
+        except Plain, ValueError:
             return "caught by its class"
         except StepFailed as failure:
             return type(failure).__name__

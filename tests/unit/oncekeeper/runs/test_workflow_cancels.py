@@ -305,7 +305,7 @@ def test_a_gather_that_returns_errors_lets_each_branch_undo_to_its_end(oncekeepe
 
     @shop.app.workflow
     async def flow() -> None:
-        await asyncio.gather(*map(branch, "abc", (3, 1, 0)), return_exceptions=True)
+        await asyncio.gather(*map(branch, "abc", (3, 1, 0), strict=True), return_exceptions=True)
 
     run = flow.submit()
     oncekeeper_cluster.advance("1m")
