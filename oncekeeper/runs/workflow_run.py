@@ -10,7 +10,7 @@ import time
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import suppress
 from functools import partial
-from typing import Any, NamedTuple, TypeVar, overload
+from typing import Any, Generic, NamedTuple, TypeVar, overload
 
 import msgspec
 
@@ -53,7 +53,7 @@ _NO_RESULT: Any = object()
 _OF_TASK: dict[str, RunState] = {"dead": "failed", "cancelled": "cancelled"}
 
 
-class MessageKind[T]:
+class MessageKind(Generic[T]):  # noqa: UP046 - T must be invariant, which a type checker would not infer
     """The name of a message together with its type. With it, a type checker compares ``send`` and ``receive``."""
 
     @overload

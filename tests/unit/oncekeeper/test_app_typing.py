@@ -8,7 +8,7 @@ from pathlib import Path
 from mypy import api
 
 SNIPPET = """
-from oncekeeper import App, checks, workflows
+from oncekeeper import App, Handle, checks, workflows
 
 app = App("shop")
 
@@ -48,6 +48,8 @@ async def use() -> None:
     app.task(kind="thread")       # error
     fetch.submit(5)               # error
     plain.submit(n="x")           # error
+    wider: Handle[object] = charge.submit(1)
+    other: Handle[int] = charge.submit(1)  # error
 
 PAID = workflows.MessageKind("paid", int)
 
