@@ -8,20 +8,21 @@ So the digest covers only names, literal values and rules, and no text that may 
 from __future__ import annotations
 
 import hashlib
-import types
 import typing
+from annotationlib import Format, get_annotations
 from collections.abc import Callable
 from enum import Enum
 from typing import Any
 
 import msgspec
 
+from oncekeeper.conversion.hints import is_name, meaning_of
 from oncekeeper.conversion.parameters import hints_of, signature_of
 
 
 def digest_of(function: Callable[..., Any]) -> str:
     hints = hints_of("", function)
-    seen: set[type] = set()
+    seen: set[object] = set()
     parameters = [
         (name, each.default is each.empty, _shape(hints.get(name, Any), seen))
         for name, each in sorted(signature_of(function).parameters.items())
@@ -33,14 +34,17 @@ def _hints(owner: object) -> dict[str, Any]:
     try:
         return typing.get_type_hints(owner, include_extras=True)
     except NameError, TypeError:  # a hint cannot be resolved, so only the names count
-        return dict.fromkeys(getattr(owner, "__annotations__", ()), Any)
+        return dict.fromkeys(get_annotations(owner, format=Format.FORWARDREF), Any)
 
 
-def _shape(hint: Any, seen: set[type]) -> object:
-    """``seen``: the classes that were described already. A class may contain itself."""
+def _shape(hint: Any, seen: set[object]) -> object:
+    """``seen``: the classes and aliases that were described already. Each may contain itself."""
+    if is_name(hint) and hint not in seen:
+        seen.add(hint)
+        return _shape(meaning_of(hint), seen)
     if origin := typing.get_origin(hint):
         arguments = [_shape(each, seen) for each in typing.get_args(hint)]
-        return "or" if origin in (typing.Union, types.UnionType) else _shape(origin, seen), arguments
+        return "or" if origin is typing.Union else _shape(origin, seen), arguments
     if isinstance(hint, msgspec.Meta):
         return hint.gt, hint.ge, hint.lt, hint.le, hint.pattern, hint.min_length, hint.max_length
     if isinstance(hint, Enum):

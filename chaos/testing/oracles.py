@@ -6,11 +6,11 @@ a complete run, and raises it unless the effect is there. ``effect`` returns NON
 
 from __future__ import annotations
 
-import inspect
 from collections.abc import Callable, Mapping
 from typing import Any
 
 from oncekeeper.chaos.testing.report import MORE, NONE, ONCE, PART
+from oncekeeper.conversion.parameters import signature_of
 
 
 class OracleError(Exception):
@@ -22,7 +22,7 @@ class CountingOracle:
 
     def __init__(self, effects: Callable[..., int]) -> None:
         self._effects = effects
-        self._takes_arguments = bool(inspect.signature(effects).parameters)
+        self._takes_arguments = bool(signature_of(effects).parameters)
 
     def _count(self, values: Mapping[str, Any]) -> int:
         count = self._effects(**values) if self._takes_arguments else self._effects()

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+from annotationlib import Format
 from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any
@@ -89,6 +90,7 @@ class CeleryCheck:
 
 
 def _by_name(task: Any, args: Any, kwargs: Any) -> Mapping[str, Any]:
-    bound = inspect.signature(getattr(task, "_orig_run", task.run)).bind(*args, **kwargs)
+    function = getattr(task, "_orig_run", task.run)
+    bound = inspect.signature(function, annotation_format=Format.FORWARDREF).bind(*args, **kwargs)
     bound.apply_defaults()
     return bound.arguments

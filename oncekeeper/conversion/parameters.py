@@ -18,6 +18,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
+from oncekeeper.conversion.hints import UNKNOWN_TO_MSGSPEC
 from oncekeeper.conversion.pydantic_models import is_model, unchecked
 from oncekeeper.conversion.values import are_equal, parts_of
 from oncekeeper.errors import InvalidHandler
@@ -78,6 +79,10 @@ def without_json_form(hint: Any) -> str:
     """Returns why values of this type cannot be stored; "" if they can."""
     try:
         kind = msgspec.inspect.type_info(hint)
+    except RecursionError:
+        return (
+            "a type alias that contains itself is not supported; use Any, or a dataclass that contains itself"
+        )
     except (TypeError, NameError) as error:
         remedy = "; declare a union of models as a RootModel" if "custom type" in str(error) else ""
         return f"{error}{remedy}".replace("`", "")
@@ -94,7 +99,7 @@ def is_foreign_class(hint: Any) -> bool:
     members = typing.get_args(hint) if _is_union(hint) else (hint,)
     try:
         found = [msgspec.inspect.type_info(each) for each in members if each is not type(None)]
-    except TypeError, NameError:
+    except UNKNOWN_TO_MSGSPEC:
         return False
     bare = [each.type if isinstance(each, msgspec.inspect.Metadata) else each for each in found]
     return all(isinstance(each, msgspec.inspect.CustomType) and not is_model(each.cls) for each in bare)

@@ -8,10 +8,11 @@ This module does not import pydantic, because an application that has no models 
 from __future__ import annotations
 
 import dataclasses
-import typing
 from typing import Any
 
 import msgspec
+
+from oncekeeper.conversion.hints import hints_in
 
 
 def is_model(kind: type) -> bool:
@@ -43,6 +44,10 @@ def is_excluded(model: Any, name: str) -> bool:
 
 def unchecked(hint: Any) -> str:
     """Returns a rule of pydantic in a type hint outside of a model, because msgspec ignores it; "" if none."""
+    return next(filter(None, map(_own_rule, hints_in(hint))), "")
+
+
+def _own_rule(hint: Any) -> str:
     if dataclasses.is_dataclass(hint) and hasattr(hint, "__pydantic_validator__"):
         return f"the dataclass of pydantic {getattr(hint, '__name__', hint)}"
     for rule in getattr(hint, "__metadata__", ()):
@@ -50,7 +55,7 @@ def unchecked(hint: Any) -> str:
         # A Field has a list of rules. It is empty if the Field only describes something.
         if package in ("pydantic", "annotated_types") and getattr(rule, "metadata", True):
             return repr(rule)
-    return next(filter(None, map(unchecked, typing.get_args(hint))), "")
+    return ""
 
 
 def encode_model(model: Any) -> Any:

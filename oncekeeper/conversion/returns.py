@@ -15,6 +15,7 @@ from typing import Any
 
 import msgspec
 
+from oncekeeper.conversion.hints import UNKNOWN_TO_MSGSPEC, hints_in
 from oncekeeper.conversion.pydantic_models import decode_model
 from oncekeeper.conversion.tagged import is_loose, tag, untag
 from oncekeeper.conversion.values import (
@@ -45,8 +46,10 @@ class Returns:
         self.hint = hint
         try:
             self._kind = msgspec.inspect.type_info(hint)
-        except TypeError, NameError:
+        except UNKNOWN_TO_MSGSPEC as error:
             self._kind = ANY  # such results arrive as plain JSON values
+            if isinstance(error, RecursionError) and not _names_class(hint):
+                self.hint = Any  # each conversion would fail in the same way
         self._is_json = is_json
         self._is_tagged = keep_types and is_loose(self._kind)
         self._is_exact = is_exact(self._kind)
@@ -129,8 +132,10 @@ def rule_in(error: Exception) -> str:
 
 
 def _names_class(hint: Any) -> bool:
-    if any(map(_names_class, typing.get_args(hint))):
-        return True
+    return any(map(_is_class, hints_in(hint)))
+
+
+def _is_class(hint: Any) -> bool:
     kind = typing.get_origin(hint) or getattr(hint, "__supertype__", hint)
     is_general = getattr(kind, "__module__", "") in ("builtins", "typing", "types", "collections.abc")
     return isinstance(kind, type) and not is_general and not issubclass(kind, dict)

@@ -24,6 +24,7 @@ from typing import Any, NamedTuple
 import msgspec
 from msgspec import inspect as kinds
 
+from oncekeeper.conversion.hints import UNKNOWN_TO_MSGSPEC
 from oncekeeper.conversion.pydantic_models import encode_model, fields_of, is_excluded, is_model, without_root
 
 UNENCODABLE = (TypeError, ValueError, OverflowError, RecursionError, msgspec.MsgspecError)
@@ -350,7 +351,7 @@ def _field_kinds(kind: Kind, arrived: Any) -> Mapping[str, Kind]:
 def _kind_of(hint: Any) -> Kind:
     try:
         return _type_info(hint)
-    except TypeError, NameError:
+    except UNKNOWN_TO_MSGSPEC:
         return None
 
 

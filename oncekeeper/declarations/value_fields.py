@@ -15,6 +15,7 @@ import msgspec
 from msgspec import inspect as kinds
 
 from oncekeeper.conversion import parameters
+from oncekeeper.conversion.hints import UNKNOWN_TO_MSGSPEC
 from oncekeeper.conversion.pydantic_models import is_model
 from oncekeeper.conversion.values import UNENCODABLE, encode_json
 from oncekeeper.dedup.value_rules import ALL_ARGUMENTS
@@ -160,7 +161,7 @@ def _members(kind: kinds.Type) -> list[kinds.Type]:
 def _kind_of(hint: Any) -> kinds.Type:
     try:
         return kinds.type_info(hint)
-    except TypeError, NameError:  # only pydantic understands it, such as a union of models
+    except UNKNOWN_TO_MSGSPEC:  # only pydantic understands it, such as a union of models
         return kinds.AnyType()
 
 

@@ -11,6 +11,7 @@ import os
 import socket
 import sys
 import traceback
+from annotationlib import Format
 from collections.abc import Callable, Generator, Mapping
 from contextlib import AbstractContextManager
 from contextvars import ContextVar
@@ -178,7 +179,8 @@ class _WithOwnArguments:
     def __init__(self, strategy: CheckStrategy, task: Any) -> None:
         self._strategy = strategy
         self._task = task
-        parameters = list(inspect.signature(task.func).parameters.values())
+        declared = inspect.signature(task.func, annotation_format=Format.FORWARDREF)
+        parameters = list(declared.parameters.values())
         self._signature = inspect.Signature(parameters[task.takes_context :])
         self.judges_errors = getattr(strategy, "judges_errors", False)
         self.absent_after = getattr(strategy, "absent_after", None)

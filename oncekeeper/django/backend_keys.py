@@ -6,6 +6,7 @@ In JSON every key is a text. Django's tasks get plain JSON values, so the hints 
 from __future__ import annotations
 
 import inspect
+from annotationlib import Format
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import cache
@@ -45,7 +46,8 @@ def _parameters(
 ) -> tuple[list[kinds.Type], dict[str, kinds.Type]]:
     positional: list[kinds.Type] = []
     named: dict[str, kinds.Type] = {"*": _ANY, "**": _ANY}
-    for each in list(inspect.signature(function).parameters.values())[takes_context:]:
+    declared = inspect.signature(function, annotation_format=Format.FORWARDREF)
+    for each in list(declared.parameters.values())[takes_context:]:
         kind = _kind_of(function, each)
         if each.kind in (each.POSITIONAL_ONLY, each.POSITIONAL_OR_KEYWORD):
             positional.append(kind)

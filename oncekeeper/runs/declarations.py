@@ -13,6 +13,7 @@ from types import CodeType, FunctionType, ModuleType
 from typing import Any, NamedTuple
 
 from oncekeeper.handlers import Handler
+from oncekeeper.host.lazy_imports import resolved
 
 _COMMIT = "oncekeeper.workflows.commit"
 _BLOCKS_AND_COMMIT = {"oncekeeper.workflows.shield", "oncekeeper.workflows.saga", _COMMIT}
@@ -72,9 +73,13 @@ def _values_in(code: CodeType, names: Mapping[str, object]) -> Iterator[Any]:
     for instruction in dis.get_instructions(code):
         if instruction.opname == "LOAD_GLOBAL":
             value = names.get(instruction.argval)
-        elif instruction.opname in ("LOAD_ATTR", "LOAD_METHOD") and type(value) is ModuleType:
+        elif instruction.opname == "LOAD_ATTR" and type(value) is ModuleType:
             value = vars(value).get(instruction.argval)
         elif instruction.opname != "EXTENDED_ARG":
+            value = None
+        try:
+            value = resolved(value)
+        except Exception:  # noqa: BLE001 - the function gets this error if it comes to that line
             value = None
         yield value
     for inner in code.co_consts:

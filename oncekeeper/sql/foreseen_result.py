@@ -21,6 +21,7 @@ from types import CodeType, FrameType
 from typing import Any
 
 from oncekeeper.conversion.pydantic_models import is_model
+from oncekeeper.host.lazy_imports import resolved
 
 _WITH = (ast.With, ast.AsyncWith)
 _JUMPS = (ast.Return, ast.Break, ast.Continue)
@@ -130,7 +131,7 @@ def _value(node: ast.expr | None, names: Mapping[str, Any]) -> Any:
         case ast.Constant(value=value):
             return value
         case ast.Name(id=name):
-            return names[name]
+            return resolved(names[name])
         case ast.Attribute(value=owner, attr=name):
             return _attribute(_value(owner, names), name)
         case ast.Subscript(value=owner, slice=ast.Constant(value=key)):
@@ -154,7 +155,7 @@ def _attribute(owner: object, name: str) -> Any:
     if type(owner).__module__.startswith("sqlalchemy.") and type(owner).__name__ == "Row":
         return getattr(owner, name)
     if name in getattr(owner, "__dict__", ()):
-        return vars(owner)[name]
+        return resolved(vars(owner)[name])
     raise Unforeseen
 
 
