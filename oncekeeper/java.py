@@ -9,9 +9,11 @@ from __future__ import annotations
 
 import functools
 import os
+import shutil
 import threading
 from collections.abc import Callable, Sequence
 from glob import glob
+from pathlib import Path
 from typing import Any, ClassVar
 
 from oncekeeper.context import CurrentTask, attempt_of
@@ -41,6 +43,15 @@ def java_error(name: str) -> type[JavaError]:
 def _error_of(names: tuple[str, ...]) -> type[JavaError]:
     """``names``: the names of the exception's class and of all its superclasses."""
     return type(names[0], tuple(map(java_error, names)), {})
+
+
+def _jvm_on_path() -> str | None:
+    """Returns the library of the ``java`` on PATH, unless JAVA_HOME names one. None leaves the choice to JPype,
+    which ignores PATH, and so may take an older Java than the one that has compiled the handler."""
+    if os.environ.get("JAVA_HOME") or (program := shutil.which("java")) is None:
+        return None
+    library = Path(program).resolve().parent.parent / "lib" / "server" / "libjvm.so"
+    return str(library) if library.exists() else None
 
 
 class _Thread:
@@ -118,6 +129,8 @@ class JavaClass(Embedded):
             mine = jpype.JClass(self.name)
         except TypeError as error:
             raise ApplicationError(f"{self!r}: {error} in {', '.join(self.path)}") from None
+        except jpype.JClass("java.lang.UnsupportedClassVersionError") as error:
+            raise ApplicationError(f"{self!r}: {error}. Name a newer Java in JAVA_HOME") from None
         if not issubclass(mine, interface):
             raise ApplicationError(f"{self!r} does not implement {INTERFACE}")
         try:
@@ -136,7 +149,7 @@ class JavaClass(Embedded):
         options = dict.fromkeys(option for some in given for option in some)
         try:
             # The JVM must leave signals alone (-Xrs): a worker that the terminal interrupts finishes its tasks.
-            jpype.startJVM("-Xrs", *options, classpath=list(paths), interrupt=False)
+            jpype.startJVM("-Xrs", *options, jvmpath=_jvm_on_path(), classpath=list(paths), interrupt=False)
         except (jpype.JVMNotFoundException, RuntimeError, OSError) as error:
             raise ApplicationError(f"{self!r}: no JVM can be started: {error}") from None
 

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import re
 import sys
+import zipfile
 from pathlib import Path
 
 import pytest
@@ -76,6 +78,7 @@ for code in (
     JavaClass("Works", "works.jar"),
     JavaClass("Plain", "works.jar"),
     JavaClass("Broken", "works.jar"),
+    JavaClass("Newer", "works.jar"),
 ):
     try:
         code.load()
@@ -127,12 +130,16 @@ def test_code_that_cannot_run_tasks_is_refused_by_name(tmp_path: Path) -> None:
     (tmp_path / "Plain.java").write_text("public class Plain {}")
     (tmp_path / "Broken.java").write_text("public abstract class Broken implements oncekeeper.Handler {}")
     java_classes(tmp_path / "works.jar", tmp_path / "Plain.java", tmp_path / "Broken.java")
+    with zipfile.ZipFile(tmp_path / "works.jar", "a") as jar:  # as if a future Java had compiled it
+        jar.writestr("Newer.class", jar.read("Plain.class")[:6] + b"\x01\x00" + jar.read("Plain.class")[8:])
     (tmp_path / "half.c").write_text("int oncekeeper_handle(void) { return 0; }")
     c_library(tmp_path / "half.c", tmp_path / "half.so")
     (tmp_path / "text.so").write_text("no library")
     (tmp_path / "load.py").write_text(LOAD)
     done = run_program([sys.executable, "load.py"], cwd=tmp_path)
-    assert done.stdout.replace(str(tmp_path), "FOLDER").splitlines() == [
+    *lines, newer = done.stdout.replace(str(tmp_path), "FOLDER").splitlines()
+    assert re.fullmatch(r"JavaClass\('Newer'\): .*version 256.*Name a newer Java in JAVA_HOME", newer)
+    assert lines == [
         "NativeLibrary('none.so') cannot be loaded: FOLDER/none.so: cannot open shared object file: No such file "
         "or directory",
         "NativeLibrary('text.so') cannot be loaded: FOLDER/text.so: file too short",
