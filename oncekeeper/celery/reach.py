@@ -5,9 +5,12 @@ from __future__ import annotations
 import traceback
 from datetime import UTC, datetime
 
+from celery.loaders.base import BaseLoader
+
 from oncekeeper import ClusterUnreachable, OncekeeperError
 from oncekeeper.celery.clients import client_of
 from oncekeeper.celery.consumers import consumers_of
+from oncekeeper.celery.first_use import connect
 
 _ON_THE_WAY = ("oncekeeper.celery.", "kombu.connection", "kombu.utils.")
 
@@ -22,9 +25,16 @@ def is_asked_by_program() -> bool:
     return caller.partition(".")[0] not in ("celery", "kombu")
 
 
+def _is_starting_worker() -> bool:
+    """Whether `celery worker` is importing the tasks, or running Django's system checks."""
+    return any(frame.f_code is BaseLoader.init_worker.__code__ for frame, _ in traceback.walk_stack(None))
+
+
 def check_reach(url: str) -> None:
     """Raises ClusterUnreachable unless the place answers to which ``delay`` would send: the log, or a node."""
     try:
+        if _is_starting_worker():
+            connect(url, is_worker=True).close()  # it makes the cluster, as the worker would in a moment
         client = client_of(url)
         if client._has_index:
             client.has_key("reach", since=datetime.now(UTC))

@@ -37,11 +37,12 @@ RESET_PASSWORDS = f"""
 import django
 django.setup()
 from pretalx.common.models.settings import GlobalSettings
+from pretalx.person.domain.user import reset_password
 from pretalx.person.models import User
 
 GlobalSettings().settings.update_check_enabled = False
 for address in {SPEAKERS}:
-    User.objects.create(email=address, name="Speaker").reset_password(event=None)
+    reset_password(User.objects.create(email=address, name="Speaker"))
 """
 
 
@@ -85,7 +86,7 @@ def test_pretalx_sends_each_mail_once_although_its_worker_is_killed(tmp_path: Pa
         "PRETALX_CELERY_BROKER": "oncekeeper://",
     }
     with redis_server() as redis, Programs(tmp_path, env, python, "pretalx.celery_app") as site:
-        site.env["PRETALX_CELERY_BACKEND"] = f"redis://127.0.0.1:{redis}"
+        site.env["PRETALX_CELERY_BACKEND"] = site.env["PRETALX_REDIS"] = f"redis://127.0.0.1:{redis}"
 
         def run(*words: str) -> str:
             ran = run_program([python, *words], cwd=tmp_path, env=site.env)
