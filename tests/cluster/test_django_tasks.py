@@ -29,6 +29,8 @@ class Site:
         settings, tasks = examples("start/django-tasks.md", "python")
         with (folder / "mysite/settings.py").open("a") as file:
             file.write(f"{settings}\n{OTHER_BACKEND}")
+            if package == "django_tasks":
+                file.write('INSTALLED_APPS += ["django_tasks"]\n')
         (folder / "orders/tasks.py").write_text(tasks)
         for source in folder.rglob("*.py"):
             source.write_text(source.read_text().replace("django.tasks", package))

@@ -1,6 +1,7 @@
 """A user's tests. tests/contract/test_django.py runs them with each runner, and on each database."""
 
 import asyncio
+import multiprocessing
 import threading
 import time
 import unittest
@@ -33,11 +34,10 @@ from shop import tasks
 from shop.models import Effect
 from shop.tasks import note, notify
 
-try:
-    notify.submit("while the tests are imported, and the database is the real one")
-    AT_IMPORT = "stored"
-except SubmitFailed:
-    AT_IMPORT = "refused"
+# The workers of --parallel import the tests again, when they already have their own databases.
+if multiprocessing.parent_process() is None:
+    with unittest.TestCase().assertRaisesRegex(SubmitFailed, "real database"):
+        notify.submit("while the tests are imported, and the database is the real one")
 
 
 @workflow
@@ -318,9 +318,6 @@ class WithoutDatabase(SimpleTestCase):
                 act()
         with self.assertRaisesRegex(CommandError, "a test must not use the real cluster"):
             call_command("oncekeeper", "status")
-
-    def test_nothing_was_submitted_before_the_databases_were_replaced(self):
-        assert AT_IMPORT == "refused"
 
 
 class OnlyUnittest(unittest.TestCase):

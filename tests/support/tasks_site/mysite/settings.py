@@ -1,12 +1,10 @@
 from pathlib import Path
 
-import django
-
 BASE_DIR = Path(__file__).parents[1]
 SECRET_KEY = "for tests"
 USE_TZ = True
 DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"
-INSTALLED_APPS = ["oncekeeper.django", "orders", *["django_tasks"] * (django.VERSION < (6,))]
+INSTALLED_APPS = ["oncekeeper.django", "orders"]
 DATABASES = {
     "default": {
         "ENGINE": "django.db.backends.sqlite3",
