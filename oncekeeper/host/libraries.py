@@ -36,7 +36,7 @@ CORE: Final = {
 """The lowest version of each library that every installation has. A test compares them with pyproject.toml."""
 
 LOWEST: Final = CORE | {
-    "sqlalchemy": "2.0",
+    "sqlalchemy": "2.0.41",
     "celery": "5.3",
     "django": "5.2",
     "django-celery-beat": "2.8",

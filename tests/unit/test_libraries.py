@@ -76,8 +76,8 @@ def test_all_old_libraries_are_named_at_once(install):
     with pytest.raises(TooOld) as refused:
         require("sqlalchemy", "msgspec", "jpype1", by="this")
     assert str(refused.value) == (
-        "this needs sqlalchemy 2.0 or newer (this Python has 1.4.54) and jpype1 1.8.1 or newer "
-        '(this Python has 1.4.1): pip install "sqlalchemy>=2.0" "jpype1>=1.8.1"'
+        "this needs sqlalchemy 2.0.41 or newer (this Python has 1.4.54) and jpype1 1.8.1 or newer "
+        '(this Python has 1.4.1): pip install "sqlalchemy>=2.0.41" "jpype1>=1.8.1"'
     )
 
 

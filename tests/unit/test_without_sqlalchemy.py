@@ -40,7 +40,7 @@ def test_only_what_needs_version_2_imports_it_and_says_so_by_name(tmp_path):
         text=True,
         check=False,
     )
-    needs = ' needs sqlalchemy 2.0 or newer (this Python has 1.4.54): pip install "sqlalchemy>=2.0"'
+    needs = ' needs sqlalchemy 2.0.41 or newer (this Python has 1.4.54): pip install "sqlalchemy>=2.0.41"'
     *said, of_demo = ended.stdout.splitlines() or [""]
     users = ("checks.sql", "App(outbox=...)", "oncekeeper.tables")
     assert said == ["7 False", *(each + needs for each in users)], ended.stderr
