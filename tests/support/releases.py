@@ -20,6 +20,18 @@ RELEASES = {"107214b7": "0.1.0", "ea6472ef": "0.1.1", "f5bdbb83": "0.2.0", "0f46
 FIRST, SECOND, THIRD, *_ = RELEASES
 *_, LAST = RELEASES
 TODAY = "today"
+PIDFDS = """
+import ctypes, os, signal
+
+def _call(*arguments):
+    if (result := ctypes.CDLL(None, use_errno=True).syscall(*arguments)) < 0:
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+    return result
+
+vars(os).setdefault("pidfd_open", lambda pid, flags=0: _call(434, pid, flags))
+vars(signal).setdefault("pidfd_send_signal", lambda fd, number: _call(424, fd, int(number), None, 0))
+"""
+"""The first two releases need these functions, which some builds of Python lack."""
 
 
 def has_rules(release: str) -> bool:
@@ -75,6 +87,9 @@ class Installation:
     def install(self, wheel: Path) -> None:
         offline = ("--no-index", "--no-deps", "--force-reinstall", "--no-compile", "--quiet")
         self.run(self.python, "-m", "pip", "install", *offline, wheel)
+        needs_pidfds = wheel.name.startswith("oncekeeper-0.1.")
+        (self.site / "pidfds.py").write_text(PIDFDS if needs_pidfds else "")
+        (self.site / "pidfds.pth").write_text("import pidfds\n")
 
     def run(self, *command: str | Path) -> str:
         return run_program(command, cwd=self.project, env=self.environment).stdout
