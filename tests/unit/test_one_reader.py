@@ -18,7 +18,9 @@ from tests.support.imports import sources
 ROOT = Path(__file__).parents[2]
 # Variables that Python, shells or we ourselves set. Nobody types them.
 # Others read these, so we must see them unchanged.
-_OTHERS_VARIABLES = "PWD|PATH|PYTHON[A-Z]+|PGSERVICE|PGPASSWORD|ENVIRONMENT_VARIABLE|BOOT_ID_VARIABLE"
+_OTHERS_VARIABLES = (
+    "PWD|PATH|JAVA_HOME|PYTHON[A-Z]+|PGSERVICE|PGPASSWORD|ENVIRONMENT_VARIABLE|BOOT_ID_VARIABLE"
+)
 _TESTED_FOR = ("PYTEST_VERSION", "_ONCEKEEPER_COMPLETE")
 
 
