@@ -39,8 +39,10 @@ class Containers(ContainerNodes, Nodes):
         return self.folder / f"{node}.witness.jsonl"
 
     def config(self) -> NodeConfig:
+        """Its log is opened as the server's owner, because the containers may use up a limited role's
+        connections."""
         own = own_config(self._settings, self.folder)
-        return in_cluster(own, open_cluster(self.containers.url, create=False))
+        return in_cluster(own, open_cluster(self.server.url, create=False))
 
     def positions(self) -> list[tuple[int, int]]:
         try:
