@@ -51,7 +51,6 @@ from oncekeeper.raft.ledger.key_keeping import keep_keys
 from oncekeeper.raft.ledger.late_reports import dismiss
 from oncekeeper.raft.ledger.leaps import move_schedule
 from oncekeeper.raft.ledger.leases import enlist, keep
-from oncekeeper.raft.ledger.reads import TaskState
 from oncekeeper.raft.ledger.records import Session
 from oncekeeper.raft.ledger.renewal import renew
 from oncekeeper.raft.ledger.run_doubts import doubt_runs, trust_runs
@@ -59,6 +58,7 @@ from oncekeeper.raft.ledger.schedule_reads import ScheduleReads
 from oncekeeper.raft.ledger.settings import LedgerSettings
 from oncekeeper.raft.ledger.snapshot import freeze, state_from
 from oncekeeper.raft.ledger.state import FAILED_APART_SINCE, Counts, LedgerCorrupt, LedgerState
+from oncekeeper.raft.ledger.task_state import TaskState
 from oncekeeper.raft.ledger.tokens import UINT64_MAX
 from oncekeeper.raft.ledger.value_table import VALUES_SINCE
 from oncekeeper.raft.ledger.values import (

@@ -1,0 +1,64 @@
+"""What the ledger tells about one task: the answer of ``LedgerReads.describe``.
+
+reads.py makes it from the ledger's state, and explains the words that are used here.
+"""
+
+from __future__ import annotations
+
+import msgspec
+
+from oncekeeper.dedup.ids import TaskId
+
+
+class TaskState(msgspec.Struct, frozen=True):
+    """The state of one id in the ledger.
+
+    Times are ledger time. Fields that do not apply to the state are empty."""
+
+    state: str
+    """One of: new (also if it waits in the task log for its first claim, or is forgotten), unallocated (a number
+    that the cluster has given to no client), claimed, suspect, waiting (see ``why``), merged, executed, dead,
+    cancelled."""
+    fence: int = 0
+    """The fence of the last claim. 0 if there was none, and for executed and merged ids."""
+    session: int = 0
+    """With ``node`` and ``incarnation``: who holds the claim, or held the one that is in doubt."""
+    node: str = ""
+    incarnation: int = 0
+    attempt: int = 0
+    """The number of the present or last attempt; for new and waiting ids that of the next one. 0 for unallocated
+    ids, and for executed, cancelled and merged tasks, even if they had attempts."""
+    due_ms: int = 0
+    """From when a waiting task may be claimed. It must also wait for ``LedgerReads.rescheduled_to_ms``."""
+    since_ms: int = 0
+    """Since when a suspect, waiting, dead or cancelled task is in this state. The ledger forgets the last two some
+    weeks after this time. So it sets the time anew while other tasks wait for them, while their messages are unread
+    (as in a paused queue), or while a dead one has a permit, and so holds back later tasks (renewal.py,
+    retention.py)."""
+    why: str = ""
+    """Why the id is in this state.
+
+    Suspect: its holder went silent ("lapsed"), registered anew ("replaced"), signed off ("left"), or reported that
+    it does not know the result ("doubt").
+
+    Waiting: an attempt failed ("retry"), its claim was given back ("released"), a doubt was ended by the holder's
+    report ("testimony") or by another decision ("ruled"), it was retried after its end ("revived"), or a reschedule
+    delayed it before its first claim ("held").
+
+    Cancelled: "closed" if it was a dead letter that was given up, by a person, its workflow or a recovery."""
+    by: str = ""
+    """Who cancelled or closed the task, or what did, such as "its expiry"."""
+    testified: tuple[int, ...] = ()
+    """For a suspect: the incarnations of ``node`` that have reported that it was started, or may have been; at
+    most the first eight."""
+    held_by: str = ""
+    """With ``held_reason``: who ruled that a person must decide about the suspect, and why."""
+    held_reason: str = ""
+    reason: str = ""
+    """Why the dead letter was closed."""
+    into: TaskId | None = None
+    """The task that stands for a merged one."""
+
+    @property
+    def is_closed(self) -> bool:
+        return self.why == "closed"
