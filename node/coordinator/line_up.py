@@ -34,7 +34,8 @@ from oncekeeper.node.coordinator.waiting.delay_rules import DUE_LOOK_MS, EARLY_L
 from oncekeeper.node.coordinator.waiting.forwarder import LOOK_MS
 from oncekeeper.node.coordinator.waiting.value_line import may_be_stale
 from oncekeeper.raft.ledger.answers import Outcome
-from oncekeeper.raft.ledger.value_table import RATE_LOOK_MS_MAX, Permit
+from oncekeeper.raft.ledger.permit import Permit
+from oncekeeper.raft.ledger.value_table import RATE_LOOK_MS_MAX
 from oncekeeper.runs.names import MESSAGE
 
 RETRY_LOOK_MS = 20_000

@@ -57,6 +57,7 @@ from oncekeeper.raft.ledger.input_checks import (
 )
 from oncekeeper.raft.ledger.limits import LimitTable
 from oncekeeper.raft.ledger.lost_fences import LOST_FENCES_SINCE, note_change
+from oncekeeper.raft.ledger.permit import Permit
 from oncekeeper.raft.ledger.records import (
     Access,
     Firing,
@@ -77,7 +78,7 @@ from oncekeeper.raft.ledger.records import (
 from oncekeeper.raft.ledger.settings import LedgerSettings
 from oncekeeper.raft.ledger.steering import Steering
 from oncekeeper.raft.ledger.tokens import Tokens
-from oncekeeper.raft.ledger.value_table import LEAD_FAILED, Permit, ValueTable
+from oncekeeper.raft.ledger.value_table import LEAD_FAILED, ValueTable
 
 TaskValue = task_states.TaskValue
 

@@ -39,11 +39,12 @@ import msgspec
 from oncekeeper.dedup.claims import Dead, OpenClaim, Waiting
 from oncekeeper.dedup.ids import Ids, TaskId
 from oncekeeper.dedup.runmap import RunMap, in_spans
-from oncekeeper.dedup.submits import SubmitOrder, SubmitTimes
+from oncekeeper.dedup.submits import SubmitTimes
 from oncekeeper.dedup.suspects import Suspect
 from oncekeeper.dedup.value_rules import ValueRule
 from oncekeeper.raft.ledger.last_runs import LastRuns, LastRunsRow
 from oncekeeper.raft.ledger.lost_leads import LostLeads, LostLeadsRow
+from oncekeeper.raft.ledger.permit import Permit, order_of
 from oncekeeper.raft.ledger.recent_starts import RecentStarts, StartGroup
 
 VALUES_SINCE = 6
@@ -72,9 +73,6 @@ RATE_LOOK_MS_MAX = 600_000
 """If the value's rate is used up, a node looks again after a tenth of the mean time between two starts, but after
 RUNNING_LOOK_MS at the earliest, and this time at the latest. It also bounds the longer waits that a node chooses
 for a task which a limit has held back for long."""
-CLOCKS_APART_MS = 5_000
-"""The margin for comparing times of different clocks: those of two submitters, or a debounce and ledger time.
-Ledger time moves in steps, and this is more than one step."""
 FOR_EVER = -1
 """The key in ``ValueTable.spared`` for tasks whose id is a number (a *range id*). The ledger never forgets that
 these were executed."""
@@ -82,55 +80,6 @@ LEAD_FAILED = "the failure of task "
 """A merged task is cancelled if its lead dies or is cancelled. People see this text and the lead's id in place of
 the name of who has cancelled it. Code recognises the cause by this text, so it must not change."""
 EXPIRED = "its expiry"  # the same for a task that has expired, without an id
-
-
-class Permit(msgspec.Struct, array_like=True, gc=False):
-    """Lets one task be claimed under the rule for its value."""
-
-    id: TaskId
-    key: bytes
-    """The key of the value: a hash of it and of the handler's name, so each handler has its own limits for a
-    customer. An ordered rule hashes the order's name instead, so handlers that name one order share the key."""
-    handler: str
-    rule: ValueRule
-    partition: int  # with ``offset``: where the task stood in the log when it got the permit
-    offset: int
-    """0 is a real offset, but a recovery names it, too. Its tasks stand in no partition, so it names one as a
-    substitute."""
-    since_ms: int
-    """When the permit was given (ledger time). With debounce, a newer task that replaces this one takes over this
-    time."""
-    is_open: bool = False
-    """Whether further tasks of the value are merged into this one."""
-    is_running: bool = False
-    """Whether the task is claimed now."""
-    was_claimed: bool = False
-    """Whether the task was claimed under this permit, or was already dead or in doubt when it got it. A retry that
-    needs a new permit begins with False again."""
-    merge: int = 0
-    """The tasks that were merged into this one name it by this number, and not by its id. So with debounce, a newer
-    task can take them all over at once. 0: there are none."""
-    first_ms: int = 0
-    """With debounce: the earliest time at which this task, or one that it has replaced, was submitted, or became
-    ready if that was later, as after a delay or a wait for other tasks (wall clock). An older task that is merged
-    into this one afterwards does not count. 0 without debounce."""
-    last_ms: int = 0
-    """The latest of these times; 0 without debounce."""
-
-    @property
-    def due_ms(self) -> int:
-        """The time before which a debounced task must not start (wall clock); 0 for other tasks."""
-        rule = self.rule
-        return min(self.last_ms + rule.debounce_ms, self.first_ms + rule.debounce_max_ms)
-
-    def debounce_left_ms(self, wall_ms: int, ledger_ms: int) -> int:
-        """Returns how much longer a debounced task must wait.
-
-        ``due_ms`` may come from a submitter's clock that was far ahead. So the wait also ends when ledger time
-        shows that the permit is older than the longest debounce."""
-        if self.was_claimed or ledger_ms > self.since_ms + self.rule.debounce_max_ms + CLOCKS_APART_MS:
-            return 0
-        return max(0, self.due_ms - wall_ms)
 
 
 class _Value(msgspec.Struct, gc=False):
@@ -525,12 +474,6 @@ class ValueTable:
             value.running += 1
             if permit.is_open and permit.rule.unique != "unfinished":
                 self.close(permit)  # a submit after this start needs a run of its own
-
-
-def order_of(permit: Permit, submit: SubmitTimes) -> SubmitOrder:
-    """Returns the data by which to tell which of two tasks was submitted first. It lacks the offset if the task was
-    appended to the log again (``has_moved``), because the new offset says nothing about the submit."""
-    return SubmitOrder(permit.id, submit.at_ms, permit.partition, None if submit.has_moved else permit.offset)
 
 
 def _keeps_permit(rule: ValueRule, new: object) -> bool:

@@ -77,17 +77,11 @@ from oncekeeper.raft.ledger.commands import (
 from oncekeeper.raft.ledger.events import Deleted, TasksMerged
 from oncekeeper.raft.ledger.fingerprints import bind, check_fingerprints
 from oncekeeper.raft.ledger.input_checks import check_name, check_number, check_text, reject
+from oncekeeper.raft.ledger.permit import CLOCKS_APART_MS, Permit, order_of
 from oncekeeper.raft.ledger.queues import cancel
 from oncekeeper.raft.ledger.state import LedgerState
 from oncekeeper.raft.ledger.suspects import standing
-from oncekeeper.raft.ledger.value_table import (
-    CLOCKS_APART_MS,
-    EXPIRED,
-    IN_TURNS_SINCE,
-    SUBMITS_SINCE,
-    Permit,
-    order_of,
-)
+from oncekeeper.raft.ledger.value_table import EXPIRED, IN_TURNS_SINCE, SUBMITS_SINCE
 
 _KEY = re.compile(b".{%d}" % KEY_BYTES, re.DOTALL)  # splits ``Admit.keys``, which has the keys end to end
 

@@ -27,7 +27,8 @@ from oncekeeper.dedup.value_rules import ValueRule, parse_rule
 from oncekeeper.message.value_keys import value_keys, values_of
 from oncekeeper.node.coordinator.base.messages import LedgerReads
 from oncekeeper.node.coordinator.base.slices import TaskSlice
-from oncekeeper.raft.ledger.value_table import Permit, ValueTable
+from oncekeeper.raft.ledger.permit import Permit
+from oncekeeper.raft.ledger.value_table import ValueTable
 from oncekeeper.worker.messages import HandlerInfo
 
 

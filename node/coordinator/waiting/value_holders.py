@@ -33,7 +33,8 @@ from oncekeeper.node.coordinator.waiting.value_line import slices_of
 from oncekeeper.node.coordinator.waiting.value_lines import OwnedLines, ValueLines
 from oncekeeper.raft.ledger.answers import Outcome
 from oncekeeper.raft.ledger.commands import ChangeRule
-from oncekeeper.raft.ledger.value_table import IN_TURNS_SINCE, Permit
+from oncekeeper.raft.ledger.permit import Permit
+from oncekeeper.raft.ledger.value_table import IN_TURNS_SINCE
 
 STEP_PERMITS = 256  # in one step, during which the event loop does nothing else
 STEP_MS = 10  # the pause between two steps of a round; between rounds it is at least ``idle_ms``

@@ -34,7 +34,7 @@ from oncekeeper.dedup.value_rules import ValueRule
 from oncekeeper.log.delay_port import Reservation
 from oncekeeper.node.coordinator.base.slices import TaskSlice, is_keyed
 from oncekeeper.node.coordinator.base.store_requests import ALL
-from oncekeeper.raft.ledger.value_table import Permit
+from oncekeeper.raft.ledger.permit import Permit
 
 UNKNOWN: Final = -1
 """An offset below all tasks. Its counterpart, ALL, is an offset above all tasks."""

@@ -62,7 +62,8 @@ from oncekeeper.node.coordinator.waiting.value_line import (
     slices_of,
 )
 from oncekeeper.raft.ledger.answers import Outcome
-from oncekeeper.raft.ledger.value_table import VALUES_SINCE, Permit
+from oncekeeper.raft.ledger.permit import Permit
+from oncekeeper.raft.ledger.value_table import VALUES_SINCE
 
 LineGroup = tuple[int, str, str, bool]
 """The lines of one such group take turns to ask the ledger for permits. It is a partition, the handler and the

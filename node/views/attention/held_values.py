@@ -25,7 +25,7 @@ from oncekeeper.node.api import LedgerAndLog
 from oncekeeper.node.telemetry.stall import NAMES_MAX, Stall
 from oncekeeper.node.views.task.value_of_task import doing, value_text
 from oncekeeper.raft.ledger.ledger import Ledger
-from oncekeeper.raft.ledger.value_table import Permit
+from oncekeeper.raft.ledger.permit import Permit
 from oncekeeper.text.words import span_text
 
 LONG_STALLS = 30

@@ -24,7 +24,7 @@ from oncekeeper.node.history.model import Attempt, Ending
 from oncekeeper.node.views.task.merged_tasks import acting_for
 from oncekeeper.raft.ledger.answers import Outcome
 from oncekeeper.raft.ledger.ledger import Ledger
-from oncekeeper.raft.ledger.value_table import Permit
+from oncekeeper.raft.ledger.permit import Permit
 
 LEDGER_LAG_MS = 2000
 """The ledger's clock moves in steps, so it is always a little behind."""

@@ -22,7 +22,8 @@ from oncekeeper.message.value_keys import value_keys, values_of
 from oncekeeper.node.coordinator.waiting.former_turns import former_holder
 from oncekeeper.node.views.task.state import PENDING, debounced_until, ledger_state
 from oncekeeper.raft.ledger.ledger import Ledger, TaskState
-from oncekeeper.raft.ledger.value_table import VALUES_SINCE, Permit
+from oncekeeper.raft.ledger.permit import Permit
+from oncekeeper.raft.ledger.value_table import VALUES_SINCE
 from oncekeeper.text.cutting import cut
 from oncekeeper.text.words import counted, span_text
 from oncekeeper.worker.messages import HandlerInfo

@@ -1,0 +1,71 @@
+"""The permit of one task. It also says when a debounced task is due, and which of two tasks was submitted first.
+
+value_table.py keeps all permits, and explains the words that are used here.
+"""
+
+from __future__ import annotations
+
+import msgspec
+
+from oncekeeper.dedup.ids import TaskId
+from oncekeeper.dedup.submits import SubmitOrder, SubmitTimes
+from oncekeeper.dedup.value_rules import ValueRule
+
+CLOCKS_APART_MS = 5_000
+"""The margin for comparing times of different clocks: those of two submitters, or a debounce and ledger time.
+Ledger time moves in steps, and this is more than one step."""
+
+
+class Permit(msgspec.Struct, array_like=True, gc=False):
+    """Lets one task be claimed under the rule for its value."""
+
+    id: TaskId
+    key: bytes
+    """The key of the value: a hash of it and of the handler's name, so each handler has its own limits for a
+    customer. An ordered rule hashes the order's name instead, so handlers that name one order share the key."""
+    handler: str
+    rule: ValueRule
+    partition: int  # with ``offset``: where the task stood in the log when it got the permit
+    offset: int
+    """0 is a real offset, but a recovery names it, too. Its tasks stand in no partition, so it names one as a
+    substitute."""
+    since_ms: int
+    """When the permit was given (ledger time). With debounce, a newer task that replaces this one takes over this
+    time."""
+    is_open: bool = False
+    """Whether further tasks of the value are merged into this one."""
+    is_running: bool = False
+    """Whether the task is claimed now."""
+    was_claimed: bool = False
+    """Whether the task was claimed under this permit, or was already dead or in doubt when it got it. A retry that
+    needs a new permit begins with False again."""
+    merge: int = 0
+    """The tasks that were merged into this one name it by this number, and not by its id. So with debounce, a newer
+    task can take them all over at once. 0: there are none."""
+    first_ms: int = 0
+    """With debounce: the earliest time at which this task, or one that it has replaced, was submitted, or became
+    ready if that was later, as after a delay or a wait for other tasks (wall clock). An older task that is merged
+    into this one afterwards does not count. 0 without debounce."""
+    last_ms: int = 0
+    """The latest of these times; 0 without debounce."""
+
+    @property
+    def due_ms(self) -> int:
+        """The time before which a debounced task must not start (wall clock); 0 for other tasks."""
+        rule = self.rule
+        return min(self.last_ms + rule.debounce_ms, self.first_ms + rule.debounce_max_ms)
+
+    def debounce_left_ms(self, wall_ms: int, ledger_ms: int) -> int:
+        """Returns how much longer a debounced task must wait.
+
+        ``due_ms`` may come from a submitter's clock that was far ahead. So the wait also ends when ledger time
+        shows that the permit is older than the longest debounce."""
+        if self.was_claimed or ledger_ms > self.since_ms + self.rule.debounce_max_ms + CLOCKS_APART_MS:
+            return 0
+        return max(0, self.due_ms - wall_ms)
+
+
+def order_of(permit: Permit, submit: SubmitTimes) -> SubmitOrder:
+    """Returns the data by which to tell which of two tasks was submitted first. It lacks the offset if the task was
+    appended to the log again (``has_moved``), because the new offset says nothing about the submit."""
+    return SubmitOrder(permit.id, submit.at_ms, permit.partition, None if submit.has_moved else permit.offset)
