@@ -90,7 +90,7 @@ class Cancelled(msgspec.Struct, frozen=True, array_like=True, tag="x", gc=False)
     by: str
     """Who or what has cancelled it, in words for people. An expiry, and the end of the task that it was merged
     into, have fixed words, by which code recognises them (EXPIRED and LEAD_FAILED in
-    raft/ledger/value_table.py)."""
+    raft/ledger/cancel_causes.py)."""
     at_ms: int
     """When it was cancelled, at first. The ledger forgets the task ``closed_retention_ms`` after this time, and its
     id then counts as new. While another task waits for it, or its message is still unread (as in a paused queue),

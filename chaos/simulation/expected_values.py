@@ -33,9 +33,9 @@ from oncekeeper.dedup.ids import Ids, TaskId, id_text
 from oncekeeper.dedup.value_rules import ValueRule, parse_rule
 from oncekeeper.message.envelope import ENQUEUED, TaskBatch
 from oncekeeper.raft.ledger import commands as c
+from oncekeeper.raft.ledger.cancel_causes import EXPIRED
 from oncekeeper.raft.ledger.events import Effects, MergeEnded
 from oncekeeper.raft.ledger.ledger import Ledger
-from oncekeeper.raft.ledger.value_table import EXPIRED
 from oncekeeper.raft.ledger.versions import NEWEST
 
 ORDER: Final = 20

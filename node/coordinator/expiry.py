@@ -11,8 +11,9 @@ from oncekeeper.node.coordinator.base.slices import TaskSlice, gather_ids
 from oncekeeper.node.coordinator.dead_letters import tells_of_recent_death
 from oncekeeper.node.coordinator.state import CoordinatorState
 from oncekeeper.node.coordinator.waiting.delay_rules import expires_from_ms
+from oncekeeper.raft.ledger.cancel_causes import EXPIRED
 from oncekeeper.raft.ledger.commands import Cancel, Expire
-from oncekeeper.raft.ledger.value_table import EXPIRED, SUBMITS_SINCE
+from oncekeeper.raft.ledger.value_table import SUBMITS_SINCE
 
 
 def expires_ms_of(state: CoordinatorState, piece: TaskSlice) -> int:

@@ -49,6 +49,7 @@ from oncekeeper.dedup.runmap import RunMap
 from oncekeeper.dedup.suspects import Suspect
 from oncekeeper.dedup.task_states import TaskStates
 from oncekeeper.raft.ledger.answers import Outcome
+from oncekeeper.raft.ledger.cancel_causes import LEAD_FAILED
 from oncekeeper.raft.ledger.claim_times import ClaimTimes
 from oncekeeper.raft.ledger.commands import Heartbeat
 from oncekeeper.raft.ledger.events import Deleted, Event, LimitChanged, MergeEnded
@@ -78,7 +79,7 @@ from oncekeeper.raft.ledger.records import (
 from oncekeeper.raft.ledger.settings import LedgerSettings
 from oncekeeper.raft.ledger.steering import Steering
 from oncekeeper.raft.ledger.tokens import Tokens
-from oncekeeper.raft.ledger.value_table import LEAD_FAILED, ValueTable
+from oncekeeper.raft.ledger.value_table import ValueTable
 
 TaskValue = task_states.TaskValue
 

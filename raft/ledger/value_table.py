@@ -76,10 +76,6 @@ for a task which a limit has held back for long."""
 FOR_EVER = -1
 """The key in ``ValueTable.spared`` for tasks whose id is a number (a *range id*). The ledger never forgets that
 these were executed."""
-LEAD_FAILED = "the failure of task "
-"""A merged task is cancelled if its lead dies or is cancelled. People see this text and the lead's id in place of
-the name of who has cancelled it. Code recognises the cause by this text, so it must not change."""
-EXPIRED = "its expiry"  # the same for a task that has expired, without an id
 
 
 class _Value(msgspec.Struct, gc=False):

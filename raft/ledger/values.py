@@ -65,6 +65,7 @@ from oncekeeper.dedup.submits import SubmitOrder, SubmitTimes
 from oncekeeper.dedup.suspects import Suspect
 from oncekeeper.dedup.value_rules import ValueRule
 from oncekeeper.raft.ledger.answers import Answered, Done, Outcome, Span, put
+from oncekeeper.raft.ledger.cancel_causes import EXPIRED
 from oncekeeper.raft.ledger.commands import (
     Admit,
     Cancel,
@@ -81,7 +82,7 @@ from oncekeeper.raft.ledger.permit import CLOCKS_APART_MS, Permit, order_of
 from oncekeeper.raft.ledger.queues import cancel
 from oncekeeper.raft.ledger.state import LedgerState
 from oncekeeper.raft.ledger.suspects import standing
-from oncekeeper.raft.ledger.value_table import EXPIRED, IN_TURNS_SINCE, SUBMITS_SINCE
+from oncekeeper.raft.ledger.value_table import IN_TURNS_SINCE, SUBMITS_SINCE
 
 _KEY = re.compile(b".{%d}" % KEY_BYTES, re.DOTALL)  # splits ``Admit.keys``, which has the keys end to end
 

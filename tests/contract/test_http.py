@@ -23,6 +23,7 @@ from oncekeeper.node.http.requests import HEALTH, Route
 from oncekeeper.node.http.routes import ROUTES
 from oncekeeper.node.http.server import HttpServer
 from oncekeeper.node.peers import PeerClient
+from oncekeeper.raft.ledger.cancel_causes import EXPIRED
 from oncekeeper.raft.ledger.commands import (
     AllocateIds,
     Cancel,
@@ -34,7 +35,6 @@ from oncekeeper.raft.ledger.commands import (
     Settlement,
     Verdict,
 )
-from oncekeeper.raft.ledger.value_table import EXPIRED
 from tests.support.http_node import NOW_MS, TOKEN, Caller, FakeNode, one, settled
 
 TASK = {"handler": "shop.charge", "body": {"order_id": 1}}

@@ -9,8 +9,8 @@ from oncekeeper.dedup.ids import ids_of
 from oncekeeper.dedup.value_rules import ValueRule
 from oncekeeper.node.coordinator import claimer
 from oncekeeper.raft.ledger import last_runs
+from oncekeeper.raft.ledger.cancel_causes import EXPIRED
 from oncekeeper.raft.ledger.commands import AllocateIds, Cancel, Expire, PutQueue, Revive
-from oncekeeper.raft.ledger.value_table import EXPIRED
 from oncekeeper.worker.messages import Ended
 from tests.property.test_value_lines import ValueWorld, never_fails
 from tests.support.coordinated import FakeNode

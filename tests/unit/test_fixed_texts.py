@@ -11,7 +11,7 @@ from oncekeeper.node.telemetry.activity import STUCK, NodeStep, TaskActivity
 from oncekeeper.node.telemetry.notes import NoteTopic, topic_of
 from oncekeeper.node.views.task.histories import TaskHistory
 from oncekeeper.node.views.task.state import BROUGHT_BACK
-from oncekeeper.raft.ledger.value_table import EXPIRED, LEAD_FAILED
+from oncekeeper.raft.ledger.cancel_causes import EXPIRED, LEAD_FAILED
 from oncekeeper.text.hints import IS_NEW
 
 ROOT = Path(__file__).parents[2]

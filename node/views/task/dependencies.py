@@ -32,7 +32,7 @@ from oncekeeper.node.views.task.state import (
 )
 from oncekeeper.node.views.task.task_facts import Awaited, DeadEnd
 from oncekeeper.raft.ledger.answers import Outcome
-from oncekeeper.raft.ledger.value_table import EXPIRED
+from oncekeeper.raft.ledger.cancel_causes import EXPIRED
 from oncekeeper.text.words import in_state
 
 BRIEF_S = 0.1

@@ -19,7 +19,7 @@ from oncekeeper.node.views.task.current_states import current_statuses
 from oncekeeper.node.views.task.histories import history_of_end
 from oncekeeper.node.views.task.merged_tasks import acting_for, recorded_lead
 from oncekeeper.node.views.task.state import FINAL, PENDING, ShownState, ledger_state, state_in_log
-from oncekeeper.raft.ledger.value_table import LEAD_FAILED
+from oncekeeper.raft.ledger.cancel_causes import LEAD_FAILED
 from oncekeeper.submits.owned_records import is_note
 
 # The ledger may know that a task is executed a moment before the node that ran it has written its history. So the

@@ -26,7 +26,7 @@ from oncekeeper.node.views.task.why import (
     out_of_reach,
     waits_for,
 )
-from oncekeeper.raft.ledger.value_table import EXPIRED
+from oncekeeper.raft.ledger.cancel_causes import EXPIRED
 from oncekeeper.runs.names import LETTER_KEY, is_flag_key, run_in, run_of_step
 from oncekeeper.text.cutting import cut_bytes
 from oncekeeper.text.words import begun, counted, in_state, is_worker, named, span_text, with_and

@@ -25,8 +25,8 @@ from oncekeeper.node.views.task.task_facts import (
     lacks_check,
     undue_ms,
 )
+from oncekeeper.raft.ledger.cancel_causes import EXPIRED
 from oncekeeper.raft.ledger.ledger import TaskState
-from oncekeeper.raft.ledger.value_table import EXPIRED
 from oncekeeper.text.cutting import cut
 from oncekeeper.text.words import begun, in_state, is_worker, named, span_text, with_and
 

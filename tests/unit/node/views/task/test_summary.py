@@ -13,8 +13,8 @@ from oncekeeper.node.telemetry.activity import TaskActivity
 from oncekeeper.node.views.task.state import Reason
 from oncekeeper.node.views.task.summary import summary
 from oncekeeper.node.views.task.task_facts import Awaited, Facts
+from oncekeeper.raft.ledger.cancel_causes import EXPIRED
 from oncekeeper.raft.ledger.ledger import TaskState
-from oncekeeper.raft.ledger.value_table import EXPIRED
 from oncekeeper.text.words import span_text
 from tests.unit.node.views.task.test_why import CASES, T0, attempt, event, facts
 
