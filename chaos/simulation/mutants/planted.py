@@ -7,20 +7,12 @@ in the product. If no seed finds a bug, the simulator is not good enough.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping
 from typing import cast
 
 from msgspec.structs import replace
 
 from oncekeeper.chaos.simulation.faults.aimed_at_letters import LAGGING_RETRY, POWER_AFTER_LETTERS
-from oncekeeper.chaos.simulation.faults.aimed_at_workers import (
-    LATE_CLAIM,
-    LATE_WORK,
-    LOST_REPORT,
-    NODE_DIES,
-    OUTLIVES,
-    QUICK_RESTORE,
-)
 from oncekeeper.chaos.simulation.faults.slowness import DISK_STALLS
 from oncekeeper.chaos.simulation.machines import workers
 from oncekeeper.chaos.simulation.mutants.plant import (
@@ -34,8 +26,10 @@ from oncekeeper.chaos.simulation.mutants.plant import (
     wrap,
 )
 from oncekeeper.chaos.simulation.mutants.planted_in_pauses import PLANTS_IN_PAUSES
+from oncekeeper.chaos.simulation.mutants.planted_in_remote_workers import PLANTS_IN_REMOTE_WORKERS
 from oncekeeper.chaos.simulation.mutants.planted_in_sharing import PLANTS_IN_SHARING
 from oncekeeper.chaos.simulation.mutants.planted_in_values import PLANTS_IN_VALUES
+from oncekeeper.chaos.simulation.mutants.planted_in_writer import PLANTS_IN_WRITER
 from oncekeeper.chaos.simulation.mutants.planted_without_disks import PLANTS_WITHOUT_DISKS
 from oncekeeper.chaos.simulation.world import LATE_SNAPSHOT, LONG_PAUSE
 from oncekeeper.dedup.claims import OpenClaim
@@ -44,12 +38,8 @@ from oncekeeper.dedup.ids import NO_IDS, Ids
 from oncekeeper.dedup.key_generation import KeyGeneration
 from oncekeeper.dedup.pasts import Past
 from oncekeeper.dedup.suspects import SuspectRun
-from oncekeeper.errors import KeyConflict
-from oncekeeper.log import group_commit
 from oncekeeper.log.tables import delays as delay_table
 from oncekeeper.log.tables.log import TableLog
-from oncekeeper.node.agent.agent import Agent
-from oncekeeper.node.agent.held_works import HeldWorks
 from oncekeeper.node.coordinator import intake, joined_tasks, line_up
 from oncekeeper.node.coordinator.backlog import Backlog
 from oncekeeper.node.coordinator.base import partitions
@@ -70,15 +60,12 @@ from oncekeeper.node.leader.silent_nodes import SilentNodes
 from oncekeeper.node.operations import reschedule
 from oncekeeper.node.pools.evidence import Evidence
 from oncekeeper.node.pools.work_dispatcher import WorkDispatcher
-from oncekeeper.node.recovery.recovery import Recovery
 from oncekeeper.node.recovery.unrecorded_time import UnrecordedTime
-from oncekeeper.node.remote.gateway import Gateway
 from oncekeeper.node.session import testimony
 from oncekeeper.node.session.session import SessionKeeper
 from oncekeeper.node.shutdown import Shutdown
 from oncekeeper.node.views.attention.blocked import BlockedTasks
 from oncekeeper.node.wiring import Wiring
-from oncekeeper.node.writer import rounds
 from oncekeeper.raft.consensus.durability import Durability
 from oncekeeper.raft.consensus.election import Elections
 from oncekeeper.raft.consensus.engine import Engine
@@ -93,8 +80,6 @@ from oncekeeper.raft.replica import Replica
 from oncekeeper.raft.storage import store
 from oncekeeper.raft.storage.journal import RaftJournal
 from oncekeeper.raft.storage.segments import Segments
-from oncekeeper.storing import committer
-from oncekeeper.storing.writer_protocol import NOT_STORED
 from oncekeeper.submits import owned
 from oncekeeper.worker import attempt_runner
 from oncekeeper.worker.results import KeptResults
@@ -107,12 +92,6 @@ def _newest_before(suspects: Iterable[SuspectRun], known: Iterable[int]) -> dict
         for run in suspects
         if (before := [each for each in known if each <= run.suspect.incarnation])
     }
-
-
-def _answer_and_then_commit(requests: Sequence[rounds.Request], commit: rounds.Commit) -> set[int]:
-    for request in requests:
-        request.answer([None] * len(request.submits))
-    return commit([submit for request in requests for submit in request.submits])[1]
 
 
 def _sync_and_then_tick(tick: Callable[[LibraryCore, bool], None], core: LibraryCore, stands: bool) -> None:
@@ -133,7 +112,6 @@ CUT_RESCHEDULE = {"fault": "reschedule is cut short"}
 RESTORED = {"fault": "cluster restored"}
 DISKS_FAIL = {"fault": "all disks fail"}
 LIMITS = {"limits": True}
-WRITER = {"writer": True}
 _IGNORES_LAST_PROPOSAL = swap(testimony.Testifier, "_unless_outdated", lambda _, found: found)
 
 PLANTS = (
@@ -660,103 +638,8 @@ PLANTS = (
         returns(BlockedTasks, "scan", None),
         {"dependents": True},
     ),
-    Plant(
-        "answered-before-the-commit",
-        "the shared writer answers, and then commits",
-        swap(rounds, "serve_round", _answer_and_then_commit),
-        WRITER,
-    ),
-    Plant(
-        "writer-knows-too-much",
-        'the shared writer calls an unknown outcome "not stored"',
-        swap(rounds, "MAYBE_STORED", NOT_STORED),
-        WRITER,
-    ),
-    Plant(
-        "second-try-has-the-last-word",
-        'a program says "not stored" if its own try fails, though the shared writer may have stored the task',
-        wrap(
-            committer,
-            "_after_unknown",
-            lambda real, outcome: outcome if isinstance(outcome, Exception) else real(outcome),
-        ),
-        WRITER,
-    ),
-    Plant(
-        "answer-of-another-program",
-        "the shared writer gives all programs the answers of the first ones",
-        edit(rounds, "serve_round", "at += len(request.submits)", "pass"),
-        WRITER,
-    ),
-    Plant(
-        "conflict-fails-all",
-        "one key conflict fails all submits of its commit",
-        wrap(group_commit, "_hits_all", lambda real, error: isinstance(error, KeyConflict) or real(error)),
-        WRITER,
-    ),
-    Plant(
-        "new-key-twice",
-        "two submits of one key share a commit, and both are told that it is new",
-        edit(group_commit, "_groups", "seen.update(keys)", "pass"),
-        WRITER,
-    ),
-    # --- remote workers -----------------------------------------------------------------------------------------
-    Plant(
-        "works-after-its-lease",
-        "a remote worker lets its tasks run after its lease has ended",
-        several(
-            edit(Agent, "_confirmed", "set_lease(deadline_ms", "set_lease(2 * deadline_ms"),
-            returns(Agent, "_fence", None),
-        ),
-        {"fault": OUTLIVES},
-    ),
-    Plant(
-        "checked-before-the-lease-ends",
-        "a node gives up a silent worker, and has its tasks checked while they may still run",
-        edit(
-            Gateway,
-            "_detach",
-            "del self._workers[worker.lease]",
-            "del self._workers[worker.lease]; asyncio.ensure_future(self.keeper.ask(Leave(worker.lease)))",
-        ),
-        {"fault": OUTLIVES},
-    ),
-    Plant(
-        "late-work-is-taken",
-        "a remote worker runs work of which it has said that it never got it",
-        returns(HeldWorks, "may_take", True),
-        {"fault": LATE_WORK},
-    ),
-    Plant(
-        "forgets-before-the-settlement",
-        "a remote worker forgets a task that has ended, although its claim is still open",
-        wrap(HeldWorks, "forget_settled", lambda real, held, index, still_open: real(held, index, ())),
-        {"fault": LOST_REPORT},
-    ),
-    Plant(
-        "lease-claim-twice",
-        "a claim that a remote worker holds is granted for that worker again",
-        wrap(
-            claims,
-            "_claimable",
-            lambda real, state, command, value: real(
-                state, replace(command, session=claims._holder(state, command)), value
-            ),
-        ),
-        {"fault": LATE_CLAIM, "workers": 1},
-    ),
-    Plant(
-        "workers-die-with-their-node",
-        "a remote worker kills its tasks when it loses its connection",
-        wrap(Agent, "_tell", lambda real, agent, trouble: real(agent, trouble) or agent.pools.kill_all()),
-        {"fault": NODE_DIES},
-    ),
-    Plant(
-        "recovery-outruns-workers",
-        "a recovery closes the leases of remote workers that may still run tasks",
-        returns(Recovery, "_outwait_workers", None),
-        {"fault": QUICK_RESTORE},
-    ),
+    *PLANTS_IN_WRITER,
+    *PLANTS_IN_REMOTE_WORKERS,
     *PLANTS_IN_PAUSES,
     *PLANTS_WITHOUT_DISKS,
     *PLANTS_IN_VALUES,
