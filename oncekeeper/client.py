@@ -69,10 +69,10 @@ from oncekeeper.submits import inherited
 from oncekeeper.submits.held import Numbers, Submit, SubmitState, batches_of, drop_late
 from oncekeeper.submits.id_source import IdSource
 from oncekeeper.submits.options import ONE_KEY, Options, SubmitOptions, check_queue, checked, store_arguments
-from oncekeeper.submits.owned import SubmitRoute
 from oncekeeper.submits.owned_records import mark_of
 from oncekeeper.submits.owned_writes import OwnedWrites
 from oncekeeper.submits.parent import as_child, submitter
+from oncekeeper.submits.route import SubmitRoute
 from oncekeeper.submits.together import Together, block_of, route_outside
 from oncekeeper.submits.unique import FirstIds, takes_first_id
 from oncekeeper.submits.value_order import ValueOrder

@@ -24,8 +24,8 @@ from oncekeeper.message.validation import check_number_after, check_per, check_t
 from oncekeeper.message.value_keys import value_keys
 from oncekeeper.submits.held import Submit
 from oncekeeper.submits.options import store_arguments
-from oncekeeper.submits.owned import SubmitRoute
 from oncekeeper.submits.parent import as_child, moving_rows
+from oncekeeper.submits.route import SubmitRoute
 from oncekeeper.text.cutting import quoted
 
 if TYPE_CHECKING:

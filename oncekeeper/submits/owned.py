@@ -22,15 +22,8 @@ again (owned_records.py). A *mark* says that the handler has returned. A *note* 
 not run. An *early record* lists tasks that were stored before the handler's end. "The effect's mark" is none of
 these: it is the row that ``checks.sql`` commits with the effect. *Home* is the cluster that runs this attempt.
 
-A client that has only addresses asks once which cluster they belong to. If it is ours, the worker's own client
-stores its submits. Notes cannot help with tasks for another cluster, because the node that resolves a doubt cannot
-reach it. Nor can they during an upgrade, while a log takes no marks. A submit that would need a note is then
-stored at once, unless an outbox takes it. With ``strict`` it is refused instead. If our log only lacks its place
-for marks, such a submit waits as in an outage. Without marks, tasks get keys made of the running task's id and of
-their arguments. Another attempt submits the same keys again, and the cluster runs each key once.
-
-Otherwise the ids are not derived from the parent's id: another attempt could submit different tasks under the same
-ids, and these would be lost.
+route.py says which submits cannot be held, and which get keys. The ids of the others are not derived from the
+parent's id: another attempt could submit different tasks under the same ids, and these would be lost.
 
 An attempt takes three steps:
 
@@ -57,12 +50,12 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
-from functools import cache, partial
-from typing import Any, NamedTuple, cast
+from functools import partial
+from typing import Any, cast
 
-from oncekeeper.context import CurrentTask, Holding, Phase, attempt_of
+from oncekeeper.context import CurrentTask, Phase, attempt_of
 from oncekeeper.dedup.ids import Ids, TaskId
-from oncekeeper.errors import AlreadyExecuted, InvalidHandler, LogUnusable, SubmitFailed, UnknownSubmit
+from oncekeeper.errors import AlreadyExecuted, LogUnusable, SubmitFailed, UnknownSubmit
 from oncekeeper.host import fork_safety
 from oncekeeper.log.keys import known_keys
 from oncekeeper.message.envelope import TaskBatch
@@ -89,14 +82,6 @@ TOGETHER_MAX = 65_536
 BYTES_MAX = 256 << 20
 """The most bytes of arguments that a worker holds back for one handler. More would take long to store at once."""
 _LATE_S = 60.0  # a handler that goes on submitting for longer is warned that its tasks have not started
-_NOT_HELD = (
-    "nothing was stored, because the task log cannot hold back what a handler submits, and strict=True forbids to "
-    "store it at once. Finish the cluster's upgrade"
-)
-_ELSEWHERE = (
-    "A task for another cluster cannot be held back until its handler has taken effect. Let a task with "
-    'on_doubt="rerun" submit it, or ask for that with options(submit_now=True)'
-)
 
 _log = logging.getLogger("oncekeeper.client")
 
@@ -163,7 +148,8 @@ class OwnedTasks:
         self._writing = threading.RLock()
 
     @property
-    def _home(self) -> str:
+    def home(self) -> str:
+        """The id of the cluster that runs this attempt; "" if it is not known."""
         return "" if self._attempt.host is None else self._attempt.host.results.home
 
     @property
@@ -204,48 +190,6 @@ class OwnedTasks:
 
     # --- submitting -------------------------------------------------------------------------------------------
 
-    def route(self, client: OwnedStore) -> SubmitRoute:
-        keeper = self.keeper_of(client)
-        has_marks = patiently(self.task, partial(self._has_marks, keeper))
-        is_elsewhere = keeper.cluster_id not in ("", self._home)
-        is_noted = (has_marks and keeper.cluster_id == self._home) or (self.needs_keys and not is_elsewhere)
-        is_held = is_noted or self._attempt.holding is not Holding.NOTED
-        if not is_held:
-            self._object_to_storing(is_home=keeper.cluster_id == self._home)
-        needs_keys = self.needs_keys or not (has_marks and is_held)
-        return SubmitRoute(self, is_held, needs_keys, keeper=keeper if is_held else None)
-
-    def _has_marks(self, keeper: OwnedStore) -> bool:
-        """Raises SubmitFailed if the submit needs a note, and our log will take none until a person acts."""
-        if keeper.has_marks:
-            return True
-        needs_note = self._attempt.holding is Holding.NOTED and not self.needs_keys
-        if not (needs_note and keeper.cluster_id == self._home):
-            return False
-        if missing := keeper._missing_for_marks():
-            raise SubmitFailed(
-                f"nothing was stored, because {missing} is missing: see `oncekeeper attention`"
-            )
-        return keeper.has_marks  # a person may have created it just now
-
-    def _object_to_storing(self, is_home: bool) -> None:
-        """Refuses or warns of a submit that is stored although its handler may still raise."""
-        is_elsewhere = bool(self._home) and not is_home
-        if self.task.strict and is_home:
-            raise SubmitFailed(_NOT_HELD)
-        if self.task.strict and is_elsewhere:
-            raise InvalidHandler(f"nothing was stored, because of strict=True. {_ELSEWHERE}")
-        if is_elsewhere:
-            _warn_of_other_cluster(self.task.handler)
-
-    def keeper_of(self, client: OwnedStore) -> OwnedStore:
-        """Returns the client that stores the held submits of ``client``."""
-        host = self._attempt.host
-        if host is None or client.cluster_id or not self._home:
-            return client
-        is_ours = patiently(self.task, client._ask_for_cluster_id) == self._home
-        return cast(OwnedStore, host.results.client) if is_ours else client
-
     def ids_of(
         self,
         client: OwnedStore,
@@ -264,7 +208,7 @@ class OwnedTasks:
 
     def _early_tasks(self, client: OwnedStore) -> EarlyTasks:
         if (cluster := cluster_of(client)) not in self._early:
-            home = "" if client.cluster_id == self._home else self._home
+            home = "" if client.cluster_id == self.home else self.home
             self._early[cluster] = EarlyTasks(client, self.task, home)
         return self._early[cluster]
 
@@ -552,7 +496,7 @@ class OwnedTasks:
                 is_home = self._is_home(client)
                 if (early := self._early.get(cluster_of(client))) is not None:
                     batches = early.not_stored(batches)
-                home, notes = ("", self._notes.count) if is_home else (self._home, 0)
+                home, notes = ("", self._notes.count) if is_home else (self.home, 0)
                 mark = mark_of(self.task.id, self.task.handler, home, self.task.fence, notes)
                 # If the mark exists already in another cluster, the worker of an earlier attempt has died before it
                 # stored the rest here.
@@ -586,23 +530,3 @@ class OwnedTasks:
             held = self._in_state(SubmitState.HELD)
             self._store_early(held if self.took_effect else outliving(held))
             return count_by_handler(self._finish(held, SubmitState.DROPPED))
-
-
-class SubmitRoute(NamedTuple):
-    """What happens with the tasks that a client submits here."""
-
-    owned: OwnedTasks | None = None
-    """The submits of the running attempt. None if the tasks do not belong to one."""
-    is_held: bool = False
-    """Whether ``owned`` holds them. If not, they are stored at once."""
-    needs_keys: bool = False
-    """Whether they need keys from ``owned.keys``."""
-    is_dropped: bool = False
-    """Whether they are a late part of a handler or block that has raised."""
-    keeper: OwnedStore | None = None
-    """The client that stores them later, if they are held."""
-
-
-@cache  # so that a process tells it once for each handler
-def _warn_of_other_cluster(handler: str) -> None:
-    _log.warning("%s has submitted a task that will run even if the handler raises. %s", handler, _ELSEWHERE)

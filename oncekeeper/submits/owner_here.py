@@ -10,8 +10,9 @@ from typing import cast
 from oncekeeper.context import CurrentTask, Holding, Phase, attempt_of, need_own_task, running_task
 from oncekeeper.host import fork_safety
 from oncekeeper.submits import inherited
-from oncekeeper.submits.owned import OwnedTasks, SubmitRoute
+from oncekeeper.submits.owned import OwnedTasks
 from oncekeeper.submits.owned_records import OwnedStore
+from oncekeeper.submits.route import SubmitRoute, route_of
 
 
 def owned_by(task: CurrentTask) -> OwnedTasks:
@@ -37,7 +38,7 @@ def route_here(client: OwnedStore) -> SubmitRoute:
     if attempt.phase is Phase.RUNNING:
         need_own_task(task)
         owned = owned_by(task)
-        return owned.route(client) if owned.is_open else SubmitRoute()
+        return route_of(owned, client) if owned.is_open else SubmitRoute()
     call = inherited.pool_call.get()
     return SubmitRoute(is_dropped=attempt.has_raised and call is not None and call.task is task)
 

@@ -34,9 +34,10 @@ from oncekeeper.host.own_threads import in_thread
 from oncekeeper.message.envelope import AFTER_MAX
 from oncekeeper.submits import inherited
 from oncekeeper.submits.held import Submit, SubmitState, outliving
-from oncekeeper.submits.owned import TOGETHER_MAX, OwnedTasks, SubmitRoute
+from oncekeeper.submits.owned import TOGETHER_MAX, OwnedTasks
 from oncekeeper.submits.owned_records import OwnedStore
 from oncekeeper.submits.owner_here import owned_by, route_here
+from oncekeeper.submits.route import SubmitRoute
 
 
 class Storing(OwnedStore, Protocol):

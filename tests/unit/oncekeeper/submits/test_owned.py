@@ -41,6 +41,7 @@ from oncekeeper.node.operations.rule import rule
 from oncekeeper.raft.ledger.commands import Verdict
 from oncekeeper.submits.held import Submit
 from oncekeeper.submits.owner_here import owned_by
+from oncekeeper.submits.route import route_of
 from oncekeeper.worker import storing_threads
 from oncekeeper.worker.attempts import hosts
 from oncekeeper.worker.results import KeptResults
@@ -350,7 +351,7 @@ def test_a_submit_for_another_cluster_that_is_not_held_back_is_refused_or_warned
         vars(task)[CALL] = (SimpleNamespace(strict=strict),)
         attempt_of(task).host = TaskHost(KeptResults(lambda: ours, {}))
         attempt_of(task).holding = holding
-        return owned_by(task).route(theirs).is_held
+        return route_of(owned_by(task), theirs).is_held
 
     assert (is_held(Holding.HELD, strict=True), caplog.messages) == (True, [])
     with pytest.raises(InvalidHandler, match="another cluster"):
