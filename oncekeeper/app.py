@@ -470,6 +470,7 @@ class App:
         check_fits(handler, self.handlers)
         handler.middleware = self._middleware
         handler.owns_tasks = not self.submit_now
+        handler.outbox = self.outbox
         strategy: Any = handler.strategy
         put_owned = getattr(self.outbox, "put_owned", None)  # only an engine's outbox and checks.sql have it
         if put_owned is not None and handler.owns_tasks and hasattr(strategy, "put_owned"):

@@ -25,8 +25,10 @@ from oncekeeper.host.own_threads import in_thread
 from oncekeeper.message.envelope import Header
 from oncekeeper.message.validation import check_key
 from oncekeeper.submits import inherited
+from oncekeeper.submits.held import next_order
+from oncekeeper.submits.insertions import Inserted
 from oncekeeper.submits.options import ONE_KEY, Options
-from oncekeeper.submits.owner_here import owned_here
+from oncekeeper.submits.owner_here import insertions_here
 from oncekeeper.submits.parent import parent_here
 from oncekeeper.submits.unique import takes_first_id
 from oncekeeper.submits.value_order import ordered_values
@@ -134,7 +136,7 @@ class Submitter[**P, R]:
 
     def _put_one(self, transaction: object, body: bytes) -> Handle[R]:
         key = self._options.key or uuid.uuid4().hex
-        outbox = self._put(transaction, [body], [key], has_keys=bool(self._options.key))
+        outbox = self._put(transaction, [body], [key])
         row = self.handler.name, self._queue, key, body.decode()
         # The program may have no access to the cluster, so make the client only when it is needed.
         client = outbox.row_client(lambda: self._app.client, row, has_key=bool(self._options.key))
@@ -146,25 +148,24 @@ class Submitter[**P, R]:
             raise InvalidTask("keys", "are fewer than the tasks", self.handler.name)
         for key in chosen:
             check_key(key)
-        outbox = self._put(transaction, bodies, chosen, has_keys=keys is not None)
+        outbox = self._put(transaction, bodies, chosen)
         ids = Ids(keys=tuple(keyed_id(self._queue, key) for key in chosen))
         return Handles(outbox.row_client(lambda: self._app.client), [ids], self.handler.signature)
 
-    def _put(
-        self, transaction: object, bodies: list[bytes], keys: list[str], has_keys: bool
-    ) -> DatabaseOutbox:
-        """Inserts tasks into the outbox, and returns it. ``has_keys``: whether the program has chosen the keys."""
+    def _put(self, transaction: object, bodies: list[bytes], keys: list[str]) -> DatabaseOutbox:
+        """Inserts tasks into the outbox, and returns it."""
         inherited.refuse_in_workflow("submit in a transaction")
         outbox = self._app.outbox
         now_ms = self._app.wall_ms()
         assert outbox is not None
         header = self._header(lambda: now_ms)
-        rows = outbox.rows(header, keys, bodies, now_ms, parent_here())
+        insertions = insertions_here(is_ordered=bool(header.per))
+        order = next_order()
+        call = order if insertions is not None and insertions.may_overtake else 0
+        rows = outbox.rows(header, keys, bodies, now_ms, parent_here(), call)
         outbox.put(transaction, rows)
-        if (owned := owned_here()) is not None and owned.insertions.may_overtake and not owned.took_effect:
-            values = ordered_values(header.per, header.handler, bodies)
-            # A random key matches no other call's row, so its call need not be forgotten in a rollback.
-            owned.insertions.add(values, rows, owned.transactions_here() if has_keys else ())
+        if insertions is not None:
+            insertions.add(outbox, Inserted(order, ordered_values(header.per, header.handler, bodies), rows))
         return outbox
 
     async def _in_thread[T](self, submit: Callable[[], T]) -> T:

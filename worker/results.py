@@ -33,6 +33,7 @@ from oncekeeper.errors import (
     TaskFailed,
 )
 from oncekeeper.handlers import Handler
+from oncekeeper.log.delay_port import has_order
 from oncekeeper.log.finding import handlers_of
 from oncekeeper.log.port import TaskLog, TaskResult
 from oncekeeper.raised.reading import one_line
@@ -138,6 +139,11 @@ class KeptResults:
             if not client.has_marks:
                 return
             batches = client.with_log(lambda log: noted(log, task.id, fence))
+            outbox = None if (handler := self.handlers.get(task.handler)) is None else handler.outbox
+            if outbox is not None and any(map(has_order, batches)):
+                outbox.wait_until_moved(
+                    task
+                )  # the handler may have inserted earlier tasks of their values there
             if batches:
                 client.put_owned(batches, mark_of(task.id, task.handler) if with_mark else None, task)
 

@@ -34,7 +34,7 @@ from oncekeeper.chaos.testing.memory_runs import item_sender
 from oncekeeper.chaos.testing.schedules import MemoryScheduleFirer, rule
 from oncekeeper.chaos.testing.world import EPOCH_MS, STEP_MS_MAX, MemoryWorld
 from oncekeeper.client import Client
-from oncekeeper.context import running_task
+from oncekeeper.context import enter, leave, running_task
 from oncekeeper.dedup.ids import id_text
 from oncekeeper.errors import OncekeeperError
 from oncekeeper.handle import Handle
@@ -112,7 +112,7 @@ class InMemoryCluster:
         app.verify()
         self._clients[app] = app.use(self.client)
         if app.outbox is not None:
-            app.outbox.is_in_test = True
+            app.outbox.move_in_test = partial(self._take_outbox_for_task, app)
         self._world.handlers |= app.handlers
         for name, calls in calls_of_app(app).items():
             self._world.calls[name] = calls
@@ -137,7 +137,7 @@ class InMemoryCluster:
         for app, client in self._clients.items():
             app.use(client)
             if app.outbox is not None:
-                app.outbox.is_in_test = False
+                app.outbox.move_in_test = None
         self._clients.clear()
 
     def __enter__(self) -> InMemoryCluster:
@@ -226,6 +226,14 @@ class InMemoryCluster:
             while moved := app.outbox.move(self.client):
                 total += moved
         return total
+
+    def _take_outbox_for_task(self, app: App) -> None:
+        """Does ``_take_outbox`` for a running task that waits for it. The rows must not count as its submits."""
+        token = enter(None)
+        try:
+            self._take_outbox(app)
+        finally:
+            leave(token)
 
     def run_until_idle(self) -> None:
         """Moves the clock forwards until nothing can happen any more: retries run, and sessions of dead nodes

@@ -33,7 +33,7 @@ from oncekeeper.sql.engines import (
     with_own_pool,
 )
 from oncekeeper.sql.outbox import POLL_S, DatabaseOutbox
-from oncekeeper.sql.outbox_order import in_turns, overtaking, take_out
+from oncekeeper.sql.outbox_order import in_order_of_calls, overtaking, take_out
 from oncekeeper.sql.outbox_table import TABLE, insert_rows
 from oncekeeper.sql.writers import our_own
 from oncekeeper.submits.held import Submit
@@ -146,7 +146,7 @@ class EngineOutbox(DatabaseOutbox):
             return []
         execute = executor(connection)
         submitted: list[Submit] = []
-        for moved_rows, held in in_turns(take_out(execute, overtaking(inserted, submits)), submits):
+        for moved_rows, held in in_order_of_calls(take_out(execute, overtaking(inserted, submits)), submits):
             taken, rows = self.rows_of_owned(client(), held)
             insert_rows(execute, [*moved_rows, *rows])
             submitted += taken
@@ -173,11 +173,11 @@ class EngineOutbox(DatabaseOutbox):
     def _need_table(self, execute: Execute) -> None:
         """Raises SubmitFailed if there is no table, before an INSERT breaks the caller's transaction. In a test it
         creates the table in that transaction: another one might wait for the caller's lock."""
-        if self.is_in_test or not self._has_table:
+        if self.move_in_test or not self._has_table:
             self._has_table = bool(execute(HAS_TABLE[self.dialect]))
         if self._has_table:
             return
-        if not self.is_in_test:
+        if not self.move_in_test:
             raise SubmitFailed(
                 f"the table {TABLE} is missing: create it with `oncekeeper tables MODULE:APP`, or by a migration "
                 "that knows oncekeeper.tables.metadata"

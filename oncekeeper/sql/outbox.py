@@ -9,19 +9,23 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
 
+from oncekeeper.context import CurrentTask
 from oncekeeper.errors import InvalidTask
 from oncekeeper.host.own_threads import in_thread
+from oncekeeper.log.delay_port import has_order
 from oncekeeper.message.envelope import Header, TaskBatch
 from oncekeeper.message.parent_names import parent_text
 from oncekeeper.sql.database import UserDatabase
 from oncekeeper.sql.outbox_look import OutboxLook, OutboxRows, first_line
 from oncekeeper.sql.outbox_rows import StoredRow, row_of, rows_of_group, store_rows
 from oncekeeper.sql.outbox_table import OutboxTable
+from oncekeeper.sql.outbox_wait import OutboxWait
 from oncekeeper.sql.row_client import OwnRow, RowClient
 from oncekeeper.submits.held import Submit, batches_of
 from oncekeeper.submits.owned_records import submitted_at
@@ -45,8 +49,9 @@ class DatabaseOutbox:
 
     takes_submits = False
     """Whether ``transaction_here`` may return a transaction."""
-    is_in_test = False
-    """Whether a cluster in memory takes the rows. No node has made the table then, and tests drop it at will."""
+    move_in_test: Callable[[], object] | None = None
+    """Set while a cluster in memory takes the rows: lets it take them now. No node has made the table then, and
+    tests drop it at will."""
 
     def __init__(self, app: str, databases: Sequence[UserDatabase], handlers: Mapping[str, Handler]) -> None:
         self._app = app
@@ -75,28 +80,35 @@ class DatabaseOutbox:
         return RowClient(lambda: self._tables, client, row, has_key)
 
     def rows(
-        self, header: Header, keys: Sequence[str], bodies: Sequence[bytes], now_ms: int, parent: str
+        self,
+        header: Header,
+        keys: Sequence[str],
+        bodies: Sequence[bytes],
+        now_ms: int,
+        parent: str,
+        call: int = 0,
     ) -> list[dict[str, Any]]:
         """Returns the rows of tasks. Only the row of a task that may expire has the time of its submit. The other
-        rows stay plain, and more of them share one write to the log."""
+        rows stay plain, and more of them share one write to the log. ``call``: as in ExtendedBody."""
         if "\0" in "".join(keys):
             raise InvalidTask("key", "must have no NUL character, because databases cannot store it")
         handler = self._handlers.get(header.handler)
         may_expire = handler is None or handler.expires_ms
         header = replace(header, submitted_ms=now_ms if may_expire else 0, submitted_by=parent)
-        return [row_of(self._app, header, key, body) for key, body in zip(keys, bodies, strict=True)]
+        return [row_of(self._app, header, key, body, call) for key, body in zip(keys, bodies, strict=True)]
 
     def rows_of_owned(self, ours: Client, submits: list[Submit]) -> tuple[list[Submit], list[dict[str, Any]]]:
         """Returns those of a handler's submits that the outbox can take, and their rows.
 
-        Leaves out tasks for other clusters, and large groups without keys if the log has notes of them."""
+        Leaves out tasks for other clusters. Also leaves out large groups without keys if the log has notes of them,
+        unless they keep an order: the rows of later tasks could overtake them."""
         cluster_id = ours.cluster_id or ours._told_cluster_id or ""
         submitted = [
             each
             for each in submits
             # The client of another application may lead to our cluster, too.
             if each.client is ours or each.client.cluster_id == cluster_id != ""
-            if all(batch.keys for batch in each.batches) or each.note is None
+            if all(batch.keys or has_order(batch) for batch in each.batches) or each.note is None
         ]
         batches = submitted_at(batches_of(submitted), ours.wall_ms())
         return submitted, [row for batch in batches for row in self._rows_of(ours, batch)]
@@ -158,6 +170,14 @@ class DatabaseOutbox:
             _log.info("tasks are taken from the outbox again")
             table.trouble = ""
         return moved
+
+    def wait_until_moved(self, task: CurrentTask, keys: Collection[str] | None = None) -> None:
+        """As ``Outbox.wait_until_moved`` (oncekeeper/submits/insertions.py)."""
+        if self.move_in_test is not None:
+            self.move_in_test()
+            return
+        for table in self._tables:
+            OutboxWait(table, partial(self.is_in_use, table), keys).run(task)
 
     # --- what people see --------------------------------------------------------------------------------------
 

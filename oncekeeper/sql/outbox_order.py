@@ -4,6 +4,8 @@
 committed. So a task of ``submit_in`` would overtake an ordered task that the handler has submitted before it. In
 that case the commit takes such rows out again, and inserts them anew at their places among the held submits. A
 row is only ever replaced by one that is equal in all columns but its number, so no task is lost or changed.
+
+Each such row names its call. So a call that was rolled back finds no row, even if the handler has repeated it.
 """
 
 from __future__ import annotations
@@ -51,7 +53,6 @@ def take_out(execute: Execute, inserted: Sequence[Inserted]) -> list[Inserted]:
         rows: list[Mapping[str, Any]] = []
         for row in each.rows:
             if found := numbers[_content(row)]:
-                # The last one, because an earlier call, whose row must stay, may have submitted the same task.
                 dropped.append((found.pop(), row["task_key"]))
                 rows.append(row)
         taken.append(each._replace(rows=rows))
@@ -63,7 +64,7 @@ def _content(row: Mapping[str, Any]) -> tuple[Any, ...]:
     return tuple(row[name] for name in COLUMNS)
 
 
-def in_turns(
+def in_order_of_calls(
     inserted: Sequence[Inserted], held: Sequence[Submit]
 ) -> Iterator[tuple[list[Mapping[str, Any]], list[Submit]]]:
     """Yields rows and submits in the order of the handler's calls. One list of each pair is empty."""

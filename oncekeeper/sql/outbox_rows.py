@@ -64,6 +64,9 @@ class ExtendedBody(msgspec.Struct, omit_defaults=True, kw_only=True):
     tracestate: str = ""
     priority: int | None = None
     parent: str = ""  # oncekeeper/submits/parent.py
+    call: int = 0
+    """Tells the rows of a handler's equal calls of ``submit_in`` apart, until its commit (outbox_order.py). No node
+    reads it."""
 
 
 _PLAIN = ExtendedBody(after=[], if_fails="", body=msgspec.Raw())
@@ -87,7 +90,7 @@ class StoredRow(NamedTuple):
     refused: str | None = None
 
 
-def row_of(app: str, header: Header, key: str, body: bytes) -> dict[str, Any]:
+def row_of(app: str, header: Header, key: str, body: bytes, call: int = 0) -> dict[str, Any]:
     """Returns the row of a task, by column. In the outbox, a header's ``submitted_by`` has only the parent."""
     extended = ExtendedBody(
         per=header.per,
@@ -98,6 +101,7 @@ def row_of(app: str, header: Header, key: str, body: bytes) -> dict[str, Any]:
         tracestate=header.tracestate,
         priority=header.priority,
         parent=header.submitted_by,
+        call=call,
     )
     if extended != _PLAIN:
         app += FLOW if parents_in(header.after) else DEPENDENT

@@ -86,11 +86,16 @@ def insert_rows(execute: Execute, rows: Sequence[Mapping[str, Any]]) -> None:
 
 def rows_with_keys(execute: Execute, keys: Sequence[str]) -> Iterator[StoredRow]:
     """Yields the rows that have one of these keys; those with the same key in the order of their numbers."""
-    for start in range(0, len(keys), KEYS_MAX):
-        given = {f"key{at}": key for at, key in enumerate(keys[start : start + KEYS_MAX])}
-        names = ", ".join(f":{name}" for name in given)
+    for names, given in _in_groups(keys):
         for row in execute(f"SELECT {_ALL} FROM {TABLE} WHERE task_key IN ({names}) ORDER BY number", given):
             yield StoredRow(*row)
+
+
+def _in_groups(keys: Sequence[str]) -> Iterator[tuple[str, dict[str, str]]]:
+    """Yields as many keys as fit into one statement: the list of their parameters, and their values."""
+    for start in range(0, len(keys), KEYS_MAX):
+        given = {f"key{at}": key for at, key in enumerate(keys[start : start + KEYS_MAX])}
+        yield ", ".join(f":{name}" for name in given), given
 
 
 def drop_rows(execute: Execute, rows: Sequence[tuple[int, str]]) -> None:
@@ -207,10 +212,21 @@ class OutboxTable:
                 why = first_line(f"{handler}: {refused}") if is_refused else ""
                 yield OutboxRows(app, len(some), f"{number} {zlib.crc32(key.encode())}", is_ours, why)
 
-    def numbers(self) -> tuple[int, int] | None:
-        """Returns the lowest and the highest number of the rows that wait to be moved."""
-        ((lowest, highest),) = self.database.read(_ENDS, self._wanted)
+    def numbers(self, is_apart: bool = False) -> tuple[int, int] | None:
+        """Returns the lowest and the highest number of the rows that wait to be moved. ``is_apart``: as in
+        ``UserDatabase.read``."""
+        ((lowest, highest),) = self.database.read(_ENDS, self._wanted, is_apart)
         return None if lowest is None else (lowest, highest)
+
+    def last_number_of(self, keys: Sequence[str]) -> int | None:
+        """Returns the highest number of the rows with these keys that wait to be moved."""
+        numbers = []
+        for names, given in _in_groups(keys):
+            query = f"SELECT max(number) FROM {TABLE} WHERE {_WANTED} AND task_key IN ({names})"
+            ((number,),) = self.database.read(query, self._wanted | given, is_apart=True)
+            if number is not None:
+                numbers.append(number)
+        return max(numbers, default=None)
 
     def find(self, task_id: str, key: str | None) -> StoredRow | None:
         """Returns the first row of a task. The table has no ids, so without ``key`` this reads all keys. But the

@@ -1,17 +1,32 @@
-"""Remembers those of a handler's calls of ``submit_in`` that may overtake a task which it has submitted before.
+"""Remembers the ordered tasks that a handler has inserted into the outbox, so that its submits keep their order.
 
-``submit_in`` inserts its rows into the outbox at once, while plain submits are held until the effect is committed.
-That commit puts the rows in their places (oncekeeper/sql/outbox_order.py).
+``submit_in`` inserts its rows at once, while plain submits are held. Each could overtake the other:
+
+- A row could overtake a task that was held before. With ``checks.sql``, the effect's commit inserts the held tasks
+  into the outbox, too, and puts such a row behind them (oncekeeper/sql/outbox_order.py).
+- A held task could overtake an earlier row, because it goes straight to the task log. So it first waits until the
+  nodes have moved that row there.
 """
 
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Mapping, Sequence
-from typing import Any, NamedTuple
+from collections.abc import Collection, Mapping, Sequence
+from typing import Any, NamedTuple, Protocol
 
+from oncekeeper.context import CurrentTask
 from oncekeeper.host import fork_safety
-from oncekeeper.submits.held import next_order
+from oncekeeper.submits.held import Submit
+from oncekeeper.submits.value_order import ordered_values
+
+
+class Outbox(Protocol):
+    """What a handler's submits need of the application's outbox (oncekeeper/sql/outbox.py)."""
+
+    def wait_until_moved(self, task: CurrentTask, keys: Collection[str] | None = None) -> None:
+        """Returns when the task log has the tasks of the committed rows with these keys; None: of all rows that
+        are committed now. ``task`` gets the time for that. Raises SubmitFailed if the rows do not move."""
+        ...
 
 
 class Inserted(NamedTuple):
@@ -23,34 +38,43 @@ class Inserted(NamedTuple):
 
 
 class Insertions:
-    """Safe for threads."""
+    """The calls of one attempt, also those that were rolled back since. Safe for threads."""
 
     def __init__(self) -> None:
         self.may_overtake = False
-        """Whether the handler has made a plain submit with ``per``. Until then, no call needs to be added."""
-        self._calls: dict[int, Inserted] = {}  # by their order
-        self._orders: defaultdict[object, list[int]] = defaultdict(list)
-        """For each transaction of the handler: the orders of the calls that its rollback forgets."""
+        """Whether a plain submit with ``per`` was made that the effect's commit inserts into the outbox. Only the
+        rows of later calls may have to be put behind it."""
+        self._calls: list[Inserted] = []
+        """While ``may_overtake``: the first call with ordered tasks, and all later calls, whose tasks may wait for
+        those."""
+        self._outboxes: dict[Outbox, defaultdict[bytes, list[tuple[int, str]]]] = {}
+        """For each outbox and value: the order of the call, and the key, of each ordered task."""
 
-    def add(
-        self, values: Sequence[bytes], rows: Sequence[Mapping[str, Any]], transactions: Iterable[object]
-    ) -> None:
-        """Remembers the first call with ordered tasks, and all later calls, whose tasks may wait for those.
-        A rollback of one of ``transactions`` forgets the call again."""
+    def add(self, outbox: Outbox, call: Inserted) -> None:
         with fork_safety.none_meanwhile():
-            if values or self._calls:
-                order = next_order()
-                self._calls[order] = Inserted(order, values, rows)
-                for each in transactions:
-                    self._orders[each].append(order)
-
-    def roll_back(self, transaction: object, savepoint: int) -> None:
-        """Forgets the calls of a transaction whose order is above ``savepoint``."""
-        with fork_safety.none_meanwhile():
-            orders = self._orders.get(transaction, [])
-            while orders and orders[-1] > savepoint:
-                self._calls.pop(orders.pop(), None)
+            if self.may_overtake and (call.values or self._calls):
+                self._calls.append(call)
+            for value, row in zip(call.values, call.rows, strict=False):
+                by_value = self._outboxes.setdefault(outbox, defaultdict(list))
+                by_value[value].append((call.order, row["task_key"]))
 
     def calls(self) -> list[Inserted]:
+        """Returns the calls whose rows the effect's commit may have to put behind held tasks."""
         with fork_safety.none_meanwhile():
-            return list(self._calls.values())
+            return sorted(self._calls, key=lambda each: each.order)
+
+    def keys_ahead_of(self, submits: Sequence[Submit]) -> dict[Outbox, set[str]]:
+        """Returns the keys of the rows that one of these submits must not overtake, by their outbox."""
+        last: dict[bytes, int] = {}  # for each value: the order of its last submit
+        for submit in submits if self._outboxes else ():
+            for batch in submit.batches:
+                for value in ordered_values(batch.per, batch.handler, batch.bodies):
+                    last[value] = max(last.get(value, 0), submit.order)
+        found = defaultdict(set)
+        with fork_safety.none_meanwhile():
+            for outbox, by_value in self._outboxes.items():
+                for value in last.keys() & by_value.keys():
+                    for order, key in by_value[value]:
+                        if order < last[value]:
+                            found[outbox].add(key)
+        return found

@@ -116,7 +116,7 @@ class OwnedTasks:
         self.needs_keys = False
         """Whether all tasks must have keys, because they may go through the outbox of a database."""
         self.insertions = Insertions()
-        """With ``needs_keys``: the calls of ``submit_in`` that the effect's commit may have to put in order."""
+        """The rows that the handler has inserted into the outbox itself, as far as their order matters."""
         self.took_effect = False
         """Whether this attempt has committed the effect."""
         self.earlier_fence = 0
@@ -216,14 +216,11 @@ class OwnedTasks:
         """Makes a new submit a part of the transactions that are open where it is made."""
         with fork_safety.none_meanwhile():
             submit.order = next_order()  # again, so that the lists are in this order also with threads
-            for each in self.transactions_here():
-                each.submits.append(submit)
+            for each in list(self.transactions):
+                if each.takes_submit():
+                    each.submits.append(submit)
             if self.needs_keys and any(batch.per for batch in submit.batches):
                 self.insertions.may_overtake = True
-
-    def transactions_here(self) -> list[Transaction]:
-        """Returns the transactions to which a submit belongs that is made here and now."""
-        return [each for each in list(self.transactions) if each.takes_submit()]
 
     def known(self, submits: Sequence[Submit]) -> int | None:
         """Returns how many of these tasks had been submitted before with the same keys; None if the log cannot
@@ -361,7 +358,11 @@ class OwnedTasks:
 
     def _keep_order(self, submits: Sequence[Submit]) -> None:
         """Call it before ``submits`` are stored. They must not overtake earlier tasks of their values that are in
-        the outbox, so those are stored first. The nodes store them again, and each runs once."""
+        the outbox. So it waits for the rows that the handler has inserted, which may have been rolled back. Held
+        tasks that the effect's commit has inserted surely exist, so it stores those itself. The nodes store them
+        again, and each runs once."""
+        for outbox, keys in self.insertions.keys_ahead_of(submits).items():
+            outbox.wait_until_moved(self.task, keys)
         if self._in_outbox and (first := ahead_of(batches_of(submits), batches_of(self._in_outbox))):
             next(iter(self._in_outbox)).client.put_owned(first, None, self.task)
 
@@ -389,10 +390,7 @@ class OwnedTasks:
     def roll_back(self, transaction: Transaction, savepoint: int | None = None) -> None:
         """Drops the submits of a transaction, or those since a savepoint."""
         with fork_safety.none_meanwhile():
-            after = -1 if savepoint is None else savepoint
-            undone = pop_after(transaction.submits, after)
-            if transaction.has_written:
-                self.insertions.roll_back(transaction, after)
+            undone = pop_after(transaction.submits, -1 if savepoint is None else savepoint)
             if savepoint is None:
                 # If this transaction has only read, keep the submits that also belong to a writing transaction.
                 if undone and not transaction.has_written:
@@ -517,7 +515,7 @@ class OwnedTasks:
             return [], 0
         batches = batches_of(submits)
         early = self._early.get(cluster_of(submits[0].client))
-        if ahead_of(batches, batches_of(self._in_outbox)):
+        if ahead_of(batches, batches_of(self._in_outbox)) or self.insertions.keys_ahead_of(submits):
             return None
         return batches if early is None else early.not_stored(batches), self._notes.count
 

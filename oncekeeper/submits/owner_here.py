@@ -10,6 +10,7 @@ from typing import cast
 from oncekeeper.context import CurrentTask, Holding, Phase, attempt_of, need_own_task, running_task
 from oncekeeper.host import fork_safety
 from oncekeeper.submits import inherited
+from oncekeeper.submits.insertions import Insertions
 from oncekeeper.submits.owned import OwnedTasks
 from oncekeeper.submits.owned_records import OwnedStore
 from oncekeeper.submits.route import SubmitRoute, route_of
@@ -29,6 +30,16 @@ def owned_here() -> OwnedTasks | None:
     task = running_task()
     owned: OwnedTasks | None = None if task is None else attempt_of(task).owned
     return owned if owned is not None and owned.is_open else None
+
+
+def insertions_here(is_ordered: bool) -> Insertions | None:
+    """Returns what must learn of rows that are inserted into the outbox here. ``is_ordered``: whether their tasks
+    keep an order. Other rows matter only if the handler has submitted something before."""
+    if is_ordered and (task := running_task()) is not None:
+        attempt = attempt_of(task)
+        if attempt.holding in (Holding.HELD, Holding.NOTED) and attempt.phase is Phase.RUNNING:
+            owned_by(task)
+    return None if (owned := owned_here()) is None else owned.insertions
 
 
 def route_here(client: OwnedStore) -> SubmitRoute:

@@ -91,7 +91,9 @@ def _exclusion(line: list[_Member]) -> Iterator[str]:
 def _is_submitted_first(one: _Member, other: _Member, is_written_first: bool) -> bool:
     """A row of the outbox may be passed by a direct submit, and what a handler holds back by ``submit_now``."""
     if one.step.way == "outbox":
-        return is_written_first and other.step.way == "outbox" and one.owner in (None, other.owner)
+        is_held_by_owner = one.owner is not None and one.owner is other.owner and other.step.way != "now"
+        is_later_row = other.step.way == "outbox" and one.owner in (None, other.owner)
+        return is_written_first and (is_later_row or is_held_by_owner)
     if is_written_first and one.owner in (None, other.owner):
         return one.owner is None or one.step.way == "now" or other.step.way != "now"
     is_direct = one.step.way == ("plain" if one.owner is None else "now")

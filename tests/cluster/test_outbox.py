@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import signal
+import zlib
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -105,3 +106,65 @@ def test_each_order_that_was_committed_is_charged_once_and_gets_one_receipt(
         for table in ("orders", "charges", "receipts"):
             assert ids(database, table) == committed, table
         assert (counts["executed"], counts["dead"], counts["suspect"]) == (2 * len(committed), 0, 0)
+
+
+ORDERED = """
+import os
+
+import sqlalchemy as sa
+
+from oncekeeper import App, checks
+
+engine = sa.create_engine(os.environ["SHOP_DATABASE"])
+app = App("inorder", outbox=engine)
+
+
+@app.task(per="account", ordered=True, on_doubt=checks.sql(engine))
+def post(account: int, step: int) -> None:
+    with engine.begin() as transaction:
+        transaction.execute(sa.text("INSERT INTO steps (account, step) VALUES (:a, :s)"), {"a": account, "s": step})
+
+
+@app.task(on_doubt=checks.sql(engine), kind="cpu")
+def opens(account: int, dies: bool) -> None:
+    with engine.begin() as transaction:
+        transaction.execute(sa.text("INSERT INTO orders VALUES (:a)"), {"a": account})
+        post.submit_in(transaction, account, 2)
+    post.submit(account, 3)
+    if dies:
+        os.kill(os.getpid(), 9)
+
+
+@app.task
+def ticks() -> None:
+    pass
+"""
+
+
+@pytest.mark.nightly  # tests/contract/test_owned_sql.py plays the same in memory
+def test_what_a_handler_submits_after_its_commit_waits_for_the_rows_in_the_outbox(
+    database: sa.Engine, tmp_path: Path
+) -> None:
+    with database.begin() as transaction:
+        transaction.execute(sa.text("CREATE TABLE steps (number serial, account int, step int)"))
+    lock = f"'oncekeeper_outbox'::regclass::oid::integer, {zlib.crc32(b'inorder') >> 1}"
+
+    def steps() -> list[tuple[int, int]]:
+        with database.connect() as connection:
+            query = sa.text("SELECT account, step FROM steps ORDER BY account, number")
+            return [tuple(row) for row in connection.execute(query)]
+
+    with imported_app(tmp_path, "inorder", ORDERED) as shop, cluster_up(tmp_path, "inorder:app"):
+        shop.app.outbox.create()
+        for account, dies in ((1, False), (2, True)):
+            with database.connect() as mover:  # like a worker that is slow to move the rows
+                mover.exec_driver_sql(f"SELECT pg_advisory_xact_lock({lock})")
+                with database.begin() as transaction:
+                    shop.post.submit_in(transaction, account, 1)
+                opened = shop.opens.submit(account, dies)
+                eventually("the effect is committed", lambda: account in ids(database, "orders"), 60)  # noqa: B023
+                shop.ticks.options(delay=3).submit().result(60)  # time enough to overtake the rows
+            eventually("all steps have run", lambda: len(steps()) >= 3 * account, 60)  # noqa: B023
+            eventually("the task has ended", lambda: opened.status() == "executed", 60)  # noqa: B023
+        assert steps() == [(account, step) for account in (1, 2) for step in (1, 2, 3)]
+        assert ids(database, "orders") == [1, 2]

@@ -437,3 +437,95 @@ def test_a_submit_in_that_was_rolled_back_does_not_move_or_replace_a_row_with_it
     opens.submit()
     oncekeeper_cluster.run_until_idle()
     assert ran == ["first", "held", "a row", "beside a reader", "beside a writer"]
+
+
+@pytest.fixture
+def posted(shop: Shop) -> list[str]:
+    """Declares the ordered task ``shop.post``, and returns its steps in the order in which they run."""
+    ran = []
+
+    @shop.app.task(per="account", ordered=True)
+    def post(account: int, step: str) -> None:
+        ran.append(step)
+
+    shop.post = post
+    return ran
+
+
+@pytest.mark.parametrize("has_outbox", [True])
+@pytest.mark.parametrize(
+    ("is_marked", "end"),
+    [*((True, end) for end in ("returns", "raises", "asks", "dies")), (False, "returns"), (False, "asks")],
+)
+def test_a_submit_after_the_commit_does_not_overtake_the_rows_of_submit_in(
+    shop: Shop, posted: list[str], oncekeeper_cluster: InMemoryCluster, is_marked: bool, end: str
+) -> None:
+    @shop.app.task(on_doubt=checks.sql(shop.engine) if is_marked else "hold")
+    def opens() -> None:
+        with suppress(Again), shop.engine.begin() as tx:
+            shop.post.submit_in(tx, 1, "rolled back")
+            raise Again
+        with shop.engine.begin() as tx:
+            shop.post.submit_in(tx, 1, "a row")
+        later = shop.post.submit(1, "later")
+        if end == "asks":
+            later.status()
+        if end == "raises":
+            raise Again
+        print("the end")
+
+    if end == "dies":
+        oncekeeper_cluster.crash(opens, "the end")
+    handle = opens.submit()
+    oncekeeper_cluster.run_until_idle()
+    assert (handle.status(), posted) == ("executed", ["a row", "later"])
+
+
+@pytest.mark.parametrize("has_outbox", [True])
+@pytest.mark.parametrize("dies", [False, True])
+def test_a_large_group_keeps_its_place_among_a_handlers_other_ordered_tasks(
+    shop: Shop,
+    posted: list[str],
+    oncekeeper_cluster: InMemoryCluster,
+    monkeypatch: pytest.MonkeyPatch,
+    dies: bool,
+) -> None:
+    monkeypatch.setattr("oncekeeper.client.AFTER_MAX", 10)
+    group = [f"part {number}" for number in range(12)]
+
+    @shop.app.task(on_doubt=checks.sql(shop.engine))
+    def opens() -> None:
+        with shop.engine.begin() as tx:
+            shop.post.submit_many([(1, step) for step in group])
+            shop.post.submit(1, "held")
+            shop.post.submit_in(tx, 1, "a row")
+            shop.post.submit(1, "held, too")
+        shop.post.submit(1, "later")
+        print("the end")
+
+    if dies:
+        oncekeeper_cluster.crash(opens, "the end")
+    opens.submit()
+    oncekeeper_cluster.run_until_idle()
+    assert posted == [*group, "held", "a row", "held, too", "later"]
+    assert oncekeeper_cluster.dead_letters() == {}
+
+
+@on_postgresql
+@pytest.mark.nightly
+@pytest.mark.parametrize("has_outbox", [True])
+def test_a_row_keeps_its_place_if_another_transaction_is_rolled_back(
+    shop: Shop, posted: list[str], oncekeeper_cluster: InMemoryCluster
+) -> None:
+    @shop.app.task(on_doubt=checks.sql(shop.engine))
+    def opens() -> None:
+        with shop.engine.begin() as tx:
+            shop.post.submit(1, "held")
+            with shop.engine.connect() as other:
+                other.execute(sa.insert(Booking).values(name="rolled back"))
+                shop.post.options(key="given").submit_in(tx, 1, "a row")
+                other.rollback()
+
+    opens.submit()
+    oncekeeper_cluster.run_until_idle()
+    assert posted == ["held", "a row"]

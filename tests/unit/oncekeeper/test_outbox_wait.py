@@ -1,0 +1,50 @@
+"""A task that waits for rows of the outbox goes on when they are moved, and gives up only if nothing moves."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from itertools import chain, repeat
+from types import SimpleNamespace
+
+import pytest
+
+from oncekeeper import CurrentTask, SubmitFailed
+from oncekeeper.sql import outbox_wait
+from oncekeeper.sql.outbox_wait import STILL_S_MAX, OutboxWait
+
+AWAY = OSError("the database is away")
+
+
+def waited_s(monkeypatch: pytest.MonkeyPatch, answers: Iterable, own_last: int | None = None) -> int:
+    """Each query takes a second, and gets the next of ``answers`` as the table's lowest and highest number."""
+    clock = SimpleNamespace(now_s=0, sleep=lambda _: None)
+    clock.monotonic = lambda: clock.now_s
+    monkeypatch.setattr(outbox_wait, "time", clock)
+    left = iter(answers)
+
+    def numbers(is_apart: bool) -> tuple[int, int] | None:
+        clock.now_s += 1
+        if (answer := next(left)) is AWAY:
+            raise answer
+        return answer
+
+    table = SimpleNamespace(numbers=numbers, last_number_of=lambda _: own_last)
+    keys = None if own_last is None else ["own"]
+    OutboxWait(table, lambda: True, keys).run(CurrentTask(1, "opens", 1, 1, "default"))
+    return clock.now_s
+
+
+def test_it_does_not_wait_for_later_rows(monkeypatch: pytest.MonkeyPatch) -> None:
+    assert waited_s(monkeypatch, [(1, 5), (5, 9), (6, 9)]) == 3
+    assert waited_s(monkeypatch, [(1, 5), (3, 9)], own_last=2) == 2
+
+
+def test_it_outlasts_a_long_backlog_and_a_short_outage(monkeypatch: pytest.MonkeyPatch) -> None:
+    answers = [AWAY, *((lowest, 500) for lowest in range(1, 501)), AWAY, AWAY, None]
+    assert waited_s(monkeypatch, answers) == len(answers) > STILL_S_MAX
+
+
+@pytest.mark.parametrize(("answer", "said"), [((2, 5), "no worker moves them"), (AWAY, "database is away")])
+def test_it_fails_if_the_rows_stand_still(monkeypatch: pytest.MonkeyPatch, answer: object, said: str) -> None:
+    with pytest.raises(SubmitFailed, match=said):
+        waited_s(monkeypatch, chain([(1, 5)], repeat(answer)))
