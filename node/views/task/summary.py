@@ -18,6 +18,7 @@ from oncekeeper.node.views.task.task_facts import Facts, closing, expired_unpull
 from oncekeeper.node.views.task.why import (
     MISSING,
     NO_CONTAINER,
+    PULLED_CHECK,
     because,
     by_whom,
     first_line,
@@ -173,6 +174,8 @@ def _in_doubt(facts: Facts) -> Iterator[str]:
             yield stuck
         elif facts.is_missing:
             yield MISSING
+        elif facts.is_pulled and facts.on_doubt == "check":
+            yield PULLED_CHECK
         elif facts.on_doubt == "hold" and now.why == "doubt":
             yield "A person has to decide."
         elif facts.on_doubt == "hold" and is_worker(now.node):

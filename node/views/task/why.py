@@ -48,6 +48,10 @@ _SUSPECTED_OF_WORKER = _SUSPECTED | {
 _NO_JOURNALS = (
     "Its work journals prove nothing after a reboot or a recovery, or on a replaced or remounted disk."
 )
+PULLED_CHECK = (
+    'A program that pulls its handler\'s tasks must run the check. It gets the task with the mode "check" once the '
+    "lost attempt cannot run any more, and its answer decides whether the task runs again."
+)
 NO_CONTAINER = "No container runs or answers, so no task starts until one does."
 MISSING = "The task log lacks it, so it can run only if you submit it again with its key."
 _AFTER_CLOSING = "That one will never run, so cancel this one."
@@ -449,6 +453,8 @@ def _suspect(facts: Facts) -> Iterable[str]:
         yield f"{facts.lacks_worker}, so nobody can ask the check."
     if facts.is_pulled:
         yield "A program may still be running it, so nothing is decided before its time limit is over."
+    if facts.is_pulled and facts.on_doubt == "check":
+        yield PULLED_CHECK
 
 
 # --- words --------------------------------------------------------------------------------------------------

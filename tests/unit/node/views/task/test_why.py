@@ -295,6 +295,17 @@ def test_a_pulled_task_is_said_to_need_a_program() -> None:
     assert told[-1] == "It starts only when a program asks its node for it."
 
 
+@pytest.mark.parametrize(
+    ("on_doubt", "held_by", "is_said"),
+    [("check", "", True), ("rerun", "", False), ("check", "policy:hold", False)],
+)
+def test_a_pulled_task_in_doubt_is_said_to_need_a_program_for_its_check(on_doubt, held_by, is_said):
+    standing = TaskState("suspect", 311, attempt=1, why="doubt", held_by=held_by)
+    task = facts(ShownState.IN_DOUBT, standing, is_pulled=True, on_doubt=on_doubt)
+    said = "A program that pulls its handler's tasks must run the check."
+    assert [told[-1].startswith(said) for told in (summary(task), story(task))] == [is_said, is_said]
+
+
 def test_a_pulled_task_that_has_expired_is_not_said_to_start() -> None:
     times = {"submitted_ms": 1000, "now_ms": 9000}
     for expires_ms, due_ms, has_expired in (
