@@ -95,6 +95,7 @@ class LedgerEvents:
                 self._parts.counts.decided(events)
             for event in result.events:
                 self._noticed(event, result.proposal)
+            self._runners.withdraw_checks(result.events)
         if self._coordinator.has_dependents and self._coordinator.awaits_any(ended := ended_by(result)):
             asyncio.get_running_loop().call_soon(self._performer.feed, m.TasksEnded(ended))
         self._settled.applied()

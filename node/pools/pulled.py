@@ -22,7 +22,7 @@ import asyncio
 import math
 import time
 from collections import Counter, deque
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from itertools import groupby
 
 import msgspec
@@ -101,6 +101,7 @@ class PulledEnd(msgspec.Struct, frozen=True):
 
 
 NO_ERROR = "the program that pulled the task gave no reason"
+RESOLVED = "the task was resolved before a program pulled its check"
 ENDS = {
     "done": {Mode.RUN: Ended.DONE, Mode.CHECK: Ended.TRUE},
     "failed": {Mode.RUN: Ended.RAISED, Mode.CHECK: Ended.FALSE},
@@ -339,6 +340,18 @@ class PulledTasks:
         for task in {task.work.number: task for task in reversed(waiting)}.values():
             self._waiting[task.work.handler].remove(task)
             self._give_back(task, WITHHELD)
+
+    def withdraw_checks(self, resolved: Container[tuple[int, TaskId]]) -> None:
+        """Gives back the waiting checks about these attempts (fence and id), which are not in doubt any more.
+
+        The rest of each Work goes back with them, and the node asks again about the tasks that are still in doubt.
+        """
+        waiting = (task for tasks in self._waiting.values() for task in reversed(tasks))
+        checks = (task for task in waiting if task.work.mode is Mode.CHECK)
+        firsts = {task.work.number: task for task in checks if task.key in resolved}
+        for task in firsts.values():
+            self._waiting[task.work.handler].remove(task)
+            self._give_back(task, RESOLVED)
 
     def return_waiting(self, why: str) -> None:
         for task in self._next(tuple(self._waiting)):

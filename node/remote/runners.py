@@ -4,7 +4,7 @@ handlers there are, and need not know where a Work goes."""
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
 from typing import Any, Final
 
 from msgspec.structs import replace
@@ -21,8 +21,8 @@ from oncekeeper.node.ports import Parts
 from oncekeeper.node.remote.catalog import Catalog
 from oncekeeper.node.remote.gateway import Gateway
 from oncekeeper.node.remote.remote_workers import RemoteWorkers
-from oncekeeper.raft.ledger.commands import Command
-from oncekeeper.raft.ledger.events import Effects
+from oncekeeper.raft.ledger.commands import Command, Verdict
+from oncekeeper.raft.ledger.events import Effects, Resolved
 from oncekeeper.raft.ledger.ledger import Ledger
 from oncekeeper.sql.outbox_look import OutboxLook, unwatched
 from oncekeeper.text.cutting import quoted
@@ -238,6 +238,16 @@ class Runners:
         if task_ids:
             self._pools.withhold(task_ids)
             self.gateway.withhold(task_ids, holder)
+
+    def withdraw_checks(self, events: Iterable[object]) -> None:
+        """Takes back the checks that wait for a program, if these events of the ledger have resolved their tasks.
+        No program may ever come, and a task stays with its check until that has ended."""
+        pulled = self._pools.pulled
+        if not pulled.waiting:
+            return
+        rulings = (each for each in events if isinstance(each, Resolved) and each.verdict is not Verdict.HELD)
+        if resolved := {(each.fence, task_id) for each in rulings for task_id in each.ids}:
+            asyncio.get_running_loop().call_soon(pulled.withdraw_checks, resolved)
 
     def at_work(self) -> AtWork:
         return self.remote.watch.added_to(self._pools.at_work())

@@ -42,6 +42,10 @@ def fetched() -> None: ...
 
 @app.task(kind="pulled", on_doubt="rerun", expires="1ms")
 def perishable() -> None: ...
+
+
+@app.task(kind="pulled", on_doubt="check")
+def checked() -> None: ...
 """
 
 
@@ -194,6 +198,29 @@ def test_a_task_is_not_claimed_for_a_program_that_has_gone(shop: Shop) -> None:
     )
     shop.ends_with()
     assert [client.task(each.task_id)["state"] for each in (cancelled, paused)] == ["cancelled", "executed"]
+
+
+@pytest.mark.nightly
+def test_no_program_gets_the_check_of_a_task_that_a_person_has_resolved(shop: Shop) -> None:
+    client = shop.tasks.app.client
+
+    def pull() -> list[dict[str, Any]]:
+        asked = {"handlers": ["stuckshop.checked"], "request": str(uuid4()), "wait_ms": 0}
+        return list(client.request("POST", "/v1/pull", json=asked)["tasks"])
+
+    def answer(task: dict[str, Any], ended: str) -> None:
+        said = {"task": task["task"], "fence": task["fence"], "ended": ended}
+        client.request("POST", "/v1/pull/answers", json={"answers": [said]})
+
+    shop.tasks.checked.submit()
+    (lost,) = eventually("a program gets the task", pull)
+    answer(lost, "doubt")
+    shop.needs("pulled_check")
+    oncekeeper(shop.folder, "in-doubt", "resolve", lost["task"], "--not-executed", "--reason", "no letter")
+    (again,) = eventually("a program gets the task again", pull)
+    assert (again["task"], again["mode"], again["attempt"]) == (lost["task"], "run", 2)
+    answer(again, "done")
+    shop.ends_with()
 
 
 @pytest.mark.nightly

@@ -33,7 +33,7 @@ from typing import NamedTuple
 import msgspec
 from attrs import define, field
 
-from oncekeeper.dedup.ids import TaskId, id_text
+from oncekeeper.dedup.ids import Ids, TaskId, id_text, ids_of
 from oncekeeper.errors import LogUnusable
 from oncekeeper.log.delay_port import WaitRow, fetch_heads
 from oncekeeper.log.port import Fetched, TaskLog
@@ -132,6 +132,8 @@ class StallWatch:
     """The keys of the values whose first task was in a paused queue at the last scan."""
     _awaiting_search: set[tuple[int, int]] = field(factory=set, init=False)
     """The partition and offset of each slice from ``_in_lines`` whose line waits for a search of all partitions."""
+    _doubted: dict[str, list[Ids]] = field(factory=dict, init=False)
+    """The tasks in doubt that the last scan has found standing, by cause."""
     _held: HeldValues = field(init=False)
     _missing: MissingTasks = field(init=False)
     rest_scans = 0
@@ -145,7 +147,16 @@ class StallWatch:
 
     @property
     def stalls(self) -> tuple[Stall, ...]:
-        return tuple(stall for stall in self._stalls if not self._held.is_over(stall.cause))
+        return tuple(stall for stall in self._stalls if not self._is_over(stall.cause))
+
+    def _is_over(self, cause: str) -> bool:
+        """Whether the ledger shows that this cause has ended since the last scan, as after a person's decision."""
+        if doubted := self._doubted.get(cause):
+            return not any(map(self._has_doubt, doubted))
+        return self._held.is_over(cause)
+
+    def _has_doubt(self, ids: Ids) -> bool:
+        return any(suspect is not None for _, suspect in self._node.ledger.suspicions(ids))
 
     async def run(self, now_ms: Callable[[], int], wall_ms: Callable[[], int]) -> None:
         for turn in itertools.count():
@@ -206,7 +217,10 @@ class StallWatch:
         piece = next((piece for piece in self._coordinator.in_hand() if piece.holds(task_id)), None)
         stalls = (stall for stall in self._stuck_groups.values() if stall.cause not in _NOT_OF_EXAMPLE)
         named = (stall for stall in stalls if stall.task == id_text(task_id))
-        return next(named, None) or (self._stuck_groups.get(_name_of(piece)) if piece is not None else None)
+        stall = next(named, None) or (self._stuck_groups.get(_name_of(piece)) if piece is not None else None)
+        if stall is not None and stall.cause in self._doubted and not self._has_doubt(ids_of([task_id])):
+            return None  # it was resolved after the last scan
+        return stall
 
     def _stuck(self, groups: Iterable[_Group], now_ms: int) -> Iterable[Stall]:
         before = self._standing
@@ -256,6 +270,7 @@ class StallWatch:
             alike.setdefault(_name_of(piece), []).append(piece)
         at_work = self._at_work()
         moved = self._moved()
+        self._doubted = {}
         for handler, ids in at_work.overdue.items():
             yield _Group(
                 ("overdue", handler), ids[0], Stall("overdue", len(ids), (handler,), (), id_text(ids[0]))
@@ -284,7 +299,10 @@ class StallWatch:
             else:
                 is_well = state in _ENDS_BY_ITSELF or self._is_stopped(queue)
             if not is_well:
-                yield self._group((queue, handler, state), some, state)
+                group = self._group((queue, handler, state), some, state)
+                if state is SliceState.IN_DOUBT:
+                    self._doubted.setdefault(group.stall.cause, []).extend(piece.ids for piece in some)
+                yield group
         yield from self._of_log(firsts, pieces)
 
     def _awaits_search(self, piece: TaskSlice) -> bool:

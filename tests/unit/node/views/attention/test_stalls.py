@@ -12,7 +12,7 @@ import msgspec
 import pytest
 
 from oncekeeper.context import TaskProgress
-from oncekeeper.dedup.ids import Ids, id_text, ids_of
+from oncekeeper.dedup.ids import Ids, TaskId, id_text, ids_of
 from oncekeeper.errors import LogUnusable
 from oncekeeper.log.children import child_of, lists_of
 from oncekeeper.log.delay_port import LogPosition
@@ -145,6 +145,28 @@ def test_a_check_that_no_program_pulls_is_shown_once_no_program_may_run_the_task
     assert one.after() == [("pulled_check", 1)]
     one.at_work = lambda: AtWork(frozenset({"pay"}))
     assert one.after() == []
+
+
+@pytest.mark.parametrize("verdict", [Verdict.EXECUTED, Verdict.NOT_EXECUTED])
+def test_a_task_in_doubt_is_not_shown_as_stuck_once_a_person_has_resolved_it(verdict):
+    one = Watched(version=VALUES_SINCE)
+    lost: list[TaskId] = []
+    for _ in range(2):
+        one.world.submit("pay", 1)
+        one.after(500)
+        work = next(work for work, _ in one.node.works if work.mode is Mode.RUN)
+        one.node.works.clear()
+        one.node.feed(Reported((Report(work.number, (Part(0, 1, Ended.TIMED_OUT),), 0, 0, 100, 1),)))
+        lost += work.ids
+    first, second = lost
+    one.node.coordinator.lanes.know({"pay": msgspec.structs.replace(handler("pay"), kind="pulled")})
+    one.at_work = AtWork
+    assert one.after() == [("pulled_check", 2)]
+    one.world.propose((Rule(ids_of([first]), verdict, "human:ada"),))
+    assert [stall.cause for stall in one.watch.stalls] == ["pulled_check"]
+    assert [one.watch.stall_of(task_id) is None for task_id in (first, second)] == [True, False]
+    one.world.propose((Rule(ids_of([second]), verdict, "human:ada"),))
+    assert (one.watch.stalls, one.watch.stall_of(second)) == ((), None)
 
 
 def test_a_line_behind_a_running_task_of_its_value_is_not_stuck_but_one_with_a_free_place_is(
