@@ -14,7 +14,7 @@ from oncekeeper.cli.changed_code import keep_loaded
 from oncekeeper.cli.output import BadUsage, CliError, note
 from oncekeeper.encryption.key_source import Source
 from oncekeeper.errors import LogUnusable
-from oncekeeper.node.cluster.bundles import deployed_code, read_public_keys
+from oncekeeper.node.cluster.bundles import deployed_code, fits_platform, read_public_keys
 from oncekeeper.node.cluster.config import check_app, check_history, load_config, refuse_shown_password
 from oncekeeper.node.cluster.directory import (
     ClusterDirectory,
@@ -118,9 +118,10 @@ def have_deployed_code(cluster: ClusterDirectory) -> bool:
     for node in cluster.here:
         keys = read_public_keys(load_config(cluster.config_path(node)).deploy_keys)
         runs.append(deployed_code(cluster.node_dir(node), keys, cluster.cluster_id))
-    if any(runs):
+    # A node refuses wheels for another Python, and says what to do. The command below needs nodes that run.
+    if codes := [each.code for each in runs if each is not None and fits_platform(each)]:
         note(
-            f"the nodes run {max(runs)}, which was deployed, and not the application that is installed here. To "
+            f"the nodes run {max(codes)}, which was deployed, and not the application that is installed here. To "
             "change to that one: oncekeeper deploy --installed"
         )
     return all(runs)

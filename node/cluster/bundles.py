@@ -52,6 +52,10 @@ class RefusedCode(ConfigError):
     """This code must not run here. The message says which rule it breaks."""
 
 
+class OtherPlatform(RefusedCode):
+    """A wheel was built for another Python or another kind of machine."""
+
+
 class WheelFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     name: str
     sha256: Annotated[str, msgspec.Meta(pattern="^[0-9a-f]{64}$")]
@@ -184,7 +188,17 @@ def _check_platform(name: str) -> None:
     except InvalidWheelFilename as error:
         raise RefusedCode(f"{quoted(name, 100)}: is not the name of a wheel: {error}") from error
     if tags.isdisjoint(known := list(sys_tags())):
-        raise RefusedCode(f"{name}: is for another platform; this machine takes wheels for {known[0]}")
+        raise OtherPlatform(f"{name}: is for another platform; this machine takes wheels for {known[0]}")
+
+
+def fits_platform(deployment: Deployment) -> bool:
+    """Whether this Python can use all wheels of the deployment."""
+    try:
+        for wheel in deployment.wheels:
+            _check_platform(wheel.name)
+    except RefusedCode:
+        return False
+    return True
 
 
 def _installed_path(name: str, entry: zipfile.ZipInfo) -> PurePosixPath | None:
@@ -348,16 +362,16 @@ def _name(deployment: Deployment) -> str:
     return hashlib.sha256(msgspec.json.encode(deployment.wheels)).hexdigest()[:32]
 
 
-def deployed_code(node_dir: Path, keys: Iterable[bytes], cluster_id: str) -> str:
-    """Returns the name of the code that a node runs; "" if it is the application as installed on the machine."""
+def deployed_code(node_dir: Path, keys: Iterable[bytes], cluster_id: str) -> Deployment | None:
+    """Returns the deployment that a node runs; None if it runs the application as installed on the machine."""
     keys = tuple(keys)
     with suppress(OSError, msgspec.DecodeError):
         kept = msgspec.json.decode((node_dir / DEPLOYED / "deployments.json").read_bytes(), type=list[Signed])
         for signed in kept:
             with suppress(RefusedCode):
                 newest = verify(signed, keys, cluster_id)
-                return newest.code if newest.wheels else ""
-    return ""
+                return newest if newest.wheels else None
+    return None
 
 
 def wheels_of(paths: Iterable[Path]) -> Iterator[tuple[WheelFile, bytes]]:

@@ -21,7 +21,14 @@ import msgspec
 from attrs import define, field
 
 from oncekeeper.node.api import CodeCheck, DeployedCode, PeerUnreachable
-from oncekeeper.node.cluster.bundles import BundleStore, Deployment, RefusedCode, Signed, WheelFile
+from oncekeeper.node.cluster.bundles import (
+    BundleStore,
+    Deployment,
+    OtherPlatform,
+    RefusedCode,
+    Signed,
+    WheelFile,
+)
 from oncekeeper.node.cluster.files import ClusterError
 from oncekeeper.node.cluster.settings import NodeConfig
 from oncekeeper.node.code.trial import Tried, try_code
@@ -40,6 +47,11 @@ AGAIN_S: Final = 60.0
 EXPECTED_S: Final = 60.0
 """How long after a check tasks of new handlers wait for the deployment."""
 NOTE: Final = "deployed code"
+BACK_TO_OLD_PYTHON: Final = (
+    "This wheel is deployed, so the node cannot start. If you have changed to a new Python, install the "
+    "application in the old and the new environment on every machine. Start the nodes in the old one, and run "
+    "`oncekeeper deploy --installed`. Then change to the new one again"
+)
 
 
 @contextmanager
@@ -96,7 +108,10 @@ class Deployer:
                 f"{lacking[0].name} of deployment {first.number} is damaged or missing, and no other node has it: "
                 f"copy it to {self._store.wheel_path(lacking[0].sha256)}"
             )
-        await self._change_workers(first)
+        try:
+            await self._change_workers(first)
+        except OtherPlatform as error:
+            raise OtherPlatform(f"{error}. {BACK_TO_OLD_PYTHON}") from error
 
     async def follow(self) -> None:
         """Runs until it is cancelled. Call it when workers have started."""

@@ -15,6 +15,7 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from msgspec.structs import replace
 
+from oncekeeper.cli import preparing
 from oncekeeper.cli.deploy import way_back
 from oncekeeper.cli.output import CliError
 from oncekeeper.node.cluster import bundles
@@ -31,6 +32,7 @@ from oncekeeper.node.cluster.bundles import (
     verify,
 )
 from oncekeeper.node.cluster.config import ConfigError
+from oncekeeper.node.cluster.directory import create
 
 KEY = Ed25519PrivateKey.generate()
 STRANGER = Ed25519PrivateKey.generate()
@@ -170,14 +172,14 @@ def test_the_code_that_runs_is_kept_however_often_newer_code_cannot_start(tmp_pa
 
 
 def test_a_restart_knows_whether_the_nodes_need_the_installed_application(tmp_path: Path) -> None:
-    assert deployed_code(tmp_path, [PUBLIC], CLUSTER) == ""
+    assert deployed_code(tmp_path, [PUBLIC], CLUSTER) is None
     store = BundleStore(tmp_path / bundles.DEPLOYED, [PUBLIC], CLUSTER)
     made = deployment(1, (WheelFile(SHOP, "0" * 64),))
     store.keep(sign(made, KEY), made)
-    assert deployed_code(tmp_path, [PUBLIC], CLUSTER) == "shop-1.0"
-    assert deployed_code(tmp_path, [], CLUSTER) == "", "its key was withdrawn"
+    assert deployed_code(tmp_path, [PUBLIC], CLUSTER) == made
+    assert deployed_code(tmp_path, [], CLUSTER) is None, "its key was withdrawn"
     store.keep(sign(deployment(2), KEY), deployment(2))
-    assert deployed_code(tmp_path, [PUBLIC], CLUSTER) == "", "somebody went back to it"
+    assert deployed_code(tmp_path, [PUBLIC], CLUSTER) is None, "somebody went back to it"
 
 
 def test_deployed_code_has_a_name_for_people() -> None:
@@ -202,3 +204,15 @@ def test_each_way_back_goes_one_further_and_never_to_what_was_given_up() -> None
         way_back(known, has_run)
     with pytest.raises(CliError, match="the nodes keep only the last 1 deployments"):
         way_back([deployment(7)], {7})
+
+
+@pytest.mark.parametrize(("name", "is_said"), [(SHOP, True), ("shop-1.0-cp39-cp39-linux_x86_64.whl", False)])
+def test_a_start_suggests_a_deploy_only_if_the_nodes_can_start(tmp_path, monkeypatch, capsys, name, is_said):
+    cluster = create(tmp_path / "data", nodes=1, app="shop:app", app_dir=tmp_path)
+    monkeypatch.setattr(preparing, "read_public_keys", lambda _: [PUBLIC])
+    made = deployment(1, (WheelFile(name, "0" * 64),), cluster_id=cluster.cluster_id)
+    BundleStore(cluster.node_dir("n1") / bundles.DEPLOYED, [PUBLIC], cluster.cluster_id).keep(
+        sign(made, KEY), made
+    )
+    assert preparing.have_deployed_code(cluster)
+    assert ("oncekeeper deploy --installed" in capsys.readouterr().err) == is_said

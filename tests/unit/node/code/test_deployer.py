@@ -13,6 +13,7 @@ from typing import Any
 import msgspec
 import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+from packaging.tags import Tag
 
 from oncekeeper.node.api import PeerAnswer, PeerUnreachable
 from oncekeeper.node.cluster.bundles import BundleStore, Deployment, RefusedCode, Signed, WheelFile, sign
@@ -52,7 +53,7 @@ class Nodes(dict[str, Deployer]):
 
     def start(self, name: str, *keys: bytes) -> Deployer:
         async def change(code_dir: str) -> None:
-            if (Path(code_dir) / "shop.py").read_text() in self.broken:
+            if code_dir and (Path(code_dir) / "shop.py").read_text() in self.broken:
                 raise WorkerStartError("no database")
 
         pools = SimpleNamespace(handlers={}, change=change)
@@ -179,3 +180,28 @@ async def test_tasks_of_code_whose_key_was_withdrawn_wait_until_it_is_deployed_a
     node = nodes.start("n1", b"another key".ljust(32), PUBLIC)
     await node.begin()
     assert (node.state().runs, node.expects("shop.new"), node.state().trouble) == (1, False, "")
+
+
+async def test_a_node_with_a_new_python_gives_advice_that_lets_it_start(tmp_path, monkeypatch):
+    nodes = Nodes(tmp_path)
+    node = await nodes.up("n1")
+    await deploy(node, 1)
+    await follow(node)
+    nodes.clear()
+
+    async def up_with_new_python() -> Deployer:
+        with monkeypatch.context() as patched:
+            patched.setattr("packaging.tags.sys_tags", lambda: [Tag("cp399", "cp399", "any")])
+            return await nodes.up("n1")
+
+    with pytest.raises(
+        RefusedCode, match=r"another platform.* in the old one, and run `oncekeeper deploy --inst"
+    ):
+        await up_with_new_python()
+    node = await nodes.up("n1")
+    for act in ("check", "run"):
+        signed = sign(Deployment(cluster_id=CLUSTER, number=2, act=act, wheels=(), by="dora", at_ms=0), KEY)
+        await (node.check(signed, {}, "") if act == "check" else node.run(signed))
+    await follow(node)
+    nodes.clear()
+    assert (await up_with_new_python()).state().code == "as installed"
