@@ -8,6 +8,7 @@ import math
 import signal
 import sys
 import time
+from collections import Counter
 from typing import Any
 
 from oncekeeper.cli.api import Api, connect_directory
@@ -17,7 +18,9 @@ from oncekeeper.cli.output import DONE, FAILED, CliError, note, print_json, tabl
 from oncekeeper.cli.output import console as screen
 from oncekeeper.cli.starting import (
     ALL_STOP,
-    OTHERS_GO_ON,
+    ELSEWHERE_S,
+    EXITS_MAX,
+    StartFailures,
     do_others_suffice,
     is_ready,
     node_rows,
@@ -44,6 +47,9 @@ class Foreground:
         self._failure = ""
         self._hopeless: set[str] = set()
         """The nodes for which another start would not help."""
+        self._untold = StartFailures(cluster)
+        self._early_exits = Counter[str]()
+        """How often each node has failed before the cluster took work, and was to be started again."""
         self._ready = False
         self._is_interrupted = False
         self._is_terminated = False
@@ -61,6 +67,8 @@ class Foreground:
                 watching.cancel()
                 with contextlib.suppress(asyncio.CancelledError):
                     await watching
+        if diagnosis := self._untold.take():
+            self._say(diagnosis)
         if self._failure:
             raise CliError(self._failure)
         # SIGTERM counts as success. After a failure, a service manager would start us again, and so undo `cluster
@@ -87,18 +95,32 @@ class Foreground:
         )
         if event.what in ("started", "adopted"):
             self._hopeless.discard(event.node)
-        if event.what != "exited" or event.exit_code != EXIT_BAD_CONFIG:
+            self._untold.discard(event.node)
+        if event.what != "exited" or not event.exit_code:
+            return
+        if event.exit_code != EXIT_BAD_CONFIG:
+            self._explain_early_exit(event.node)
             return
         if was_removed(self._cluster, event.node):
             self._say(f"{event.node} was removed from the cluster, and stays down")
             return
+        if self._failure:
+            return  # all nodes are being stopped, and the reason is known
         self._hopeless.add(event.node)
-        why = f"{event.node} cannot be started. It said:\n{output_tail(self._cluster, event.node)}"
-        if do_others_suffice(self._cluster, self._hopeless):
-            # If we stopped the others, a service manager would start and stop them forever.
-            self._say(f"{why}\n{OTHERS_GO_ON} {event.node}")
-        else:
-            self._fail(f"{why}\n{ALL_STOP}")
+        self._untold.add(event.node, event.exit_code)
+        # Let the others go on if they suffice. Otherwise a service manager would start and stop them forever.
+        if not do_others_suffice(self._cluster, self._hopeless):
+            self._fail(f"{self._untold.take()}\n{ALL_STOP}")
+        elif self._ready:
+            self._untold.tell(self._say)
+
+    def _explain_early_exit(self, node: str) -> None:
+        """Shows the errors of the first node that fails again and again. Its supervisor goes on trying."""
+        if self._ready or EXITS_MAX in self._early_exits.values():
+            return
+        self._early_exits[node] += 1
+        if self._early_exits[node] == EXITS_MAX:
+            self._say(f"{node} fails again and again. It said:\n{output_tail(self._cluster, node)}")
 
     def _fail(self, why: str) -> None:
         self._failure = self._failure or why
@@ -106,6 +128,7 @@ class Foreground:
 
     async def _watch(self, timeout_s: float) -> None:
         deadline = time.monotonic() + timeout_s
+        tell_s = time.monotonic() + ELSEWHERE_S  # the cluster may wait much longer for other machines
         look_at_code_s = 0.0
         warning = ""
         while True:
@@ -125,6 +148,8 @@ class Foreground:
                     deadline = math.inf
                 else:
                     self._fail(why)
+            if not self._failure and (self._ready or time.monotonic() > tell_s):
+                self._untold.tell(self._say)
             if self._ready and time.monotonic() > look_at_code_s:
                 look_at_code_s = time.monotonic() + LOOK_AT_CODE_S
                 before = warning

@@ -9,7 +9,7 @@ import time
 from collections.abc import Callable, Collection, Container, Iterable
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from oncekeeper.cli.api import Api, connect_directory
 from oncekeeper.cli.changed_code import keep_loaded
@@ -30,13 +30,15 @@ from oncekeeper.node.cluster.supervisor import (
     start_supervisor,
 )
 from oncekeeper.node.cluster.tls import load_tls
-from oncekeeper.text.words import counted
+from oncekeeper.text.words import counted, with_and
 
 POLL_S = 0.05
 ELSEWHERE_S = 15.0
 """How long commands wait for nodes of other machines. Those may be started much later."""
 DOWN_S = 2 * BACKOFF_S_MAX
 """If a node is down for this long, we conclude that its supervisor will not start it again."""
+EXITS_MAX = 3
+"""If a node ends this often while the cluster starts, we conclude that it will go on failing."""
 SUPERVISOR_END_S = 3.0
 RETURN_S = 60.0
 """How long a restart waits for a node of another machine whose vote is needed."""
@@ -44,6 +46,7 @@ OTHERS_GO_ON = "The other nodes go on if they can. When this is fixed: oncekeepe
 ALL_STOP = "Too few nodes are left, so all nodes of this machine are stopped."
 _FIRST_LINE = re.compile(r"node \S+, pid \d+, of cluster ")
 """With this message a node begins each run in its log."""
+_TIME = r"\d{4}-\d\d-\d\dT\S+"
 
 # --- up -------------------------------------------------------------------------------------------
 
@@ -121,6 +124,50 @@ def _lacking(rows: Iterable[dict[str, Any]]) -> str:
     return ", ".join(lacks) or "no leader is elected"
 
 
+class _StartFailure(NamedTuple):
+    node: str
+    exit_code: object
+    output: str
+
+
+class StartFailures:
+    """The nodes that cannot be started, until the person is told.
+
+    Nodes often fail one after the other for the same reason. So a command that starts them all waits until it knows
+    whether the others go on. Then it can give each reason once, and the advice that fits."""
+
+    def __init__(self, cluster: ClusterDirectory) -> None:
+        self._cluster = cluster
+        self._failures: dict[str, _StartFailure] = {}
+
+    def add(self, node: str, exit_code: object) -> None:
+        self._failures[node] = _StartFailure(node, exit_code, output_tail(self._cluster, node))
+
+    def discard(self, node: str) -> None:
+        self._failures.pop(node, None)
+
+    def take(self) -> str:
+        """Returns what the nodes have said, and forgets them; "" if there are none."""
+        alike: dict[str, list[_StartFailure]] = {}
+        for node, failure in sorted(self._failures.items()):
+            reason = re.sub(rf"{_TIME}|\b{re.escape(node)}\b", "", failure.output)
+            alike.setdefault(reason, []).append(failure)
+        self._failures = {}
+        return "\n".join(map(_diagnosis, alike.values()))
+
+    def tell(self, say: Callable[[str], None]) -> None:
+        """Tells of the nodes, if there are any, as the cluster goes on without them."""
+        if nodes := sorted(self._failures):
+            say(f"{self.take()}\n{OTHERS_GO_ON} {nodes[0] if len(nodes) == 1 else 'NODE'}")
+
+
+def _diagnosis(alike: list[_StartFailure]) -> str:
+    first = alike[0]
+    names = with_and([each.node for each in alike])
+    who = first.node if alike[1:] else "It"
+    return f"{names} cannot be started (exit code {first.exit_code}). {who} said:\n{first.output}"
+
+
 class SupervisorLog:
     """Reads the new lines in ``supervisor.log``, to see whether the supervisor in the background has failures."""
 
@@ -131,9 +178,16 @@ class SupervisorLog:
         self._exits: dict[str, int] = {}
         self.hopeless: set[str] = set()
         """The nodes that cannot be started."""
+        self.untold = StartFailures(cluster)
 
     def refuse_failures(self, process: subprocess.Popen[bytes]) -> None:
-        """Raises CliError if the supervisor has ended, or if too many nodes cannot be started."""
+        """Like ``collect_failures``, but tells at once of the nodes that cannot be started."""
+        self.collect_failures(process)
+        self.untold.tell(note)
+
+    def collect_failures(self, process: subprocess.Popen[bytes]) -> None:
+        """Raises CliError if the supervisor has ended, or if too many nodes cannot be started. Otherwise the nodes
+        that cannot be started are left in ``untold``."""
         for event in self._log.read():
             if event.get("supervisor") != process.pid:
                 continue  # from another supervisor that was started for this directory at the same time
@@ -142,17 +196,16 @@ class SupervisorLog:
                 raise CliError(str(event.get("detail")))
             if event.get("event") == "exited" and not was_removed(self._cluster, node):
                 self._exits[node] = self._exits.get(node, 0) + 1
-                if event.get("exit_code") == BAD_USAGE or self._exits[node] == 3:
+                if event.get("exit_code") == BAD_USAGE or self._exits[node] == EXITS_MAX:
                     self._give_up(node, event.get("exit_code"))
         if process.poll() is not None:
             raise CliError(f"the supervisor ended with {process.returncode}; see {self._log.path}")
 
     def _give_up(self, node: str, code: object) -> None:
         self.hopeless.add(node)
-        why = f"{node} cannot be started (exit code {code}). It said:\n{output_tail(self._cluster, node)}"
+        self.untold.add(node, code)
         if not do_others_suffice(self._cluster, self.hopeless):
-            raise CliError(f"{why}\n{ALL_STOP}")
-        note(f"{why}\n{OTHERS_GO_ON} {node}")
+            raise CliError(f"{self.untold.take()}\n{ALL_STOP}")
 
 
 def do_others_suffice(cluster: ClusterDirectory, hopeless: Container[str]) -> bool:
@@ -205,16 +258,20 @@ def start_detached(
     process = start_supervisor(cluster, restart=restart, console=console)
     try:
         api = connect_directory(cluster.dir)
-        return wait_ready(
+        rows = wait_ready(
             api,
             timeout_s,
-            lambda: watched.refuse_failures(process),
+            lambda: watched.collect_failures(process),
             lambda rows: is_enough(rows, set(open_cluster(cluster.dir).staying) - watched.hopeless),
         )
     except BaseException:
+        if diagnosis := watched.untold.take():
+            note(diagnosis)
         # Stop the nodes that were started. Otherwise half a cluster would be left in the background.
         give_up(cluster, process)
         raise
+    watched.untold.tell(note)
+    return rows
 
 
 def print_up(cluster: ClusterDirectory, rows: list[dict[str, Any]], as_json: bool) -> None:

@@ -85,6 +85,7 @@ def test_one_node_that_cannot_start_does_not_stop_the_others(
 ) -> None:
     """A service manager would start and stop all of them for ever."""
     shown = Foreground(cluster, restart=True, console=False, as_json=False)
+    shown._ready = True
     watched = SupervisorLog(cluster)
     shown._on_event(Event("exited", "n2", 7, EXIT_BAD_CONFIG))
     ends(cluster, supervisor, "n2")
@@ -96,6 +97,64 @@ def test_one_node_that_cannot_start_does_not_stop_the_others(
     assert shown._failure.startswith("n3 cannot be started")
     with pytest.raises(CliError, match="n3 cannot be started"):
         watched.refuse_failures(supervisor)
+
+
+def fail_with(cluster: ClusterDirectory, **messages: str) -> None:
+    for second, (node, message) in enumerate(messages.items()):
+        line = {"time": f"2026-05-28T20:26:4{second}.000Z", "level": "critical", "message": message}
+        (cluster.node_dir(node) / "node.log").write_text(json.dumps(line) + "\n")
+
+
+@pytest.fixture
+def start_failing(cluster, supervisor, monkeypatch):
+    """Runs ``start_detached`` while these nodes fail, and the others take work if they have a majority."""
+
+    def start(*nodes: str) -> None:
+        def start_supervisor(*_: object, **__: object) -> subprocess.Popen[bytes]:
+            for node in nodes:
+                ends(cluster, supervisor, node)
+            return supervisor  # type: ignore[no-any-return]
+
+        rows = [
+            {"node": node, "role": "leader", "takes_work": True} for node in cluster.here if node not in nodes
+        ]
+        monkeypatch.setattr(starting, "start_supervisor", start_supervisor)
+        monkeypatch.setattr(starting, "node_rows", lambda _: rows)
+        starting.start_detached(cluster)
+
+    return start
+
+
+def test_a_start_that_fails_gives_its_reason_once_and_no_advice_for_one_node(cluster, start_failing, capsys):
+    fail_with(cluster, n1="n1 lacks a key", n2="n2 lacks a key")
+    shown = Foreground(cluster, restart=True, console=False, as_json=False)
+    for node in cluster.here:
+        shown._on_event(Event("exited", node, 7, EXIT_BAD_CONFIG))
+    with pytest.raises(CliError) as error:
+        start_failing("n2", "n1")
+    said = "n1 and n2 cannot be started (exit code 2). n1 said:\n  2026-05-28T20:26:40.000Z n1 lacks a key"
+    assert [str(error.value), shown._failure] == [f"{said}\n{starting.ALL_STOP}"] * 2
+    assert capsys.readouterr().err.splitlines() == [f"{node} exited with 2 (7)" for node in cluster.here]
+
+
+def test_a_start_that_fails_for_two_reasons_gives_both(cluster, start_failing):
+    fail_with(cluster, n1="no key", n2="no disk")
+    with pytest.raises(CliError, match=r"(?s)^n1 cannot be started.*no key\nn2 cannot be started.*no disk\n"):
+        start_failing("n1", "n2")
+
+
+def test_a_start_that_succeeds_without_one_node_says_how_to_start_it(cluster, start_failing, capsys):
+    fail_with(cluster, n2="no key")
+    start_failing("n2")
+    assert capsys.readouterr().err.endswith(f"no key\n{starting.OTHERS_GO_ON} n2\n")
+
+
+def test_a_start_in_the_foreground_says_once_why_nodes_fail_again_and_again(cluster, capsys):
+    fail_with(cluster, n1="no fitting wheel", n2="no fitting wheel", n3="no fitting wheel")
+    shown = Foreground(cluster, restart=True, console=False, as_json=False)
+    for node in cluster.here * 5:
+        shown._on_event(Event("exited", node, 7, 1))
+    assert (capsys.readouterr().err.count("no fitting wheel"), shown._failure) == (1, "")
 
 
 def test_a_failed_start_does_not_quote_the_errors_of_earlier_runs(cluster: ClusterDirectory) -> None:
