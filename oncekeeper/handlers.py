@@ -27,7 +27,7 @@ from oncekeeper.errors import (
 )
 from oncekeeper.message.envelope import BODY_BYTES_MAX
 from oncekeeper.raised.asking import distrust_if_interrupted
-from oncekeeper.submits.insertions import Outbox
+from oncekeeper.submits.insertions import AwaitedOutbox
 
 RESULT_BYTES_MAX = BODY_BYTES_MAX
 
@@ -46,7 +46,7 @@ class Handler(CheckedOptions):
         self.owns_tasks = True
         """Whether the handler's submits are stored only when the handler has returned
         (oncekeeper/submits/owned.py)."""
-        self.outbox: Outbox | None = None
+        self.outbox: AwaitedOutbox | None = None
         """That of its application."""
         self.check_function: Callable[..., Any] | None = None
         """The function with the decorator ``@task.check``."""

@@ -172,7 +172,7 @@ class DatabaseOutbox:
         return moved
 
     def wait_until_moved(self, task: CurrentTask, keys: Collection[str] | None = None) -> None:
-        """As ``Outbox.wait_until_moved`` (oncekeeper/submits/insertions.py)."""
+        """As ``AwaitedOutbox.wait_until_moved`` (oncekeeper/submits/insertions.py)."""
         if self.move_in_test is not None:
             self.move_in_test()
             return

@@ -20,7 +20,7 @@ from oncekeeper.submits.held import Submit
 from oncekeeper.submits.value_order import ordered_values
 
 
-class Outbox(Protocol):
+class AwaitedOutbox(Protocol):
     """What a handler's submits need of the application's outbox (oncekeeper/sql/outbox.py)."""
 
     def wait_until_moved(self, task: CurrentTask, keys: Collection[str] | None = None) -> None:
@@ -47,10 +47,10 @@ class Insertions:
         self._calls: list[Inserted] = []
         """While ``may_overtake``: the first call with ordered tasks, and all later calls, whose tasks may wait for
         those."""
-        self._outboxes: dict[Outbox, defaultdict[bytes, list[tuple[int, str]]]] = {}
+        self._outboxes: dict[AwaitedOutbox, defaultdict[bytes, list[tuple[int, str]]]] = {}
         """For each outbox and value: the order of the call, and the key, of each ordered task."""
 
-    def add(self, outbox: Outbox, call: Inserted) -> None:
+    def add(self, outbox: AwaitedOutbox, call: Inserted) -> None:
         with fork_safety.none_meanwhile():
             if self.may_overtake and (call.values or self._calls):
                 self._calls.append(call)
@@ -63,7 +63,7 @@ class Insertions:
         with fork_safety.none_meanwhile():
             return sorted(self._calls, key=lambda each: each.order)
 
-    def keys_ahead_of(self, submits: Sequence[Submit]) -> dict[Outbox, set[str]]:
+    def keys_ahead_of(self, submits: Sequence[Submit]) -> dict[AwaitedOutbox, set[str]]:
         """Returns the keys of the rows that one of these submits must not overtake, by their outbox."""
         last: dict[bytes, int] = {}  # for each value: the order of its last submit
         for submit in submits if self._outboxes else ():
