@@ -94,7 +94,7 @@ def cancel(world: MemoryWorld, task_id: TaskId) -> None:
 
 def retry(world: MemoryWorld, task_id: TaskId) -> None:
     """Lets a task run again as a node does. Raises Refused if the task is neither dead nor cancelled."""
-    refusing(cancel_and_retry.retry(WorldAsNode(world), task_id, "human:test"))
+    refusing(cancel_and_retry.retry(WorldAsNode(world), task_id, "human:test", world.wall_ms))
 
 
 def close(world: MemoryWorld, task_id: TaskId, reason: str) -> None:

@@ -21,6 +21,9 @@ The ledger forgets dead tasks after some weeks, and a ``Revive`` of a task that 
 But the dead letter is still parked. So a second ``Revive`` says that the task is forgotten, which makes it known
 again. A cancelled task that is forgotten stays cancelled.
 
+The ledger also forgets that a task with a key was executed, and a cancel then takes its id for a new one. So
+"cancelled" does not prove that so old a task has not run, and its retry is refused.
+
 When a person resolves a parked task in doubt as not executed, that replaces the second step.
 """
 
@@ -52,6 +55,7 @@ from oncekeeper.node.api import (
     Unavailable,
     fresh,
 )
+from oncekeeper.node.operations.forgotten_keys import may_be_forgotten, remembered_since_ms
 from oncekeeper.node.operations.ledger_version import await_version
 from oncekeeper.node.operations.notices import are_wanted, tell_of_cancels
 from oncekeeper.node.operations.proposals import (
@@ -81,6 +85,10 @@ MERGED = "merged"
 Refusals = dict[TaskId, ApiError]
 """The tasks that a request did not change, and why."""
 
+_MAY_HAVE_RUN = (
+    "cannot retry: it is older than the cluster remembers keys (keys_keep_ms), so it may have run before it was "
+    "cancelled. Look for its effect; if there is none, submit it under a new key"
+)
 _TOO_LATE = {
     "running": "it is running, or about to; to stop it, cancel with `running` (--running)",
     "suspect": "it is in doubt, and may have run: decide that with `oncekeeper in-doubt resolve`",
@@ -295,16 +303,17 @@ def too_late(state: str, task_id: TaskId, verb: str) -> ApiError:
 # --- retry --------------------------------------------------------------------------------------------------
 
 
-async def retry(node: LedgerAndLog, task_id: TaskId, by: str) -> None:
-    """Lets a dead or cancelled task run again, from attempt 1.
+async def retry(node: LedgerAndLog, task_id: TaskId, by: str, now_ms: int = 0) -> None:
+    """Lets a dead or cancelled task run again, from attempt 1. ``now_ms``: the wall clock; 0: this machine's.
 
-    Raises ApiError: 409 if the task is neither, or if its message is gone, 404 if the task is unknown.
+    Raises ApiError: 409 if the task is neither, if its message is gone, or if it may have run, 404 if the task is
+    unknown.
     """
-    for error in (await retry_all(node, [task_id], by)).values():
+    for error in (await retry_all(node, [task_id], by, now_ms)).values():
         raise error
 
 
-async def retry_all(node: LedgerAndLog, task_ids: Sequence[TaskId], by: str) -> Refusals:
+async def retry_all(node: LedgerAndLog, task_ids: Sequence[TaskId], by: str, now_ms: int = 0) -> Refusals:
     """Does what ``retry`` does for all tasks, with one command for nearly all of them."""
     await fresh(node)
     refused: Refusals = {}
@@ -314,28 +323,36 @@ async def retry_all(node: LedgerAndLog, task_ids: Sequence[TaskId], by: str) -> 
         if not is_ended and not await _forgotten(node, task_id):
             refused[task_id] = _not_dead(node, task_id)
     rest = [task_id for task_id in task_ids if task_id not in refused]
-    return refused | await _revive_all(node, rest, by, PROPOSE_MS)
+    return refused | await _revive_all(node, rest, by, now_ms or wall_ms(), PROPOSE_MS)
 
 
-async def revive(node: LedgerAndLog, task_id: TaskId, by: str, timeout_ms: int = PROPOSE_MS) -> None:
+async def revive(
+    node: LedgerAndLog, task_id: TaskId, by: str, now_ms: int, timeout_ms: int = PROPOSE_MS
+) -> None:
     """Does what ``retry`` does, but does not check the task's state first: only the ledger's answer decides."""
-    for error in (await _revive_all(node, [task_id], by, timeout_ms)).values():
+    for error in (await _revive_all(node, [task_id], by, now_ms, timeout_ms)).values():
         raise error
 
 
-async def _revive_all(node: LedgerAndLog, task_ids: Sequence[TaskId], by: str, timeout_ms: int) -> Refusals:
+async def _revive_all(
+    node: LedgerAndLog, task_ids: Sequence[TaskId], by: str, now_ms: int, timeout_ms: int
+) -> Refusals:
     refused: Refusals = {}
     copies: dict[TaskId, ParkedTask] = {}
     unindexed: dict[TaskId, TaskBatch] = {}
     ordered: list[TaskId] = []
     bound = {task_id: node.ledger.firsts.bound.get(task_id) for task_id in task_ids}
-    cancelled = {task_id for task_id in task_ids if node.ledger.describe(task_id).state == "cancelled"}
+    standings = {task_id: node.ledger.describe(task_id) for task_id in task_ids}
+    since_ms = remembered_since_ms(node.ledger, now_ms)
 
     def park(log: TaskLog, some: Sequence[TaskId]) -> None:
         passed = functools.cache(lambda: log.find_passed(some))
         for task_id in some:
+            is_cancelled = standings[task_id].state == "cancelled"
+            # A task with a fence was claimed, so its owner has already looked at its age.
+            its_since_ms = since_ms if is_cancelled and not standings[task_id].fence else 0
             try:
-                batch, copy = _park(log, task_id, passed, task_id in cancelled, bound[task_id])
+                batch, copy = _park(log, task_id, passed, is_cancelled, bound[task_id], its_since_ms)
             except ApiError as error:
                 refused[task_id] = error
             else:
@@ -447,13 +464,14 @@ def _park(
     passed: Callable[[], Mapping[TaskId, TaskBatch]],
     is_cancelled: bool,
     bound: bytes | None = None,
+    since_ms: int = 0,
 ) -> tuple[TaskBatch, ParkedTask | None]:
     """Parks the task's message in the log's store, unless it is there already. Runs in the log's thread.
 
     Returns the task, and the copy if it has parked one. ``passed`` searches where ``log.find`` does not, slowly.
-    ``bound``: the fingerprint of the first submit, if the ledger has it.
+    ``bound``: the fingerprint of the first submit, if the ledger has it. ``since_ms``: as in ``may_be_forgotten``.
 
-    Raises ApiError 409 if the message is gone or cannot be decoded.
+    Raises ApiError 409 if the message is gone or cannot be decoded, or if the task may have run.
     """
     unusable = ""
     for task in log.find_parked(ids_of([task_id])):
@@ -470,6 +488,8 @@ def _park(
             return parked, None
     batch = _first_submit(log, task_id, dict if unusable else passed, bound)
     if batch is not None:
+        if batch.submitted_ms and may_be_forgotten(task_id, batch, since_ms):
+            raise ApiError(409, _MAY_HAVE_RUN, "id", outcome="gone")
         copy = ParkedTask("dead", task_id, encode_task(_unless_step(batch)), BROUGHT_BACK, wall_ms())
         log.park([copy])
         return batch, copy

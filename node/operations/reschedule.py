@@ -52,6 +52,7 @@ from oncekeeper.message.times import DUE_MS_MAX, DUE_RULE, duration_text, wall_m
 from oncekeeper.node.api import ApiError, NodeApi, OutcomeUnknown, PeerUnreachable, Unavailable, fresh
 from oncekeeper.node.coordinator.waiting.delay_rules import is_far_retry
 from oncekeeper.node.operations.cancel_and_retry import refusal, too_late
+from oncekeeper.node.operations.forgotten_keys import may_be_forgotten, remembered_since_ms
 from oncekeeper.node.operations.reschedule_rows import (
     FoundCopies,
     MovedRows,
@@ -334,13 +335,10 @@ class Rescheduler:
             return _IF_ENDED.get(state)
         if known.is_passed:
             return NoSuchTask()  # it has ended, so the ledger has forgotten it
-        kept_ms = self._ledger.keys_kept_ms
-        if kept_ms and isinstance(task_id, bytes) and not known.row_times:
-            # Its owner puts so old a task in doubt. But it would take our row as proof that the task has not run.
-            old_ms = self._wall_ms() - kept_ms
-            if any(max(each.batch.due_ms, each.batch.submitted_ms) < old_ms for each in known.open_places):
-                return NotDelayed()
-        return None
+        since_ms = remembered_since_ms(self._ledger, self._wall_ms())
+        is_old = any(may_be_forgotten(task_id, each.batch, since_ms) for each in known.open_places)
+        # Its owner puts so old a task in doubt. But it would take our row as proof that the task has not run.
+        return NotDelayed() if is_old and not known.row_times else None
 
     def _has_unused_permit(self, task_id: TaskId) -> bool:
         return (permit := self._ledger.values.permits.get(task_id)) is not None and not permit.was_claimed

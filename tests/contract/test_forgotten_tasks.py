@@ -7,10 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from oncekeeper.dedup.ids import Ids, id_text, ids_of
+from oncekeeper.dedup.ids import Ids, id_text, ids_of, keyed_id
 from oncekeeper.log.delay_port import RUN, Deferral, when_executed
 from oncekeeper.log.port import ParkedTask
 from oncekeeper.message.envelope import TaskBatch
+from oncekeeper.message.times import wall_ms
 from oncekeeper.message.wire import encode_task
 from oncekeeper.node.coordinator.base import messages as m
 from oncekeeper.node.coordinator.waiting.dependents import look_before
@@ -26,7 +27,7 @@ ONE = ids_of([1])
 
 
 def forgetful() -> Ledger:
-    return Ledger(1, LedgerSettings(closed_retention_ms=RETENTION_MS))
+    return Ledger(1, LedgerSettings(closed_retention_ms=RETENTION_MS, keyed_retention_ms=RETENTION_MS))
 
 
 @pytest.fixture
@@ -103,6 +104,56 @@ async def test_a_cancelled_task_stays_cancelled_whatever_is_forgotten(node: Fake
     node.sweep()
     assert in_log(node) == 1
     assert node.log.find_parked(ONE) == []
+
+
+def append_keyed(node: FakeNode, submitted_ms: int, **options: int | str) -> Ids:
+    ids = Ids(keys=(keyed_id("default", "order-7"),))
+    node.log.append(
+        [
+            TaskBatch(
+                handler="shop.charge",
+                ids=ids,
+                bodies=(b"{}",),
+                keys=("order-7",),
+                submitted_ms=submitted_ms,
+                **options,
+            )
+        ]
+    )
+    return ids
+
+
+async def test_a_cancel_and_a_retry_do_not_repeat_a_task_whose_run_is_forgotten(
+    node: FakeNode, call: Caller
+) -> None:
+    ids = append_keyed(node, wall_ms() - 3 * RETENTION_MS)
+    node.settle(node.join(), ids, Result.DONE)
+    pass_positions(node)
+    forget(node)
+    path = f"/v1/tasks/{id_text(ids.keys[0])}"
+    assert (await call.post(f"{path}/cancel")).status == 200
+    answer = await call.post(f"{path}/retry")
+    node.sweep()
+    assert node.log.committed() == node.log.ends()
+    assert answer.status == 409
+    assert "may have run before it was cancelled" in answer.body["error"]
+
+
+@pytest.mark.parametrize("is_delayed", [False, True])
+async def test_a_cancelled_task_with_a_key_is_retried_if_the_ledger_would_remember_its_run(
+    node: FakeNode, call: Caller, is_delayed: bool
+) -> None:
+    forget(node)
+    if is_delayed:
+        ids = append_keyed(node, wall_ms() - 3 * RETENTION_MS, due_ms=wall_ms(), then=RUN)
+    else:
+        ids = append_keyed(node, wall_ms())
+    path = f"/v1/tasks/{id_text(ids.keys[0])}"
+    assert (await call.post(f"{path}/cancel")).status == 200
+    pass_positions(node)
+    assert (await call.post(f"{path}/retry")).status == 200
+    node.sweep()
+    assert len(node.log.find(ids.keys[0])) == 2
 
 
 async def test_a_new_task_under_the_key_of_a_forgotten_dead_letter_waits(

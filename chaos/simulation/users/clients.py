@@ -352,8 +352,9 @@ class Clients:
         try:
             # Do not use retry(), which first checks whether the task is dead. Here we want to test that the ledger
             # itself refuses a wrong request.
-            await self.ask(lambda face: revive(face, task_id, "client", timeout_ms=1500))
-        except Unreached, ApiError:  # the task was cancelled before it was stored, so there is no message
+            now_ms = self.loop.clock.wall_ms()
+            await self.ask(lambda face: revive(face, task_id, "client", now_ms, timeout_ms=1500))
+        except Unreached, ApiError:  # it was cancelled before it was stored, or is too old
             return
         self.world.judge.note("client", "RETRIED", task_id)
         acknowledged()
