@@ -55,6 +55,17 @@ class HandlerLoop:
         run = walk.run if walk is not None else operator.call
         return beside_the_loop(lambda: run(lambda: run_to_end(loop, coroutine)))
 
+    def call_in_its_thread(self, work: Callable[[], None]) -> None:
+        """While the loop runs, calls ``work`` in the loop's thread, and waits for it. Otherwise just calls it."""
+        if self._loop is None or not self._loop.is_running() or asyncio._get_running_loop() is self._loop:
+            work()
+            return
+
+        async def call() -> None:
+            work()
+
+        asyncio.run_coroutine_threadsafe(call(), self._loop).result()
+
     def begin_task(self) -> None:
         self._earlier = set() if self._loop is None else asyncio.all_tasks(self._loop)
 

@@ -229,11 +229,15 @@ class InMemoryCluster:
 
     def _take_outbox_for_task(self, app: App) -> None:
         """Does ``_take_outbox`` for a running task that waits for it. The rows must not count as its submits."""
-        token = enter(None)
-        try:
-            self._take_outbox(app)
-        finally:
-            leave(token)
+
+        def take() -> None:
+            token = enter(None)
+            try:
+                self._take_outbox(app)
+            finally:
+                leave(token)
+
+        self._loop.call_in_its_thread(take)  # only that thread sees the rows of Django's TestCase
 
     def run_until_idle(self) -> None:
         """Moves the clock forwards until nothing can happen any more: retries run, and sessions of dead nodes

@@ -158,4 +158,4 @@ class DjangoDatabase:
 
 @lru_cache(64)
 def _for_django(statement: str) -> str:
-    return re.sub(r":([a-z_]+)", r"%(\1)s", statement)
+    return re.sub(r":([a-z_]\w*)", r"%(\1)s", statement)

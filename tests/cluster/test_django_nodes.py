@@ -40,6 +40,15 @@ def idle(project: DjangoProject) -> dict[str, int]:
     return {state: tasks[state] for state in ("suspect", "dead")}
 
 
+def assert_order_after_transactions(project: DjangoProject) -> None:
+    """A sync and an async handler each submit an ordered task in a transaction, and another one after it."""
+    before = len(effects(project))
+    project.script("from shop.tasks import *; posts.submit().result(30); posts_on_a_loop.submit().result(30)")
+    eventually("all have run", lambda: len(effects(project)) == before + 4)
+    texts = [text for (text,) in project.query("SELECT text FROM shop_effect ORDER BY id")][before:]
+    assert [text.partition(": ")[2] for text in texts] == ["in the transaction", "after it"] * 2
+
+
 ASKS_AT_ONCE = """
 from oncekeeper import ResultTimeout
 from oncekeeper.django import app
@@ -70,6 +79,7 @@ def test_a_node_runs_what_was_submitted_before_there_was_a_cluster(tmp_path: Pat
         before, refusal, after = project.script(ASKS_AT_ONCE).splitlines()
         assert (before, after) == ("waiting waiting", "b cancelled")
         assert "is still in the outbox: nodes take it after its transaction has committed" in refusal
+        assert_order_after_transactions(project)
 
 
 @NIGHTLY
@@ -105,6 +115,7 @@ def test_a_web_process_needs_only_its_database_and_a_killed_handler_takes_effect
         assert sorted(path.name for path in tmp_path.glob("trap *")) == sorted(
             f"trap {each}" for each in traps
         )
+        assert_order_after_transactions(project)
 
 
 @NIGHTLY

@@ -362,34 +362,6 @@ def test_a_step_that_dies_after_its_commit_has_left_its_result_with_its_mark(tmp
     assert project.script(STEP_WITH_RESULT).splitlines() == ["died", "42 1"]
 
 
-AFTER_THE_COMMIT = """
-from django.db import transaction
-from oncekeeper.chaos.testing import InMemoryCluster
-from oncekeeper.django import task
-
-@task(per="account", ordered=True)
-def say(account: int, text: str) -> None:
-    print(text)
-
-@task
-def opens() -> None:
-    with transaction.atomic():
-        say.submit(1, "in the transaction")
-    say.submit(1, "after it")
-
-with InMemoryCluster() as cluster:
-    opens.submit()
-    cluster.run_until_idle()
-"""
-
-
-@NIGHTLY
-def test_a_handlers_ordered_task_does_not_overtake_one_from_its_transaction(tmp_path: Path) -> None:
-    project = DjangoProject.of_site(tmp_path)
-    project.manage("migrate")
-    assert project.script(AFTER_THE_COMMIT).splitlines() == ["in the transaction", "after it"]
-
-
 @NIGHTLY
 def test_without_an_outbox_a_task_is_stored_after_the_commit(tmp_path: Path) -> None:
     project = DjangoProject.of_site(

@@ -5,7 +5,7 @@ import time
 from contextlib import suppress
 from pathlib import Path
 
-from asgiref.sync import async_to_sync
+from asgiref.sync import async_to_sync, sync_to_async
 from django.db import IntegrityError, connection, transaction
 
 from oncekeeper import checks, current_task
@@ -53,6 +53,28 @@ def parent(raises: bool = False) -> None:
         raise KeyError
     if raises:
         raise ValueError("as told")
+
+
+@task(per="account", ordered=True)
+def post(account: int, text: str) -> None:
+    note(f"{Effect.objects.count()}: {text}")
+
+
+def post_in_transaction():
+    with transaction.atomic():
+        post.submit(1, "in the transaction")
+
+
+@task
+def posts() -> None:
+    post_in_transaction()
+    post.submit(1, "after it")
+
+
+@task
+async def posts_on_a_loop() -> None:
+    await sync_to_async(post_in_transaction)()
+    await post.submit_async(1, "after it")
 
 
 def trap(text, here):

@@ -175,6 +175,13 @@ class InEachKindOfTest:
         run_tasks(may_fail=True)
         assert effects() == ["with the commit"]
 
+    def test_a_handlers_ordered_task_does_not_overtake_one_from_its_transaction(self):
+        for parent in (tasks.posts, tasks.posts_on_a_loop):
+            Effect.objects.all().delete()
+            parent.submit()
+            run_tasks()
+            assert effects() == ["0: in the transaction", "1: after it"], parent
+
     def test_a_task_that_fails_is_not_tried_again_and_fails_the_test(self):
         handle = tasks.fails.submit()
         assert run_tasks(may_fail=True).runs(handle) == 1
