@@ -25,7 +25,7 @@ from oncekeeper.sql.database import UserDatabase
 from oncekeeper.sql.outbox_look import OutboxLook, OutboxRows, first_line
 from oncekeeper.sql.outbox_rows import StoredRow, row_of, rows_of_group, store_rows
 from oncekeeper.sql.outbox_table import OutboxTable
-from oncekeeper.sql.outbox_wait import OutboxWait
+from oncekeeper.sql.outbox_wait import OutboxWatch
 from oncekeeper.sql.row_client import OwnRow, RowClient
 from oncekeeper.submits.held import Submit, batches_of
 from oncekeeper.submits.owned_records import submitted_at
@@ -57,6 +57,7 @@ class DatabaseOutbox:
         self._app = app
         self._handlers = handlers
         self._tables = [OutboxTable(app, each, handlers) for each in databases]
+        self._watches = [OutboxWatch(table, partial(self.is_in_use, table)) for table in self._tables]
 
     # --- submitting -------------------------------------------------------------------------------------------
 
@@ -176,8 +177,8 @@ class DatabaseOutbox:
         if self.move_in_test is not None:
             self.move_in_test()
             return
-        for table in self._tables:
-            OutboxWait(table, partial(self.is_in_use, table), keys).run(task)
+        for watch in self._watches:
+            watch.wait(task, keys)
 
     # --- what people see --------------------------------------------------------------------------------------
 

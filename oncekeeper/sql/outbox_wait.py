@@ -1,12 +1,18 @@
-"""Lets a task wait until the nodes have moved rows of the outbox to the task log.
+"""Lets tasks wait until the nodes have moved rows of the outbox to the task log.
 
 The rows of ordered tasks are moved in the order of their numbers, and deleted only when the log has their tasks. So
-it is enough to watch the table's lowest number. The task does not store the rows itself, because they would
+it is enough to watch the table's lowest number. A task does not store the rows itself, because they would
 overtake the earlier rows of other programs.
+
+Hundreds of a worker's tasks may wait at once, and each query needs a new connection. So only one query runs at a
+time, and the tasks share its answer.
 """
 
 from __future__ import annotations
 
+import logging
+import math
+import threading
 import time
 from collections.abc import Callable, Collection
 
@@ -15,58 +21,76 @@ from oncekeeper.errors import SubmitFailed
 from oncekeeper.sql.outbox_look import first_line
 from oncekeeper.sql.outbox_table import OutboxTable
 
-LOOK_S = 0.05  # between two queries
+LOOK_S = 0.05  # between two looks at the table's numbers
+WARN_S = 5.0  # a task logs why it waits, if nothing has moved for so long
 STILL_S_MAX = 60.0
-"""The wait fails if the lowest number stands still for so long, or the database cannot be asked."""
+"""A wait fails if the lowest number stands still for so long, or the database cannot be asked."""
+
+_log = logging.getLogger("oncekeeper.outbox")
 
 
-class OutboxWait:
-    """One wait for the committed rows with these ``keys``; None: for all that are committed when it begins.
-    ``is_in_use`` tells whether the table may have rows."""
+class OutboxWatch:
+    """Watches one table for all threads of a process. ``is_in_use`` tells whether the table may have rows."""
 
-    def __init__(
-        self, table: OutboxTable, is_in_use: Callable[[], bool], keys: Collection[str] | None
-    ) -> None:
+    def __init__(self, table: OutboxTable, is_in_use: Callable[[], bool]) -> None:
         self._table = table
         self._is_in_use = is_in_use
-        self._keys = keys
-        self._last: int | None = None
-        """The number of the last row to wait for; None until the table has told it."""
+        self._asking = threading.Lock()
+        self._looked_s = -math.inf
+        """When the last look began, by the monotonic clock."""
+        self._seen: tuple[int, int] | Exception | None = None
+        """What it found: as ``OutboxTable.numbers`` returns it, or its error."""
 
-    def run(self, task: CurrentTask) -> None:
-        """Raises SubmitFailed."""
-        before: int | None = None
-        until_s = time.monotonic() + STILL_S_MAX
+    def wait(self, task: CurrentTask, keys: Collection[str] | None) -> None:
+        """Waits for the committed rows with these keys; None: for all that are committed now. Raises
+        SubmitFailed."""
+        last: int | None = None  # the number of the last row to wait for
+        lowest: int | None = None
+        moved_s = time.monotonic()
+        has_warned = False
         while True:
+            task.extend(task.ttr_ms / 1000)
             why = "no worker moves them"
             try:
-                if (lowest := self._lowest_awaited()) is None:
+                if last is None and (last := self._last_number(keys)) is None:
                     return
+                if (numbers := self._look()) is None or numbers[0] > last:
+                    return
+                if numbers[0] != lowest:
+                    lowest = numbers[0]
+                    moved_s = time.monotonic()
             except Exception as error:  # noqa: BLE001 - whatever the driver raises, we ask again
                 why = first_line(str(error))
-            else:
-                if lowest != before:
-                    before = lowest
-                    until_s = time.monotonic() + STILL_S_MAX
-            if time.monotonic() >= until_s:
+                time.sleep(LOOK_S)
+            still_s = time.monotonic() - moved_s
+            if still_s >= STILL_S_MAX:
                 raise SubmitFailed(
                     f"nothing was stored, because earlier ordered tasks may still be in the outbox: {why}"
                 )
-            task.extend(task.ttr_ms / 1000)
-            time.sleep(LOOK_S)
+            if still_s >= WARN_S and not has_warned:
+                has_warned = True
+                _log.warning("what a handler has submitted waits for earlier rows of the outbox: %s", why)
 
-    def _lowest_awaited(self) -> int | None:
-        """Returns the table's lowest number, or None if the wait is over."""
-        if self._last is None:
-            if not self._is_in_use():
-                return None
-            if self._keys is not None:
-                self._last = self._table.last_number_of(list(self._keys))
-                if self._last is None:
-                    return None
-        if (numbers := self._table.numbers(is_apart=True)) is None:
+    def _last_number(self, keys: Collection[str] | None) -> int | None:
+        if not self._is_in_use():
             return None
-        lowest, highest = numbers
-        if self._last is None:
-            self._last = highest
-        return lowest if lowest <= self._last else None
+        if keys is None:
+            return None if (numbers := self._look()) is None else numbers[1]
+        with self._asking:
+            return self._table.last_number_of(list(keys))
+
+    def _look(self) -> tuple[int, int] | None:
+        """Returns the table's lowest and highest number at some moment after this call."""
+        asked_s = time.monotonic()
+        with self._asking:
+            if self._looked_s <= asked_s:
+                time.sleep(max(0.0, self._looked_s + LOOK_S - time.monotonic()))
+                began_s = time.monotonic()
+                try:
+                    self._seen = self._table.numbers(is_apart=True)
+                except Exception as error:  # noqa: BLE001 - all who share this look raise it
+                    self._seen = error
+                self._looked_s = began_s
+            if isinstance(self._seen, Exception):
+                raise self._seen
+            return self._seen

@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Iterable
-from itertools import chain, repeat
+from concurrent.futures import ThreadPoolExecutor
+from itertools import chain, count, repeat
 from types import SimpleNamespace
 
 import pytest
 
 from oncekeeper import CurrentTask, SubmitFailed
 from oncekeeper.sql import outbox_wait
-from oncekeeper.sql.outbox_wait import STILL_S_MAX, OutboxWait
+from oncekeeper.sql.outbox_wait import STILL_S_MAX, OutboxWatch
 
+TASK = CurrentTask(1, "opens", 1, 1, "default")
 AWAY = OSError("the database is away")
 
 
@@ -30,7 +33,7 @@ def waited_s(monkeypatch: pytest.MonkeyPatch, answers: Iterable, own_last: int |
 
     table = SimpleNamespace(numbers=numbers, last_number_of=lambda _: own_last)
     keys = None if own_last is None else ["own"]
-    OutboxWait(table, lambda: True, keys).run(CurrentTask(1, "opens", 1, 1, "default"))
+    OutboxWatch(table, lambda: True).wait(TASK, keys)
     return clock.now_s
 
 
@@ -48,3 +51,29 @@ def test_it_outlasts_a_long_backlog_and_a_short_outage(monkeypatch: pytest.Monke
 def test_it_fails_if_the_rows_stand_still(monkeypatch: pytest.MonkeyPatch, answer: object, said: str) -> None:
     with pytest.raises(SubmitFailed, match=said):
         waited_s(monkeypatch, chain([(1, 5)], repeat(answer)))
+
+
+def test_tasks_that_wait_together_share_a_query(monkeypatch: pytest.MonkeyPatch) -> None:
+    tasks = 20
+    all_ask = threading.Barrier(tasks)
+    ticks = count()
+    asked = threading.local()
+
+    def monotonic() -> int:
+        now = next(ticks)
+        if getattr(asked, "has_last", False):  # this is the time at which the task asks for a look
+            asked.has_last = False
+            all_ask.wait(60)
+        return now
+
+    def last_number_of(keys: list[str]) -> int:
+        asked.has_last = True
+        return 7
+
+    queries = []
+    table = SimpleNamespace(numbers=lambda is_apart: queries.append(1), last_number_of=last_number_of)
+    monkeypatch.setattr(outbox_wait, "time", SimpleNamespace(monotonic=monotonic, sleep=lambda _: None))
+    watch = OutboxWatch(table, lambda: True)
+    with ThreadPoolExecutor(tasks) as pool:
+        list(pool.map(lambda _: watch.wait(TASK, ["own"]), range(tasks)))
+    assert len(queries) == 1
