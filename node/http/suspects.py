@@ -96,7 +96,16 @@ async def post_rule(node: NodeApi, body: RulingBody) -> RulingsAnswer:
             warnings = dict.fromkeys(
                 lost, f"{NOT_IN_LOG}, so it runs only if you submit it again with its key"
             )
-    resolve = partial(rule, node, fences, verdict, by, body.reason, handlers=node.handlers_to_tell)
+    resolve = partial(
+        rule,
+        node,
+        fences,
+        verdict,
+        by,
+        body.reason,
+        handlers=node.handlers_to_tell,
+        look_at_outbox=node.look_at_outbox,
+    )
     if verdict is Verdict.EXECUTED:
         outcomes = await rule_with_result(node, fences, bytes(body.result) or None, resolve)
     else:

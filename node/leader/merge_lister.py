@@ -24,16 +24,15 @@ from oncekeeper.errors import LogUnusable
 from oncekeeper.log.children import children_of, links_of
 from oncekeeper.log.port import TaskLog, UnknownAppend, Unsent
 from oncekeeper.node.api import OutcomeUnknown, Unavailable
+from oncekeeper.node.operations.outbox_passing import OutboxLooker, has_outbox_passed
 from oncekeeper.node.ports import LogPart
 from oncekeeper.raft.ledger.commands import Command, ForgetLeads
 from oncekeeper.raft.ledger.ledger import Ledger
-from oncekeeper.sql.outbox_look import OutboxLook
 
 _log = logging.getLogger("oncekeeper.node")
 
 PASS_S = 1.0
 """The links of this time share their writes."""
-OUTBOX_S = 5.0
 IDS_AT_ONCE = 4_096
 _FAILURES = (LogUnusable, Unsent, UnknownAppend, Unavailable, OutcomeUnknown)
 
@@ -46,7 +45,7 @@ class MergeLister:
     _log: LogPart
     _propose: Callable[[tuple[Command, ...]], Awaitable[object]]
     _is_leader: Callable[[], bool]
-    _look_at_outbox: Callable[[float], Awaitable[OutboxLook | None]]
+    _look_at_outbox: OutboxLooker
     _spawn: Callable[[Coroutine[Any, Any, Any]], None]
 
     _is_running: bool = field(default=False, init=False)
@@ -72,22 +71,13 @@ class MergeLister:
 
     async def list_all(self) -> None:
         ended = list(self._ledger.values.ended.items())
-        are_lists_whole = bool(ended) and await self._has_outbox_passed()
+        # Children that are still in the outbox are not listed yet.
+        are_lists_whole = bool(ended) and await has_outbox_passed(self._look_at_outbox, PASS_S)
         rest = ((each, lead) for ids, lead in ended for each in ids)
         while leads := dict(islice(rest, IDS_AT_ONCE)):
             if needed := await self._with_children(leads) if are_lists_whole else leads:
                 await self._log.run(partial(_keep, needed))
             await self._propose((ForgetLeads(united(ids_of(leads))),))
-
-    async def _has_outbox_passed(self) -> bool:
-        """Whether the rows that are in the outbox now leave it soon. Until then they are not listed."""
-        first = found = await self._look_at_outbox(OUTBOX_S)
-        if first is None or first.is_unknown:
-            return first is None
-        if not first.has_passed(first):
-            await asyncio.sleep(PASS_S)
-            found = await self._look_at_outbox(OUTBOX_S)
-        return found is not None and not found.is_unknown and found.has_passed(first)
 
     async def _with_children(self, leads: dict[TaskId, TaskId]) -> dict[TaskId, TaskId]:
         """Leaves out the tasks whose leads are known to have no children."""

@@ -15,11 +15,13 @@ from oncekeeper.dedup.ids import TaskId, id_text, ids_of
 from oncekeeper.dedup.pasts import PASTS_SINCE
 from oncekeeper.errors import LogUnusable
 from oncekeeper.letters import ON_RULED
+from oncekeeper.log.delay_port import has_order
 from oncekeeper.log.port import TaskLog, UnknownAppend, Unsent
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.message.times import wall_ms
 from oncekeeper.node.api import ApiError, LedgerAndLog
 from oncekeeper.node.operations.notices import are_wanted, tell_of_rulings
+from oncekeeper.node.operations.outbox_passing import OutboxLooker, has_outbox_passed
 from oncekeeper.node.operations.proposals import PROPOSE_MS, outcomes_of, piecewise, propose_all
 from oncekeeper.raft.ledger.answers import Outcome
 from oncekeeper.raft.ledger.commands import Rule, Verdict
@@ -29,6 +31,11 @@ from oncekeeper.worker.messages import HandlerInfo
 RULED = "ruled"
 LOST_AGAIN = "lost again"
 NO_SUSPECT = "no suspect"
+OUTBOX_S = 1.0  # how long a resolution waits for the rows of the outbox to be moved
+_BEHIND_OUTBOX = (
+    "nothing was resolved, because a handler has submitted ordered tasks, and earlier ones may still be in the "
+    "outbox. Ask again when a worker has moved its rows; `oncekeeper attention` says what holds them up"
+)
 _NO_FENCE = 2**63 - 1  # no claim has it. 0 would mean any fence
 _OUTCOMES = {
     Outcome.SETTLED: RULED,
@@ -91,6 +98,7 @@ async def rule(
     gave_up: bool = False,
     failed: bool = False,
     handlers: Mapping[str, HandlerInfo] | None = None,
+    look_at_outbox: OutboxLooker | None = None,
 ) -> dict[TaskId, str]:
     """Returns for each task "ruled", or why the resolution was not taken. ``now_ms``: for tests with their own
     clock.
@@ -98,13 +106,14 @@ async def rule(
     If a task took effect, what its handler had submitted is stored, too.
 
     ``fences``: for each task the fence that the list of tasks in doubt showed. ``failed`` and ``gave_up``: as in
-    ``Rule``. ``handlers``: those of the application, which may want to be told of a person's resolution. Raises
-    ApiError as ``propose_all`` does.
+    ``Rule``. ``handlers``: those of the application, which may want to be told of a person's resolution. With
+    ``look_at_outbox``, those submits do not overtake the rows of the outbox. Raises ApiError as ``propose_all``
+    does.
     """
     if verdict is Verdict.EXECUTED:
         # Store the submitted tasks before the resolution. If we crashed after the resolution, nobody would store
         # them.
-        await _store_noted(node, fences, timeout_ms, now_ms or wall_ms())
+        await _store_noted(node, fences, timeout_ms, now_ms or wall_ms(), look_at_outbox)
         if handlers and are_wanted(handlers, ON_RULED):
             await node.barrier(timeout_ms)
             open_ones = [task_id for task_id, fence in fences.items() if is_open(node, task_id, fence)]
@@ -126,13 +135,17 @@ async def rule(
 
 
 async def _store_noted(
-    node: LedgerAndLog, fences: Mapping[TaskId, int], timeout_ms: int, now_ms: int
+    node: LedgerAndLog, fences: Mapping[TaskId, int], timeout_ms: int, now_ms: int, look: OutboxLooker | None
 ) -> None:
     """Stores what the handlers of these tasks had submitted before their workers died."""
     submitted: dict[TaskId, list[TaskBatch]] = {}
     await piecewise(node, list(fences), lambda log, some: submitted.update(_noted(log, some, fences)))
     if not submitted:
         return
+    # A handler may have inserted earlier tasks of the same values into the outbox.
+    are_ordered = any(has_order(batch) for batches in submitted.values() for batch in batches)
+    if are_ordered and look is not None and not await has_outbox_passed(look, OUTBOX_S):
+        raise ApiError(503, _BEHIND_OUTBOX)
     # Store them only if the ledger will accept the resolution. If the task may run again, its next attempt would
     # find the mark that we store, and count as executed without having run.
     await node.barrier(timeout_ms)

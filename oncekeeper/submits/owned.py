@@ -345,6 +345,7 @@ class OwnedTasks:
             if (asked := self.holding(task_id)) is None:
                 return
             if self._in_outbox:  # the nodes store them again, and each runs once
+                self._wait_for_rows(list(self._in_outbox))
                 next(iter(self._in_outbox)).client.put_owned(batches_of(self._in_outbox), None, self.task)
                 self._in_outbox.clear()
             if asked.state is not SubmitState.HELD:
@@ -356,13 +357,17 @@ class OwnedTasks:
                 held if asked in open_ones else [each for each in held if each not in open_ones]
             )
 
-    def _keep_order(self, submits: Sequence[Submit]) -> None:
-        """Call it before ``submits`` are stored. They must not overtake earlier tasks of their values that are in
-        the outbox. So it waits for the rows that the handler has inserted, which may have been rolled back. Held
-        tasks that the effect's commit has inserted surely exist, so it stores those itself. The nodes store them
-        again, and each runs once."""
+    def _wait_for_rows(self, submits: Sequence[Submit]) -> None:
+        """Waits until the rows that the handler has inserted before ``submits``, for their values, have left the
+        outbox. We cannot store these tasks ourselves, because their rows may have been rolled back."""
         for outbox, keys in self.insertions.keys_ahead_of(submits).items():
             outbox.wait_until_moved(self.task, keys)
+
+    def _keep_order(self, submits: Sequence[Submit]) -> None:
+        """Call it before ``submits`` are stored. They must not overtake earlier tasks of their values that are in
+        the outbox. Those that the effect's commit has inserted are stored first. The nodes store them again, and
+        each runs once."""
+        self._wait_for_rows(submits)
         if self._in_outbox and (first := ahead_of(batches_of(submits), batches_of(self._in_outbox))):
             next(iter(self._in_outbox)).client.put_owned(first, None, self.task)
 

@@ -7,12 +7,14 @@ from typing import Any
 
 import pytest
 
+from oncekeeper import App, CurrentTask
 from oncekeeper.context import TaskProgress
 from oncekeeper.dedup.ids import Ids, TaskId, id_text, ids_of, keyed_id
 from oncekeeper.dedup.suspects import HELD_WITHOUT_MESSAGE, WAS_MISSING
 from oncekeeper.letters import ON_CANCELLED, ON_RULED
 from oncekeeper.log.delay_port import RUN, Deferral
 from oncekeeper.log.port import ParkedTask, UnknownAppend, Unsent
+from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.message.wire import encode_task
 from oncekeeper.node.api import PartitionStatus
 from oncekeeper.node.operations import ask_check
@@ -30,6 +32,8 @@ from oncekeeper.raft.ledger.commands import (
     Verdict,
 )
 from oncekeeper.raft.ledger.versions import NEWEST
+from oncekeeper.sql.outbox_look import OutboxLook
+from oncekeeper.submits.owned_records import note_of
 from oncekeeper.text.words import span_text
 from oncekeeper.worker.messages import Ended, Mode, Part
 from oncekeeper.worker.output import PrintedLine
@@ -240,6 +244,29 @@ async def test_suspects_are_listed_with_pages_and_ruled_in_bulk(node: FakeNode, 
     story = (await call.get("/v1/tasks/1/why")).body["story"]
     assert any(sentence.startswith("ana, a person, settled the doubt") for sentence in story)
     assert (await call.post("/v1/suspects/rule", ruling)).status == 409
+
+
+@pytest.mark.parametrize("outbox", [OutboxLook(numbers=((4, 5),)), OutboxLook(is_unknown=True)])
+async def test_a_resolution_stores_no_ordered_task_ahead_of_the_outbox(
+    node: FakeNode, call: Caller, monkeypatch: pytest.MonkeyPatch, outbox: OutboxLook
+) -> None:
+    monkeypatch.setattr("oncekeeper.node.operations.rule.OUTBOX_S", 0)
+    await call.post("/v1/tasks", TASK)
+    fence = node.settle(node.join(), one(1), Result.DOUBT)
+    later = keyed_id("default", "later")
+    per = App("shop").task(name="post", per="account", ordered=True)(lambda account: None).handler.per
+    ids = Ids(keys=(later,))
+    batch = TaskBatch(handler="post", ids=ids, bodies=(b'{"account":1}',), keys=("later",), per=per)
+    node.log.keep_results([note_of(CurrentTask(1, "shop.charge", fence, 1, "default"), 0, [batch])])
+    ruling = {"ids": ["1"], "verdict": "executed"}
+
+    node.outbox = outbox
+    refused = await call.post("/v1/suspects/rule", ruling)
+    assert (refused.status, node.ledger.describe(1).state, node.log.find(later)) == (503, "suspect", [])
+    assert "may still be in the outbox" in refused.body["error"]
+    node.outbox = OutboxLook(numbers=(None,))
+    assert (await call.post("/v1/suspects/rule", ruling)).status == 200
+    assert len(node.log.find(later)) == 1
 
 
 @pytest.mark.parametrize("version", [1, NEWEST])

@@ -511,6 +511,22 @@ def test_a_large_group_keeps_its_place_among_a_handlers_other_ordered_tasks(
     assert oncekeeper_cluster.dead_letters() == {}
 
 
+@pytest.mark.parametrize("has_outbox", [True])
+def test_a_task_that_its_handler_asks_about_does_not_overtake_an_earlier_row(
+    shop: Shop, posted: list[str], oncekeeper_cluster: InMemoryCluster
+) -> None:
+    @shop.app.task(on_doubt=checks.sql(shop.engine))
+    def opens() -> None:
+        with shop.engine.begin() as tx:
+            shop.post.submit_in(tx, 1, "a row")
+            held = shop.post.submit(1, "held")
+        held.status()
+
+    opens.submit()
+    oncekeeper_cluster.run_until_idle()
+    assert posted == ["a row", "held"]
+
+
 @on_postgresql
 @pytest.mark.nightly
 @pytest.mark.parametrize("has_outbox", [True])

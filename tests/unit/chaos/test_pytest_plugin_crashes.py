@@ -219,17 +219,19 @@ def test_checks_sql_tells_the_truth_before_in_and_after_the_commit(home: Path) -
 
 
 @pytest.mark.nightly  # the test before this one has checks.sql, and tests/contract the outbox
-@pytest.mark.parametrize("how", ["submit", "submit_in"])
+@pytest.mark.parametrize("how", ["submit", "submit_in", "both"])
 def test_tasks_in_an_outbox_count_once_and_are_not_left_for_the_next_test(home: Path, how: str) -> None:
     engine = sa.create_engine(f"sqlite:///{home / 'shop.db'}")
     shop = App("sql", outbox=engine)
-    receipt = shop.task(name="receipt")(lambda: None)
+    receipt = shop.task(name="receipt", per="order", ordered=True)(lambda order: None)
 
     @shop.task(on_doubt=checks.sql(engine))
     def charge() -> None:
         with engine.begin() as connection:
-            receipt.submit() if how == "submit" else receipt.submit_in(connection)
+            receipt.submit(1) if how == "submit" else receipt.submit_in(connection, 1)
             connection.exec_driver_sql("INSERT INTO payments VALUES (1)")
+            if how == "both":
+                receipt.submit(1)
 
     def start_over() -> None:
         with engine.begin() as connection:
@@ -244,7 +246,7 @@ def test_tasks_in_an_outbox_count_once_and_are_not_left_for_the_next_test(home: 
     report = CrashPoints(places_max=3)(charge, {}, setup=start_over, effects=lambda: rows("payments"))
     assert {(each.effect, each.submitted, each.answer) for each in report.findings} == {
         ("none", 0, False),
-        ("once", 1, True),
+        ("once", 2 if how == "both" else 1, True),
     }
     assert rows("oncekeeper_outbox") == 0
 
