@@ -166,9 +166,13 @@ def main(text: str) -> None:
             WorkerHello(os.getpid(), infos, "", threads, app.processes or 0, source, rules, app._application)
         )
     )
-    if app.outbox is not None and spec.kind == "io" and spec.has_outbox:  # in the workers that every node has
-        serve = partial(app.outbox.serve, app.client)
-        threading.Thread(target=when_admitted, args=(journal, serve), name="outbox", daemon=True).start()
+    if (outbox := app.outbox) is not None:
+        if spec.kind == "io" and spec.has_outbox:  # in the workers that every node has
+            serve = partial(outbox.serve, app.client)
+            threading.Thread(target=when_admitted, args=(journal, serve), name="outbox", daemon=True).start()
+        else:
+            spare = threading.Thread(target=lambda: outbox.serve(app.client), name="outbox", daemon=True)
+            outbox.spare_movers.append(spare)
     context = task_context()
     # In an I/O worker the loop is shared, so this hands the coroutine to the thread that runs it.
     wait = loop.run_until_complete

@@ -8,8 +8,12 @@ row is moved again, under the same key. The cluster runs each key once.
 from __future__ import annotations
 
 import logging
+import threading
 import time
+from collections import deque
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from contextlib import suppress
+from contextvars import Context
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -25,7 +29,7 @@ from oncekeeper.sql.database import UserDatabase
 from oncekeeper.sql.outbox_look import OutboxLook, OutboxRows, first_line
 from oncekeeper.sql.outbox_rows import StoredRow, row_of, rows_of_group, store_rows
 from oncekeeper.sql.outbox_table import OutboxTable
-from oncekeeper.sql.outbox_wait import OutboxWatch
+from oncekeeper.sql.outbox_watch import OutboxWatch
 from oncekeeper.sql.row_client import OwnRow, RowClient
 from oncekeeper.submits.held import Submit, batches_of
 from oncekeeper.submits.owned_records import submitted_at
@@ -57,7 +61,12 @@ class DatabaseOutbox:
         self._app = app
         self._handlers = handlers
         self._tables = [OutboxTable(app, each, handlers) for each in databases]
-        self._watches = [OutboxWatch(table, partial(self.is_in_use, table)) for table in self._tables]
+        self.spare_movers: deque[threading.Thread] = deque()
+        """In a worker that moves no rows: a thread that would, and is not started. The workers that do move them
+        end at once when their node stops, while a task here may still have to wait for its rows."""
+        self._watches = [
+            OutboxWatch(table, partial(self.is_in_use, table), self._help_to_move) for table in self._tables
+        ]
 
     # --- submitting -------------------------------------------------------------------------------------------
 
@@ -179,6 +188,11 @@ class DatabaseOutbox:
             return
         for watch in self._watches:
             watch.wait(task, keys)
+
+    def _help_to_move(self) -> None:
+        with suppress(IndexError):
+            # In an empty context, or the thread's writes would count as the waiting task's.
+            Context().run(self.spare_movers.pop().start)
 
     # --- what people see --------------------------------------------------------------------------------------
 

@@ -110,6 +110,7 @@ def test_each_order_that_was_committed_is_charged_once_and_gets_one_receipt(
 
 ORDERED = """
 import os
+import time
 
 import sqlalchemy as sa
 
@@ -135,6 +136,22 @@ def opens(account: int, dies: bool) -> None:
         os.kill(os.getpid(), 9)
 
 
+@app.task(kind="cpu")
+def outlasts(mover: int) -> None:
+    with engine.begin() as transaction:
+        transaction.execute(sa.text("INSERT INTO orders VALUES (3)"))
+    while os.path.exists(f"/proc/{mover}"):
+        time.sleep(0.05)
+    with engine.begin() as transaction:
+        post.submit_in(transaction, 3, 1)
+    post.submit(3, 2)
+
+
+@app.task
+def io_worker() -> int:
+    return os.getpid()
+
+
 @app.task
 def ticks() -> None:
     pass
@@ -154,7 +171,10 @@ def test_what_a_handler_submits_after_its_commit_waits_for_the_rows_in_the_outbo
             query = sa.text("SELECT account, step FROM steps ORDER BY account, number")
             return [tuple(row) for row in connection.execute(query)]
 
-    with imported_app(tmp_path, "inorder", ORDERED) as shop, cluster_up(tmp_path, "inorder:app"):
+    with (
+        imported_app(tmp_path, "inorder", ORDERED) as shop,
+        cluster_up(tmp_path, "inorder:app", io_workers=1),
+    ):
         shop.app.outbox.create()
         for account, dies in ((1, False), (2, True)):
             with database.connect() as mover:  # like a worker that is slow to move the rows
@@ -168,3 +188,12 @@ def test_what_a_handler_submits_after_its_commit_waits_for_the_rows_in_the_outbo
             eventually("the task has ended", lambda: opened.status() == "executed", 60)  # noqa: B023
         assert steps() == [(account, step) for account in (1, 2) for step in (1, 2, 3)]
         assert ids(database, "orders") == [1, 2]
+
+        # When the nodes stop, their idle workers end first, and those are the ones that move the rows.
+        outlasts = shop.outlasts.submit(shop.io_worker.submit().result(60))
+        eventually("it runs", lambda: 3 in ids(database, "orders"), 60)
+        oncekeeper(tmp_path, "cluster", "down")
+        oncekeeper(tmp_path, "cluster", "up", "--detach")
+        assert outlasts.status() == "executed"
+        eventually("all steps have run", lambda: len(steps()) >= 8, 60)
+        assert steps()[6:] == [(3, 1), (3, 2)]

@@ -11,8 +11,8 @@ from types import SimpleNamespace
 import pytest
 
 from oncekeeper import CurrentTask, SubmitFailed
-from oncekeeper.sql import outbox_wait
-from oncekeeper.sql.outbox_wait import STILL_S_MAX, OutboxWatch
+from oncekeeper.sql import outbox_watch
+from oncekeeper.sql.outbox_watch import STILL_S_MAX, OutboxWatch
 
 TASK = CurrentTask(1, "opens", 1, 1, "default")
 AWAY = OSError("the database is away")
@@ -22,7 +22,7 @@ def waited_s(monkeypatch: pytest.MonkeyPatch, answers: Iterable, own_last: int |
     """Each query takes a second, and gets the next of ``answers`` as the table's lowest and highest number."""
     clock = SimpleNamespace(now_s=0, sleep=lambda _: None)
     clock.monotonic = lambda: clock.now_s
-    monkeypatch.setattr(outbox_wait, "time", clock)
+    monkeypatch.setattr(outbox_watch, "time", clock)
     left = iter(answers)
 
     def numbers(is_apart: bool) -> tuple[int, int] | None:
@@ -33,7 +33,7 @@ def waited_s(monkeypatch: pytest.MonkeyPatch, answers: Iterable, own_last: int |
 
     table = SimpleNamespace(numbers=numbers, last_number_of=lambda _: own_last)
     keys = None if own_last is None else ["own"]
-    OutboxWatch(table, lambda: True).wait(TASK, keys)
+    OutboxWatch(table, lambda: True, lambda: None).wait(TASK, keys)
     return clock.now_s
 
 
@@ -72,8 +72,8 @@ def test_tasks_that_wait_together_share_a_query(monkeypatch: pytest.MonkeyPatch)
 
     queries = []
     table = SimpleNamespace(numbers=lambda is_apart: queries.append(1), last_number_of=last_number_of)
-    monkeypatch.setattr(outbox_wait, "time", SimpleNamespace(monotonic=monotonic, sleep=lambda _: None))
-    watch = OutboxWatch(table, lambda: True)
+    monkeypatch.setattr(outbox_watch, "time", SimpleNamespace(monotonic=monotonic, sleep=lambda _: None))
+    watch = OutboxWatch(table, lambda: True, lambda: None)
     with ThreadPoolExecutor(tasks) as pool:
         list(pool.map(lambda _: watch.wait(TASK, ["own"]), range(tasks)))
     assert len(queries) == 1

@@ -22,6 +22,7 @@ from oncekeeper.sql.outbox_look import first_line
 from oncekeeper.sql.outbox_table import OutboxTable
 
 LOOK_S = 0.05  # between two looks at the table's numbers
+HELP_S = 1.0  # if nothing has moved for so long, the workers that move rows may have stopped
 WARN_S = 5.0  # a task logs why it waits, if nothing has moved for so long
 STILL_S_MAX = 60.0
 """A wait fails if the lowest number stands still for so long, or the database cannot be asked."""
@@ -30,9 +31,13 @@ _log = logging.getLogger("oncekeeper.outbox")
 
 
 class OutboxWatch:
-    """Watches one table for all threads of a process. ``is_in_use`` tells whether the table may have rows."""
+    """Watches one table for all threads of a process. ``is_in_use`` tells whether the table may have rows.
+    ``on_still`` is called again and again while they do not move."""
 
-    def __init__(self, table: OutboxTable, is_in_use: Callable[[], bool]) -> None:
+    def __init__(
+        self, table: OutboxTable, is_in_use: Callable[[], bool], on_still: Callable[[], None]
+    ) -> None:
+        self._on_still = on_still
         self._table = table
         self._is_in_use = is_in_use
         self._asking = threading.Lock()
@@ -67,6 +72,8 @@ class OutboxWatch:
                 raise SubmitFailed(
                     f"nothing was stored, because earlier ordered tasks may still be in the outbox: {why}"
                 )
+            if still_s >= HELP_S:
+                self._on_still()
             if still_s >= WARN_S and not has_warned:
                 has_warned = True
                 _log.warning("what a handler has submitted waits for earlier rows of the outbox: %s", why)
