@@ -54,8 +54,8 @@ def may_have_other_id(
 ) -> bool:
     """Whether the handler's check may know one of these tasks by another id, or another task by this id.
 
-    That includes the steps that were in the backup. They may have got another id after an earlier restore, and the
-    ledger cannot tell those from the rest."""
+    Only a first attempt counts, but also that of a step that was in the backup. Such a step may have got another id
+    after an earlier restore, and the ledger cannot tell it from the rest."""
     return (
         (info.stops_repeats or info.checks_by_id)
         and _is_doubted(ledger, fence, attempt, info)
@@ -64,6 +64,6 @@ def may_have_other_id(
 
 
 def _is_doubted(ledger: LedgerReads, fence: int, attempt: int, info: HandlerInfo) -> bool:
-    # Before a later attempt, the doubt about the first one was decided, or the backup had the step already. A
-    # handler with "rerun" may run twice.
+    # Only a first attempt can repeat a run under another id. A later one follows an attempt with the same id, which
+    # was allowed to run, or whose doubt was decided. A handler with "rerun" may run twice.
     return ledger.run_doubt.covers(fence) and attempt <= 1 and info.on_doubt != "rerun"

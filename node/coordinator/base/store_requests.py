@@ -95,8 +95,8 @@ class DueEnqueued(msgspec.Struct, frozen=True):
     partitions: frozenset[int]
     undecodable: tuple[tuple[WaitRow, Fetched | Undecodable], ...] = ()
     """A message that cannot be decoded is not appended, and keeps its row. The coordinator makes a dead letter of
-    it. These rows are found by fetching ``enqueue.rows`` again after the append, so the type is that of any
-    fetch."""
+    it. These rows are found by fetching ``enqueue.rows`` again after the append. So a readable message may be here,
+    too, for example if its encryption key has come in between. The coordinator treats it as one of DueFetched."""
 
 
 class LineWanted(msgspec.Struct, frozen=True, gc=False):
@@ -137,9 +137,10 @@ class LoadLines(msgspec.Struct, frozen=True):
     - With ``debounce`` or ``unique`` (one task runs in place of several of its value), unless the task waits for a
       retry after a failure: ALL. Nobody can postpone a task between its permit and its first attempt, so a node
       chose the row's time, perhaps by a wrong clock, or by a longer debounce that a deploy has since shortened.
-    - For such a retry with ``debounce``: the end of the debounce, plus 100 ms because rows' times are rounded up.
-      A short retry delay is not written to the store, so the row may still have the debounce's time, which a wrong
-      clock can have put in the future. A later time is the retry's own, or a person's choice, and must stay.
+    - For such a retry with ``debounce``: the debounce's end as the permit records it (``Permit.due_ms``), plus
+      100 ms because rows' times are rounded up. A short retry delay is not written to the store, so the row may
+      still have that time. It is computed from submit times, so a submitter's wrong clock can have put it in the
+      future. A later time is the retry's own, or a person's choice, and must stay.
     - For all other tasks: 100, a time long past. So their rows are left to wait."""
 
 

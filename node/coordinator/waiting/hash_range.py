@@ -45,11 +45,15 @@ class HashRange(msgspec.Struct):
     """How many hashes the running or last sweep has found."""
     crowded: dict[tuple[str, str], bool] = {}
     """Each (handler, queue) whose lines have ever found no room in memory. The sweep slows down while one of these
-    pairs has no room, because it would only load more such lines. The flag chooses the test for room. False: only
-    the numbers of waiting lines and tasks count. True: the last line without room had large arguments, and memory
-    for those was short. Then there is no room while even one of their lines is queued to ask for a *permit* (the
-    cluster's leave to run a task of its value), or one of their tasks has an unused permit. Each step of the sweep
-    sets all flags to False."""
+    pairs has no room, because it would only load more such lines. The flag chooses the test for room.
+
+    False: only the numbers of waiting lines and tasks count. True: the last line without room had large arguments,
+    and memory for those was short. Then the pair has no room while even one of its lines is queued to ask for a
+    *permit* (the right to run a task of its value), or one of its tasks has an unused permit. Those tasks run
+    sooner, so they need the memory first.
+
+    ``ValueLoads`` sets all flags to False before each step of the sweep, because the shortage may be over. If it is
+    not, the next line without room sets its flag again."""
     long_hashes: dict[int, dict[bytes, None]] = {}
     """The hashes that have more rows than a sweep reads. Each has an ordered set of its values whose lines have
     left the memory since the last sweep, and may have tasks in the store. A value is named by its *key*, a longer

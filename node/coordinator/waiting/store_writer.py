@@ -97,7 +97,7 @@ class StoreWriter:
 
     def hand_on(self, piece: TaskSlice, due_ms: int) -> None:
         """Lets the piece wait in the store until ``due_ms`` (wall clock). If this node has lost the partition, it
-        does nothing: the new owner reads and stores the tasks. If the piece is from the log (``piece.row`` is
+        writes nothing: the new owner reads and stores the tasks. If the piece is from the log (``piece.row`` is
         None), and the store has a row for it already, that row keeps its time."""
         piece.enter(SliceState.STORING)
         if not self._partitions.is_ours(piece):
@@ -204,8 +204,11 @@ class StoreWriter:
 
         A task may have been cancelled just before its row was written. That row would stay until its wait is over,
         which may be never, so ``confirmed`` deletes it. A lagging replica cannot decide that: it may lack the
-        cancel, or show a task as cancelled that a person has retried since. Pieces that wait for a permit or for
-        room in memory skip this step, unless the replica shows that one of their tasks has ended.
+        cancel, or show a task as cancelled that a person has retried since.
+
+        Pieces that wait for a permit or for room in memory skip this step, unless the replica shows that one of
+        their tasks has ended. The node loads their rows again when their turn comes. It then sees the cancel, and
+        deletes the row.
         """
         unsure: list[TaskSlice] = []
         written = self._deferring.pop(ticket)
