@@ -64,6 +64,6 @@ def may_have_other_id(
 
 
 def _is_doubted(ledger: LedgerReads, fence: int, attempt: int, info: HandlerInfo) -> bool:
-    # Only a first attempt can repeat a run under another id. A later one follows an attempt with the same id, which
-    # was allowed to run, or whose doubt was decided. A handler with "rerun" may run twice.
+    # Only a first attempt can repeat an effect under another id. A later one follows an attempt with the same id,
+    # which was allowed to run, or whose doubt was decided. A handler with "rerun" may run twice.
     return ledger.run_doubt.covers(fence) and attempt <= 1 and info.on_doubt != "rerun"

@@ -141,7 +141,8 @@ class LoadLines(msgspec.Struct, frozen=True):
       100 ms because rows' times are rounded up. A short retry delay is not written to the store, so the row may
       still have that time. It is computed from submit times, so a submitter's wrong clock can have put it in the
       future. A later time is the retry's own, or a person's choice, and must stay.
-    - For all other tasks: 100, a time long past. So their rows are left to wait."""
+    - For all other tasks: the same sum, but without a debounce its end is 0. So their rows are left to wait. A
+      person or a retry's delay has chosen their time."""
 
 
 class LinesLoaded(msgspec.Struct, frozen=True):
@@ -251,7 +252,8 @@ class LookedUp(msgspec.Struct, frozen=True):
     cannot be decoded."""
     elsewhere: Mapping[TaskId, bytes] = {}
     """The ids that have an earlier submit in another partition of the log, each with that submit's checksum. Empty
-    unless those partitions were searched, which may also happen without ``LookUp.is_wide``."""
+    unless those partitions were searched, which may also happen without ``LookUp.is_wide``. Between partitions, the
+    timestamps of the records say which is earlier."""
 
 
 class DelaysChanged(msgspec.Struct, frozen=True):
