@@ -20,11 +20,12 @@ from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.coordinator.base import messages as m
 from oncekeeper.node.leader.declared_schedules import changes, declared
 from oncekeeper.node.leader.schedule_firer import ScheduleFirer
-from oncekeeper.node.operations import cancel_and_retry
 from oncekeeper.node.operations import rule as operations
+from oncekeeper.node.operations.cancel import cancel as cancel_task
 from oncekeeper.node.operations.close import decide
 from oncekeeper.node.operations.give_up_runs import give_up_closed
 from oncekeeper.node.operations.reschedule import Rescheduled, Rescheduler
+from oncekeeper.node.operations.retry import retry as retry_task
 from oncekeeper.node.operations.supply_result import rule_with_result
 from oncekeeper.raft.ledger.answers import Answer
 from oncekeeper.raft.ledger.commands import Command, Verdict
@@ -88,13 +89,13 @@ class MemoryScheduleFirer:
 
 def cancel(world: MemoryWorld, task_id: TaskId) -> None:
     """Cancels a task as a node does. Raises Refused if the task has started or ended."""
-    refusing(cancel_and_retry.cancel(WorldAsNode(world), task_id, "human:test", handlers=world.infos))
+    refusing(cancel_task(WorldAsNode(world), task_id, "human:test", handlers=world.infos))
     world.tell_grown(set(range(world.log.partitions)))  # the log may have a task for on_cancelled now
 
 
 def retry(world: MemoryWorld, task_id: TaskId) -> None:
     """Lets a task run again as a node does. Raises Refused if the task is neither dead nor cancelled."""
-    refusing(cancel_and_retry.retry(WorldAsNode(world), task_id, "human:test", world.wall_ms))
+    refusing(retry_task(WorldAsNode(world), task_id, "human:test", world.wall_ms))
 
 
 def close(world: MemoryWorld, task_id: TaskId, reason: str) -> None:

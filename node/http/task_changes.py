@@ -15,8 +15,10 @@ from oncekeeper.dedup.ids import TaskId, id_text
 from oncekeeper.node.api import ApiError, NodeApi
 from oncekeeper.node.http.requests import QUEUES, ROLE, ActBody, EpochMs
 from oncekeeper.node.http.tasks import MANY_MAX, run_begun_by
-from oncekeeper.node.operations import cancel_and_retry
+from oncekeeper.node.operations.cancel import cancel, cancel_all, stop
+from oncekeeper.node.operations.proposals import Refusals
 from oncekeeper.node.operations.reschedule import ANSWER_PEER_MS, reschedule
+from oncekeeper.node.operations.retry import retry, retry_all
 from oncekeeper.node.operations.worker_rights import check_may_stop
 from oncekeeper.node.views.task.state import ShownState, ledger_state
 from oncekeeper.node.views.task.texts import read_id, when
@@ -52,9 +54,9 @@ async def post_cancel(node: NodeApi, request: web.Request, id: TaskId, body: Can
             409, f"too late to cancel: {hint}", outcome="too late", state="executed", id=id_text(id)
         )
     if body.running:
-        state = await cancel_and_retry.stop(node, id, body.name())
+        state = await stop(node, id, body.name())
         return ActAnswer(id_text(id), "cancelled" if state == ShownState.CANCELLED else "stopped", state)
-    await cancel_and_retry.cancel(node, id, body.name(), handlers=node.handlers_to_tell)
+    await cancel(node, id, body.name(), handlers=node.handlers_to_tell)
     return ActAnswer(id_text(id), "cancelled", "cancelled")
 
 
@@ -73,7 +75,7 @@ async def post_retry(node: NodeApi, id: TaskId, body: ActBody) -> ActAnswer:
             state="executed",
             id=id_text(id),
         )
-    await cancel_and_retry.retry(node, id, body.name())
+    await retry(node, id, body.name())
     return ActAnswer(id_text(id), "revived", ledger_state(node.ledger, id))
 
 
@@ -96,7 +98,7 @@ async def post_cancel_many(node: NodeApi, body: ManyBody) -> ManyAnswer:
 
     `refused` names those that had started or ended. Asking again is safe.
     """
-    return await do_many(node, body, partial(cancel_and_retry.cancel_all, handlers=node.handlers_to_tell))
+    return await do_many(node, body, partial(cancel_all, handlers=node.handlers_to_tell))
 
 
 async def post_retry_many(node: NodeApi, body: ManyBody) -> ManyAnswer:
@@ -104,13 +106,13 @@ async def post_retry_many(node: NodeApi, body: ManyBody) -> ManyAnswer:
 
     `refused` names those that are in another state, or whose message is gone.
     """
-    return await do_many(node, body, cancel_and_retry.retry_all)
+    return await do_many(node, body, retry_all)
 
 
 async def do_many(
     node: NodeApi,
     body: ManyBody,
-    act: Callable[[NodeApi, list[TaskId], str], Awaitable[cancel_and_retry.Refusals]],
+    act: Callable[[NodeApi, list[TaskId], str], Awaitable[Refusals]],
 ) -> ManyAnswer:
     ids = list(dict.fromkeys(read_id(given, f"ids[{at}]") for at, given in enumerate(body.ids)))
     refused = await act(node, ids, body.name())

@@ -25,10 +25,9 @@ from oncekeeper.errors import LogUnusable
 from oncekeeper.log.port import TaskLog, UnknownAppend, Unsent
 from oncekeeper.message.times import wall_ms
 from oncekeeper.node.api import ApiError, LedgerAndLog, NodeApi, Unavailable, fresh
-from oncekeeper.node.operations.cancel_and_retry import Refusals
 from oncekeeper.node.operations.give_up_runs import give_up_closed
 from oncekeeper.node.operations.ledger_version import await_version
-from oncekeeper.node.operations.proposals import outcomes_of, piecewise, propose_all
+from oncekeeper.node.operations.proposals import Refusals, outcomes_of, piecewise, propose_all
 from oncekeeper.node.views.task.attempts import attempts_and_silent, last_failure
 from oncekeeper.node.views.task.dependencies import forgotten_letters
 from oncekeeper.node.views.task.state import ledger_state

@@ -13,6 +13,9 @@ from oncekeeper.raft.ledger.commands import Command
 PROPOSE_MS = 5000
 AT_ONCE = 50  # tasks to look up in the log at a time
 
+Refusals = dict[TaskId, ApiError]
+"""The tasks that a request did not change, and why."""
+
 
 async def propose_one(
     node: LedgerAndLog, command: Command, what: str, timeout_ms: int = PROPOSE_MS

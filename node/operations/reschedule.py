@@ -51,7 +51,7 @@ from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.message.times import DUE_MS_MAX, DUE_RULE, duration_text, wall_ms
 from oncekeeper.node.api import ApiError, NodeApi, OutcomeUnknown, PeerUnreachable, Unavailable, fresh
 from oncekeeper.node.coordinator.waiting.delay_rules import is_far_retry
-from oncekeeper.node.operations.cancel_and_retry import refusal, too_late
+from oncekeeper.node.operations.cancel import refusal, too_late
 from oncekeeper.node.operations.forgotten_keys import may_be_forgotten, remembered_since_ms
 from oncekeeper.node.operations.reschedule_rows import (
     FoundCopies,

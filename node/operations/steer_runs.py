@@ -20,7 +20,7 @@ from oncekeeper.dedup.ids import TaskId, id_text, parse_id
 from oncekeeper.dedup.value_rules import parse_rule
 from oncekeeper.node.api import ApiError, Unavailable, fresh
 from oncekeeper.node.coordinator.base.old_workers import has_old_worker
-from oncekeeper.node.operations.cancel_and_retry import cancel_all
+from oncekeeper.node.operations.cancel import cancel_all
 from oncekeeper.node.operations.give_up_runs import give_up
 from oncekeeper.node.operations.reopen_steps import reopen_steps
 from oncekeeper.node.operations.run_pages import PageWriter, append_to

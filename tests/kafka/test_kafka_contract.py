@@ -13,7 +13,7 @@ from oncekeeper.log.fingerprints import fingerprint_of
 from oncekeeper.log.kafka.log import open_kafka
 from oncekeeper.log.port import TaskLog
 from oncekeeper.message.envelope import TaskBatch
-from oncekeeper.node.operations.cancel_and_retry import _park
+from oncekeeper.node.operations.retry import _park
 from tests.support.key_files import tasks_wait_for_missing_keys
 from tests.support.log_suite import *  # noqa: F403
 from tests.support.log_suite import RealClock

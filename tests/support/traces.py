@@ -32,7 +32,7 @@ from oncekeeper.message.times import duration_ms
 from oncekeeper.node.coordinator.base import messages as m
 from oncekeeper.node.leader.schedule_firer import ScheduleFirer
 from oncekeeper.node.leader.task_requeuer import append_again, sort_parked
-from oncekeeper.node.operations.cancel_and_retry import _park
+from oncekeeper.node.operations.retry import _park
 from oncekeeper.raft.ledger import commands as c
 from oncekeeper.raft.ledger.answers import Answer, Answered, Joined, Outcome, Span
 from oncekeeper.raft.ledger.events import Effects, Resolved, SessionClosed, Suspected

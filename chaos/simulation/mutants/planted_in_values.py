@@ -29,7 +29,7 @@ from oncekeeper.node.coordinator.waiting.value_line import ValueLine
 from oncekeeper.node.coordinator.waiting.value_lines import OwnedLines, ValueLines
 from oncekeeper.node.coordinator.waiting.value_loads import ValueLoads
 from oncekeeper.node.leader import merge_lister
-from oncekeeper.node.operations import cancel_and_retry
+from oncekeeper.node.operations import retry
 from oncekeeper.raft.ledger import queues, value_table, values
 from oncekeeper.raft.ledger.reads import LedgerReads
 from oncekeeper.raft.ledger.recent_starts import RecentStarts
@@ -142,7 +142,7 @@ _IN_COORDINATOR = (
     _plant(
         "retry-answered-early",
         "a retry is answered before its task is in the line again",
-        returns(cancel_and_retry, "_until_in_line", None),
+        returns(retry, "_until_in_line", None),
         ORDERED,
     ),
     _plant(

@@ -27,7 +27,8 @@ from oncekeeper.log.port import UnknownAppend, Unsent
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.api import ApiError, OutcomeUnknown, Unavailable
 from oncekeeper.node.local_api import LocalNodeApi
-from oncekeeper.node.operations.cancel_and_retry import cancel, revive
+from oncekeeper.node.operations.cancel import cancel
+from oncekeeper.node.operations.retry import revive
 from oncekeeper.node.operations.rule import RULED, rule
 from oncekeeper.raft.ledger import commands as c
 
