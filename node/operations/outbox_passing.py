@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Awaitable, Callable
 
 from oncekeeper.sql.outbox_look import OutboxLook
@@ -10,15 +11,21 @@ from oncekeeper.sql.outbox_look import OutboxLook
 OutboxLooker = Callable[[float], Awaitable[OutboxLook | None]]
 """As ``NodeApi.look_at_outbox``."""
 LOOK_S_MAX = 5.0  # for a worker's answer
+PAUSE_S = 0.25  # between two looks
 
 
 async def has_outbox_passed(look: OutboxLooker, wait_s: float) -> bool:
-    """Whether the rows that are in the outbox now have left it ``wait_s`` later. False if nobody can tell, and
+    """Whether the rows that are in the outbox now leave it within ``wait_s``. False if nobody can tell, and
     True if the application has no outbox."""
-    first = found = await look(LOOK_S_MAX)
+    first = await look(LOOK_S_MAX)
     if first is None or first.is_unknown:
         return first is None
-    if not first.has_passed(first):
-        await asyncio.sleep(wait_s)
+    until_s = time.monotonic() + wait_s
+    has_passed = first.has_passed(first)
+    while not has_passed:
+        await asyncio.sleep(min(PAUSE_S, wait_s))
         found = await look(LOOK_S_MAX)
-    return found is not None and not found.is_unknown and found.has_passed(first)
+        has_passed = found is not None and not found.is_unknown and found.has_passed(first)
+        if time.monotonic() >= until_s:
+            break
+    return has_passed

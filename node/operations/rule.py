@@ -31,7 +31,8 @@ from oncekeeper.worker.messages import HandlerInfo
 RULED = "ruled"
 LOST_AGAIN = "lost again"
 NO_SUSPECT = "no suspect"
-OUTBOX_S = 1.0  # how long a resolution waits for the rows of the outbox to be moved
+OUTBOX_S = 8.0
+"""How long a resolution waits for the rows of the outbox to be moved. A client gives up after ten seconds."""
 _BEHIND_OUTBOX = (
     "nothing was resolved, because a handler has submitted ordered tasks, and earlier ones may still be in the "
     "outbox. Ask again when a worker has moved its rows; `oncekeeper attention` says what holds them up"

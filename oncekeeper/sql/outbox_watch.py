@@ -19,13 +19,14 @@ from collections.abc import Callable, Collection
 from oncekeeper.context import CurrentTask
 from oncekeeper.errors import SubmitFailed
 from oncekeeper.sql.outbox_look import first_line
-from oncekeeper.sql.outbox_table import OutboxTable
+from oncekeeper.sql.outbox_table import SILENT_S, OutboxTable
 
 LOOK_S = 0.05  # between two looks at the table's numbers
 HELP_S = 1.0  # if nothing has moved for so long, the workers that move rows may have stopped
 WARN_S = 5.0  # a task logs why it waits, if nothing has moved for so long
-STILL_S_MAX = 60.0
-"""A wait fails if the lowest number stands still for so long, or the database cannot be asked."""
+STILL_S_MAX = SILENT_S + 60
+"""A wait fails if the lowest number stands still for so long, or the database cannot be asked. It outlasts a
+suspended worker, which holds the rows for SILENT_S."""
 
 _log = logging.getLogger("oncekeeper.outbox")
 

@@ -264,7 +264,14 @@ async def test_a_resolution_stores_no_ordered_task_ahead_of_the_outbox(
     refused = await call.post("/v1/suspects/rule", ruling)
     assert (refused.status, node.ledger.describe(1).state, node.log.find(later)) == (503, "suspect", [])
     assert "may still be in the outbox" in refused.body["error"]
-    node.outbox = OutboxLook(numbers=(None,))
+
+    slow_move = [OutboxLook(numbers=(None,)), outbox, OutboxLook(numbers=((4, 5),))]
+
+    async def look_at_outbox(_: float) -> OutboxLook:
+        return slow_move.pop()
+
+    monkeypatch.setattr("oncekeeper.node.operations.rule.OUTBOX_S", 60)
+    monkeypatch.setattr(node, "look_at_outbox", look_at_outbox)
     assert (await call.post("/v1/suspects/rule", ruling)).status == 200
     assert len(node.log.find(later)) == 1
 

@@ -12,6 +12,7 @@ import pytest
 
 from oncekeeper import CurrentTask, SubmitFailed
 from oncekeeper.sql import outbox_watch
+from oncekeeper.sql.outbox_table import SILENT_S
 from oncekeeper.sql.outbox_watch import STILL_S_MAX, OutboxWatch
 
 TASK = CurrentTask(1, "opens", 1, 1, "default")
@@ -45,6 +46,11 @@ def test_it_does_not_wait_for_later_rows(monkeypatch: pytest.MonkeyPatch) -> Non
 def test_it_outlasts_a_long_backlog_and_a_short_outage(monkeypatch: pytest.MonkeyPatch) -> None:
     answers = [AWAY, *((lowest, 500) for lowest in range(1, 501)), AWAY, AWAY, None]
     assert waited_s(monkeypatch, answers) == len(answers) > STILL_S_MAX
+
+
+def test_it_outlasts_a_suspended_worker_that_holds_the_rows(monkeypatch: pytest.MonkeyPatch) -> None:
+    answers = [(1, 5)] * int(SILENT_S + 10) + [None]
+    assert waited_s(monkeypatch, answers) == len(answers)
 
 
 @pytest.mark.parametrize(("answer", "said"), [((2, 5), "no worker moves them"), (AWAY, "database is away")])
