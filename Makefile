@@ -127,7 +127,7 @@ chaos: $(STAMP) get-toxiproxy ## the whole fault suite on three real nodes, with
 # tests/nightly/parts.py lists the parts. What has passed is remembered for the commit, in build/nightly.
 nightly: ## long tests, with fixed seeds; goes on where it stopped (PARTS='tests/kafka simulate', PARTS=--list)
 	@tools/check-machine $(PYTHON)
-	@$(MAKE) -s -j 4 $(STAMP) $(PROGRAMS) get-compose get-haproxy get-oldest-kafka get-lowest get-sqlite get-pretalx get-mariadb
+	@$(MAKE) -s -j 4 $(STAMP) $(PROGRAMS) get-compose get-haproxy get-oldest-kafka get-lowest get-sqlite get-pretalx get-mariadb get-atheris
 	@for each in 'postgres 12' 'postgres 18' python django 'celery 5.3' 'celery 5.4' 'celery 5.5' 'celery 5.6' 'celery eventlet'; do \
 	  PYTHON=$(PYTHON) tools/get-$$each >/dev/null || exit; done
 	@$(BIN)/python -m tests.nightly $(PARTS)
@@ -135,7 +135,7 @@ nightly: ## long tests, with fixed seeds; goes on where it stopped (PARTS='tests
 MINUTES ?= 60
 search: ## searches for faults with new seeds, and adds each failure to `make nightly` (MINUTES=60, PARTS=simulate)
 	@tools/check-machine $(PYTHON)
-	@$(MAKE) -s -j 4 $(STAMP) $(PROGRAMS)
+	@$(MAKE) -s -j 4 $(STAMP) $(PROGRAMS) get-atheris
 	@$(BIN)/python -m tests.nightly.search --minutes $(MINUTES) $(PARTS)
 
 bench: $(STAMP) ## measures speed; run it when nothing else runs
@@ -148,9 +148,8 @@ console: ## builds the web console's page again, after a change in console/web (
 	cd console/web && npm ci --no-audit --no-fund && npm run build
 
 FUZZ_S ?= 30
-fuzz: $(STAMP) ## every reader of foreign bytes, for 30 s each (FUZZ_S=n, READERS=names)
-	@$(BIN)/python -c 'import atheris' 2>/dev/null || $(BIN)/python -m pip install --quiet atheris
-	$(BIN)/python tests/chaos/fuzz_atheris.py $(FUZZ_S) $(READERS)
+fuzz: ## every reader of foreign bytes, for 30 s each (FUZZ_S=n, READERS=names)
+	python=$$(tools/get-atheris) && "$$python" tests/chaos/fuzz_atheris.py $(FUZZ_S) $(READERS)
 
 venv: $(STAMP) ## only installs everything into .venv
 
@@ -180,6 +179,8 @@ lock: $(STAMP) ## brings requirements.lock in line with pyproject.toml; UPGRADE=
 	  --extra sql --extra test pyproject.toml --output-file requirements.lock
 	echo django | $(BIN)/uv pip compile --quiet $(if $(UPGRADE),--upgrade) --no-deps --generate-hashes \
 	  --custom-compile-command "make lock" - --output-file tools/django.lock
+	echo atheris | $(BIN)/uv pip compile --quiet $(if $(UPGRADE),--upgrade) --python-version 3.14 --generate-hashes \
+	  --custom-compile-command "make lock" - --output-file tools/atheris.lock
 	echo 'pretalx[redis]' | $(BIN)/uv pip compile --quiet $(if $(UPGRADE),--upgrade) --generate-hashes \
 	  --no-annotate --no-emit-package minify-html --custom-compile-command "make lock" - pyproject.toml --output-file tools/pretalx.lock
 

@@ -103,3 +103,29 @@ debian_programs() { # PACKAGE PATTERN WHAT_ELSE_TO_DO
     # A folder appears whole or not at all. If another run was quicker, its folder stays.
     [ -d "$folder/run" ] || { rm -rf "$folder"; mv -T "$work/root" "$folder"; }
 }
+
+# Installs conda-forge's Python into FOLDER, with the locked versions of Oncekeeper's dependencies. Sets $python.
+conda_python() { # VERSION FOLDER WHAT_ELSE_TO_DO
+    version=$1
+    folder=$2
+    python="$folder/bin/python"
+    root="$(dirname "$0")/.."
+    if [ ! -f "$folder/complete" ]; then
+        conda=$(command -v micromamba || command -v mamba || command -v conda) || fail \
+            "there is no micromamba, mamba or conda to get Python $version from conda-forge. Install one of them, or" \
+            "$3"
+        fetching "Python $version" "$folder"
+        rm -rf "$folder"
+        "$conda" create --quiet --yes --prefix "$folder" --override-channels --channel conda-forge "python=$version" pip >&2 ||
+            fail "$conda could not install python=$version; see above"
+        touch "$folder/complete"
+    fi
+    if ! cmp -s "$root/requirements.lock" "$folder/installed.lock"; then
+        sed -n 's/ *\\$//; /^[a-z0-9].*==/p' "$root/requirements.lock" >"$folder/versions.txt"
+        "$python" -c 'import sys, tomllib; print(*tomllib.load(sys.stdin.buffer)["project"]["dependencies"], sep="\n")' \
+            <"$root/pyproject.toml" >"$folder/wanted.txt"
+        "$python" -m pip install --quiet --root-user-action ignore -r "$folder/wanted.txt" -c "$folder/versions.txt" >&2 ||
+            fail "pip could not install Oncekeeper's dependencies for Python $version; see above"
+        cp "$root/requirements.lock" "$folder/installed.lock"
+    fi
+}

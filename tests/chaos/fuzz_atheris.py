@@ -3,7 +3,7 @@
 ``python tests/chaos/fuzz_atheris.py [SECONDS] [TARGET …]`` gives each target that many seconds (30), one process
 each. A finding leaves the input in ``.fuzz/TARGET/crash-…`` and ends with 1; what was learnt stays in
 ``.fuzz/TARGET/corpus`` for the next run. ``--input TARGET HEX`` reads one input, as the report of a finding
-suggests. Atheris is not needed for anything else: ``pip install atheris``.
+suggests. ``tools/get-atheris`` names the Python that has Atheris.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ def main(arguments: list[str]) -> int:
     try:
         import atheris  # noqa: F401
     except ImportError:
-        print("Atheris is not installed: .venv/bin/python -m pip install atheris", file=sys.stderr)
+        print("this Python has no Atheris; `make fuzz` gets one that has", file=sys.stderr)
         return 2
     from tests.support.fuzz_targets import TARGETS
 

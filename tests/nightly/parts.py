@@ -102,6 +102,8 @@ def all_parts(files: list[str]) -> dict[str, str]:
         "celery-tests": f"{CELERY_TESTS} --side oncekeeper",
         # The tests of the canvas once more. `make search` plays the other parts, which a busy machine passes, too.
         "celery-hosted": f'{CELERY_TESTS} --side hosted --part 0 --part 1 --reports "$NIGHTLY/celery-hosted"',
+        # Only so that `make search` has a fuzzer that starts.
+        "fuzzer": "make fuzz FUZZ_S=1 READERS=task",
         **faults(),
     }
     parts |= of_tests(files)
