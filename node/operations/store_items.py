@@ -1,7 +1,7 @@
 """Stores the items that running steps emit, as chunks of their runs (oncekeeper/runs/chunks.py).
 
-An attempt first gets a *position*: the node finds the end of the run's chunks, and then proves that the attempt
-holds its task. So all items of a later attempt will lie behind that position, and so will the attempt's own next
+An attempt first gets a *position*: the node finds the end of the run's chunks, and then proves that no later
+attempt has begun. So all items of a later attempt will lie behind that position, and so will the attempt's own next
 items. Before it appends, a node reads the chunks from the position on. Therefore no item is stored twice, however
 often and however late a request is repeated, and none is stored behind an item of a later attempt.
 """
@@ -33,11 +33,11 @@ async def store_items(
     for at, each in enumerate(sent):
         if each.position is None:
             positions[at] = await node.with_log(partial(_end_of, _run_of(each)))
-    if not all(each.position and _holds_task(node, each) for each in sent):
+    if not all(each.position and _is_last_attempt(node, each) for each in sent):
         await node.barrier(BARRIER_MS)
     writers: dict[Opened, _ChunkWriter] = {}
     for at, each in enumerate(sent):
-        if not _holds_task(node, each):
+        if not _is_last_attempt(node, each):
             positions[at] = None
         elif each.position is not None:
             run = _run_of(each)
@@ -60,10 +60,11 @@ def _run_of(sent: SentItems) -> Opened:
     return Opened(run_of_step(sent.key), birth_of_step(sent.key), "", "", 0)
 
 
-def _holds_task(node: LedgerAndLog, sent: SentItems) -> bool:
-    """An attempt in doubt may still turn out to be the one that counts."""
+def _is_last_attempt(node: LedgerAndLog, sent: SentItems) -> bool:
+    """Until the task is claimed again, an attempt may still turn out to be the one that counts: also if it is in
+    doubt, or was given up while its machine was frozen (raft/ledger/late_reports.py)."""
     found = node.ledger.describe(task_of(sent))
-    return found.state in ("claimed", "suspect") and found.fence == sent.fence
+    return found.state in ("claimed", "suspect", "waiting") and found.fence == sent.fence
 
 
 def _end_of(run: Opened, log: TaskLog) -> StreamPosition | None:

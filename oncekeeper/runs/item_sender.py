@@ -24,6 +24,7 @@ from oncekeeper.context import CurrentTask, TaskHost
 from oncekeeper.errors import InvalidHandler, Refused
 from oncekeeper.host.background import lasting_thread
 from oncekeeper.runs.chunks import PATH, SENT_STEPS_MAX, SentItems, StreamPosition
+from oncekeeper.submits.owned_writes import OUTAGE_S
 
 Send = Callable[[Sequence[SentItems]], Sequence[StreamPosition | None]]
 
@@ -33,8 +34,11 @@ REQUEST_BYTES: Final = 256 << 10
 """A larger item is sent alone."""
 UNSENT_BYTES_MAX: Final = 8 << 20
 """With more of them, ``emit`` waits."""
-PATIENCE_S: Final = 60.0
-"""If a step waits, and none of its items can be stored for so long, its stream ends there, and the step goes on."""
+PATIENCE_S: Final = OUTAGE_S
+"""If a step has ended, and none of its items can be stored for so long, its stream ends there, and the run goes on.
+A result waits as long for a log that is away."""
+EMIT_PATIENCE_S: Final = 60.0
+"""The same while ``emit`` waits. It is shorter, because that may block an event loop, and so other tasks."""
 _POSITION_S: Final = 5.0  # the node would have to read all chunks since an older position
 _AGAIN_S: Final = 0.2
 
@@ -63,6 +67,10 @@ class StepItems:
         """False if the step was interrupted. Then its last items are sent while it ends."""
         self._host = host
         self._pid = os.getpid()
+
+    @property
+    def patience_s(self) -> float:
+        return PATIENCE_S if self.is_closed else EMIT_PATIENCE_S
 
     def emit(self, text: bytes) -> None:
         if os.getpid() != self._pid:
@@ -113,7 +121,7 @@ class ItemSender:
     def hurry(self, items: StepItems) -> bool:
         """Has the items sent without a pause. Returns whether some are left."""
         with self._lock:
-            items.gives_up_s = time.monotonic() + PATIENCE_S
+            items.gives_up_s = time.monotonic() + items.patience_s
             if items.unsent:  # a TimeIsUp may have cut ``add`` short
                 self._waiting[items] = None
             self._changed.notify_all()
@@ -174,7 +182,7 @@ class ItemSender:
 
     def _answered(self, items: StepItems, count: int, position: StreamPosition | None) -> None:
         if position is None:
-            self._drop(items, "this attempt does not hold its task any more, or the log has lost its items")
+            self._drop(items, "the step has ended or has a later attempt, or the log has lost its items")
             return
         items.position = position
         items.position_until_s = time.monotonic() + _POSITION_S if count else math.inf
@@ -185,7 +193,7 @@ class ItemSender:
         if items.unsent:
             self._waiting[items] = None
         is_hurried = items.is_closed or items.unsent_bytes > UNSENT_BYTES_MAX // 2
-        items.gives_up_s = time.monotonic() + PATIENCE_S if is_hurried else math.inf
+        items.gives_up_s = time.monotonic() + items.patience_s if is_hurried else math.inf
 
     def _failed(self, sent: dict[StepItems, SentItems], error: Exception) -> None:
         is_final = isinstance(error, Refused) and error.status not in (408, 429)

@@ -1,6 +1,7 @@
 """Runs drawn workflows on real nodes, which are killed, suspended, and given new code meanwhile."""
 
 import random
+import re
 import shutil
 import signal
 import time
@@ -21,7 +22,7 @@ DAY_S = 0.05
 
 
 @contextmanager
-def _running(module, folder, monkeypatch, log_url, kind):
+def running(module, folder, monkeypatch, log_url, kind):
     """Yields a cluster that runs a copy of the module, and a function that says whether all of it is up."""
     (effects := folder / "effects").mkdir()
     monkeypatch.setenv(module.FOLDER, str(effects))
@@ -56,7 +57,7 @@ def faults_on_nodes(folder, monkeypatch, log_url, kind, runs, strikes, other_fau
     effects."""
     chance = random.Random(runs)
     trials = []
-    with _running(drawn, folder, monkeypatch, log_url, kind) as (cluster, is_whole):
+    with running(drawn, folder, monkeypatch, log_url, kind) as (cluster, is_whole):
 
         def tend():
             cluster.tend()
@@ -86,13 +87,15 @@ def faults_on_nodes(folder, monkeypatch, log_url, kind, runs, strikes, other_fau
         with suppress(NotInTime):  # the faults say which runs have not ended
             eventually("all runs have ended", tend, seconds=180)
         faults = [fault for each in trials for fault in each.faults()]
+        if faults:  # the reasons that the workers give for missing items
+            faults += re.findall("the stream of step .*", "\n".join(map(cluster.log_text, cluster.names)))
     return faults, Counter(count for each in trials for count in drawn.effects_of(each.name).values())
 
 
 def saga_faults_on_nodes(folder, monkeypatch, log_url, kind, seeds, strikes, other_faults=nullcontext):
     """Cancels and retries drawn sagas at any time. Returns the faults, and counts the states of the runs."""
     chance = random.Random(seeds[0])
-    with _running(sagas, folder, monkeypatch, log_url, kind) as (cluster, is_whole):
+    with running(sagas, folder, monkeypatch, log_url, kind) as (cluster, is_whole):
 
         def letters(trial):
             """Those of children do not name their first ancestor, so they count for all."""

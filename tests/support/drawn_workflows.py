@@ -9,6 +9,7 @@ import asyncio
 import json
 import os
 import random
+import time
 import zlib
 from collections import Counter
 from functools import partial
@@ -314,6 +315,9 @@ def echo(value: int) -> int:
 
 @app.task(on_doubt="rerun", retries=100, retry_delay=0.01)
 def talk(value: int) -> None:
+    while (gate := Path(os.environ[FOLDER], "gate")).exists():  # lets a test time its fault
+        gate.with_name("at-gate").touch()
+        time.sleep(0.05)
     workflows.emit([value, 0])
     if value % 3 == 0 and current_task().attempt == 1:
         workflows.emit("a reader must drop this")

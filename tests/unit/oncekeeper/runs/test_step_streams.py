@@ -127,8 +127,31 @@ def test_late_items_of_an_earlier_attempt_are_refused(app, oncekeeper_cluster, m
     oncekeeper_cluster.run_until_idle()
     assert store(late[0]) is None
     if ledger_lags:
-        monkeypatch.setattr(store_items, "_holds_task", lambda *_: True)
+        monkeypatch.setattr(store_items, "_is_last_attempt", lambda *_: True)
     assert (store(late[1]), told(run)) == (None, [(1, True), (2, True)])
+
+
+def test_late_items_are_taken_until_the_next_attempt_is_claimed(app, oncekeeper_cluster):
+    """The ledger may still count that attempt, if its machine was frozen and reports it as finished."""
+    node = WorldAsNode(oncekeeper_cluster._world)
+    attempts = []
+
+    @app.task(on_doubt="rerun", retry_delay="1h")
+    def say() -> None:
+        attempts.append(current_task())
+        raise Retry("later")
+
+    @app.workflow
+    def talk() -> None:
+        say()
+
+    run = talk.submit()
+    oncekeeper_cluster.advance("1s")
+    (task,) = attempts
+    asking = SentItems(task.run_key, task.queue, task.fence)
+    (position,) = at_once(store_items.store_items(node, [asking], 1))
+    at_once(store_items.store_items(node, [replace(asking, position=position, values=[Raw(b"7")])], 1))
+    assert [bytes(each.value) for each in at_once(streams.run_stream(node, run.id, "")).items] == [b"7"]
 
 
 def test_items_leave_no_gap_behind_chunks_that_the_log_has_lost(app, oncekeeper_cluster):
@@ -246,6 +269,25 @@ def test_steps_share_requests_and_wait_if_too_much_is_unsent(monkeypatch):
             act(thread)
     assert [*stored.values()] == [[*range(3_000)]] * 4
     assert max(requests) <= 4 * 2_004
+
+
+def test_a_step_that_has_ended_outlasts_an_outage_of_minutes(monkeypatch):
+    clock = SimpleNamespace(now_s=0, monotonic=lambda: clock.now_s, sleep=lambda _: None)
+    monkeypatch.setattr(item_sender, "time", clock)
+    stored = []
+
+    def send(sent):
+        clock.now_s += 5
+        if clock.now_s < 9 * 60:
+            raise ClusterUnreachable("the log is away")
+        stored.extend(bytes(value) for part in sent for value in part.values)
+        return [StreamPosition(0, 0)] * len(sent)
+
+    host = SimpleNamespace(item_sender=ItemSender(send, has_thread=False))
+    items = StepItems(CurrentTask(1, "say", 1, run_key="1"), host)
+    items.emit(b"1")
+    items.close()
+    assert stored == [b"1"]
 
 
 @pytest.mark.parametrize("error", [ClusterUnreachable("no node answers"), Refused("no such route", 404)])
