@@ -371,25 +371,27 @@ def _run_step(run: Run, task: CurrentTask, arguments: Any) -> Any:
     """Runs a step of a workflow, and waits until what it has emitted is stored, unless it is interrupted."""
     items = attempt_of(task).items = StepItems(task, hosts[-1])
     try:
-        return run(task, arguments)
+        value = run(task, arguments)
     except Interruption:
         items.is_awaited = False
         raise
     finally:
         if items.close():
             items.wait(task)
+    return _with_note(value, items.loss) if items.loss else value
 
 
 async def _run_async_step(run: Run, task: CurrentTask, arguments: Any) -> Any:
     items = attempt_of(task).items = StepItems(task, hosts[-1])
     try:
-        return await run(task, arguments)
+        value = await run(task, arguments)
     except Interruption, asyncio.CancelledError, GeneratorExit:
         items.is_awaited = False
         raise
     finally:
         if items.close():
             await in_storing_thread(task, items.wait, task)
+    return _with_note(value, items.loss) if items.loss else value
 
 
 def _mark_for(step: CurrentTask) -> TaskResult | None:

@@ -65,6 +65,8 @@ class StepItems:
         """It takes no further items."""
         self.is_awaited = True
         """False if the step was interrupted. Then its last items are sent while it ends."""
+        self.loss = ""
+        """Says where and why its stream ends, if items were dropped."""
         self._host = host
         self._pid = os.getpid()
 
@@ -208,6 +210,7 @@ class ItemSender:
     def _drop(self, items: StepItems, why: str) -> None:
         """Later items are dropped, too. So readers never get a stream with a hole."""
         _log.warning("the stream of %s ends after %d items: %s", items.name, items.stored, why)
+        items.loss = f"its stream ends after {items.stored} items: {why}"
         items.is_closed = True
         items.unsent.clear()
         items.unsent_bytes = 0

@@ -169,6 +169,29 @@ def test_items_leave_no_gap_behind_chunks_that_the_log_has_lost(app, oncekeeper_
     assert talk.submit().result() == [None]
 
 
+@pytest.mark.parametrize("is_async", [False, True])
+def test_a_step_that_has_lost_items_keeps_its_result_and_says_so(
+    app, oncekeeper_cluster, monkeypatch, is_async
+):
+    monkeypatch.setattr(store_items, "_is_last_attempt", lambda *_: False)
+
+    def plain() -> str:
+        emit("lost")
+        return current_task().id_text
+
+    async def coroutine() -> str:
+        return plain()
+
+    say = app.task(name="say", on_doubt="rerun")(coroutine if is_async else plain)
+
+    @app.workflow
+    def talk() -> str:
+        return say.submit().result()
+
+    step = talk.submit().result()
+    assert "its stream ends after 0 items" in " ".join(oncekeeper_cluster.why(step))
+
+
 @pytest.mark.nightly
 def test_many_items_take_few_records_and_none_of_the_history(app, oncekeeper_cluster):
     @app.task(on_doubt="rerun")
