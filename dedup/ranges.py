@@ -170,8 +170,8 @@ class Container:
             return 1
         new = high - low - bits.count(1, low, high)
         if new:
-            # Count runs by their starts. All runs that start in [low, high] become one run, which also joins a run
-            # that ends at low.
+            # Count runs by their starts. All runs that start in [low, high] become one. If the set has low - 1,
+            # that one continues the run of low - 1, and adds none.
             self.run_count += (0 if low and bits[low - 1] else 1) - self._starts_in(bits, low, high)
             bits[low:high] = 1
         return new

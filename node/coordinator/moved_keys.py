@@ -17,10 +17,10 @@ already), and is *held*: it waits for a person. It is not dropped, because a pro
 on purpose. The handler's ``on_doubt`` does not decide either: it may call the user's *check*, which may look for
 the effect by the task's id, which is not the twin's.
 
-A task with the option ``unique`` or ``debounce`` is never held, because it may run in place of new tasks. They
-would be lost if a person resolved the repeat as executed.
+The options ``unique`` and ``debounce`` *merge* tasks: one runs in place of several. Such a task is never held,
+because new tasks may be merged into it. They would be lost if a person resolved the repeat as executed.
 
-A *piece* is some neighbouring tasks of one batch.
+A *piece* is tasks that the node handles together: a part of one submitted batch, or single tasks that it has joined.
 """
 
 from __future__ import annotations

@@ -9,8 +9,8 @@ fire again when they come.
 
 The *ledger* (the cluster's replicated state) remembers each schedule's latest *leaps*: its moves, and its gaps of
 missed times. A ``Leap`` has the last time before it (``left_ms``), the end of a gap (``missed_until_ms``; 0 for a
-move), and the time of the ledger's own clock, which does not leap with the wall clock. From these the leader can
-compute what the wall clock would show without a leap, and so recognises a clock that was set right again.
+move), and the time of the ledger's own clock, which does not leap with the wall clock. From these the leader
+computes the earliest time that the former wall clock can show by now, and so recognises it if it comes back.
 """
 
 from __future__ import annotations
@@ -29,11 +29,13 @@ from oncekeeper.raft.ledger.state import LedgerState
 LEAPS_SINCE: Final = 8
 """The first version of the ledger's rules that has leaps."""
 STEP_MS_MAX: Final = 5 * 60_000
-"""A wall clock that changes by more than this has leapt. After a smaller step back, a schedule just waits until the
-clock has passed its last time."""
+"""A schedule is moved back only if its last time is more than this ahead of the wall clock. Otherwise it waits
+until the clock has passed that time. And only a longer gap of missed times counts as a leap."""
 LEAPS_MAX: Final = 16
 """How many leaps of each schedule are remembered."""
-TIME_MS_MAX: Final = 2**47  # the latest time of a schedule or reschedule: the year 6429 (Python ends at 9999)
+TIME_MS_MAX: Final = 2**47
+"""The latest time that the ledger takes for a schedule, or as a task's new due time: the year 6429. Python's dates
+end at 9999."""
 
 
 def clock_of(state: LedgerState, name: str) -> ScheduleClock:
@@ -62,11 +64,12 @@ def move_schedule(state: LedgerState, command: MoveSchedule) -> Done | Stale:
         # must compute the same id. So no new era may begin yet.
         return Stale()
     clock = clock_of(state, name)
-    # The wall clock may later jump forward again, to the clock that the schedule leaves here. The leader then
-    # undoes this move. It takes the two for the same clock if the present one is at most STEP_MS_MAX behind.
-    # But a move back into the gap that the last leap has missed shows that the former clock was wrongly ahead. Then
-    # (``was_ahead``) the leader allows only a second. Otherwise it could take the right clock for the wrong one,
-    # and the times that have fired too early would not fire again.
+    # The clock that the schedule leaves here may come back. The leader then moves the last time forward again, and
+    # the era stays. It takes any clock for the former one that is at most STEP_MS_MAX behind the earliest time that
+    # the former can show. But a move back into the gap that the last leap has missed shows that the former clock
+    # was wrongly ahead, perhaps by hardly more than that. So with ``was_ahead`` the leader allows only one second.
+    # Otherwise it could take the right clock for the wrong one, and the times that have fired too early would not
+    # fire again.
     was_ahead = any(gap.left_ms <= command.to_ms < gap.missed_until_ms for gap in clock.leaps[-1:])
     _note(state, name, Leap(known.last_ms, state.now_ms, was_ahead=was_ahead), clock.era + fires_again)
     fired_ms = 0 if fires_again else known.fired_ms

@@ -43,10 +43,10 @@ class Heartbeat(msgspec.Struct, frozen=True, array_like=True, tag="H"):
     checked: int = 0  # the last Raft index that the node had applied when it computed ``checksum``; 0: none
     checksum: bytes = b""
     """A digest of its ledger, by which the nodes notice if their ledgers differ."""
-    queues: tuple[str, ...] = ()  # as in Join
+    queues: tuple[str, ...] = ()  # as in Join, and repeated for the same reason as ``speaks``
     offers: bytes = b""
-    """The node's ready tasks that other nodes may run for it, encoded. The ledger only passes this on. Empty:
-    no news. An encoded empty list withdraws the earlier offers."""
+    """For each queue and handler: how many ready tasks other nodes may run for this one, encoded. The ledger only
+    passes this on. Empty: no news. An encoded empty list withdraws the earlier offers."""
 
 
 class Leave(msgspec.Struct, frozen=True, array_like=True, tag="L"):
@@ -58,8 +58,8 @@ class Leave(msgspec.Struct, frozen=True, array_like=True, tag="L"):
 class Enlist(msgspec.Struct, frozen=True, array_like=True, tag="EN"):
     """Gives a remote worker a lease, or renews the one that it ``continues``. Version 6.
 
-    A new lease closes that of a lower incarnation. If that one had lapsed already, and was only kept for its tasks,
-    the answer is ``Gone``, and the worker must ask again. It is also ``Gone`` if a higher incarnation has a lease.
+    A new lease closes that of a lower incarnation. If that one is absent, the command only closes it, and answers
+    ``Gone``; the worker then asks again. The answer is also ``Gone`` if a higher incarnation has a lease.
     """
 
     name: str  # no other worker or node ever has it
@@ -75,19 +75,19 @@ class Enlist(msgspec.Struct, frozen=True, array_like=True, tag="EN"):
     """The encoded list of the worker's handlers. The ledger only stores it for the nodes. It may be empty if the
     ledger has this ``code`` already."""
     scope: tuple[str, ...] = ()
-    """The queues whose handlers the worker may declare, by the access key with which it has signed in. Empty:
-    all."""
-    host: str = ""
-    """With ``release``: its machine's name and its release of Oncekeeper, for people."""
-    release: str = ""
+    """The queues that the worker's access token allows; empty: all. It takes tasks only from these. Its handlers
+    of other queues count only if nobody else declares them."""
+    host: str = ""  # its machine's name, for people
+    release: str = ""  # of Oncekeeper. While an old one has a lease, nodes hold back the formats that it lacks
     source: str = ""  # a digest of its application's source; with ``code`` it names the application's version
     resumes: bool = False
     """Whether the worker's program is able to go on under a lease that has become absent. The present program
     always says so. An older one has killed its tasks by then, so its absent lease is closed. Version 7."""
     handler_queues: tuple[tuple[str, str], ...] = ()
-    """Pairs of (handler, queue): the queues that the cluster knows for the worker's handlers, and then those that
-    the worker declares. The ledger remembers them, so that an idempotency key is still recognised after its handler
-    has moved to another queue (raft/ledger/handler_queues.py). A renewal ignores them. Version 8."""
+    """Pairs of (handler, queue). The ledger remembers each handler's last few queues, so that an idempotency key is
+    still recognised after its handler has moved to another one. The pairs that the worker declares come last.
+    Before them, the node that admits the worker names the queues that it knows for these handlers, because the
+    ledger lacks those from before version 8. A renewal ignores them. Version 8."""
 
 
 class Keep(msgspec.Struct, frozen=True, array_like=True, tag="KP"):
