@@ -11,20 +11,21 @@ from oncekeeper.sql.outbox_look import OutboxLook
 OutboxLooker = Callable[[float], Awaitable[OutboxLook | None]]
 """As ``NodeApi.look_at_outbox``."""
 LOOK_S_MAX = 5.0  # for a worker's answer
+LOOK_S_MIN = 1.0  # the same for the last look, which may go beyond the time to wait
 PAUSE_S = 0.25  # between two looks
 
 
 async def has_outbox_passed(look: OutboxLooker, wait_s: float) -> bool:
     """Whether the rows that are in the outbox now leave it within ``wait_s``. False if nobody can tell, and
     True if the application has no outbox."""
+    until_s = time.monotonic() + wait_s
     first = await look(LOOK_S_MAX)
     if first is None or first.is_unknown:
         return first is None
-    until_s = time.monotonic() + wait_s
     has_passed = first.has_passed(first)
     while not has_passed:
         await asyncio.sleep(min(PAUSE_S, wait_s))
-        found = await look(LOOK_S_MAX)
+        found = await look(min(LOOK_S_MAX, max(LOOK_S_MIN, until_s - time.monotonic())))
         has_passed = found is not None and not found.is_unknown and found.has_passed(first)
         if time.monotonic() >= until_s:
             break

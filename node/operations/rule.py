@@ -31,7 +31,7 @@ from oncekeeper.worker.messages import HandlerInfo
 RULED = "ruled"
 LOST_AGAIN = "lost again"
 NO_SUSPECT = "no suspect"
-OUTBOX_S = 8.0
+OUTBOX_S = 6.0
 """How long a resolution waits for the rows of the outbox to be moved. A client gives up after ten seconds."""
 _BEHIND_OUTBOX = (
     "nothing was resolved, because a handler has submitted ordered tasks, and earlier ones may still be in the "
