@@ -124,18 +124,21 @@ chaos: $(STAMP) get-toxiproxy ## the whole fault suite on three real nodes, with
 	@mkdir -p build
 	$(BIN)/oncekeeper chaos run all --report $(CHAOS_REPORT)
 
-# tests/nightly/parts.py lists the parts. What has passed is remembered for the commit, in build/nightly.
-nightly: ## long tests, with fixed seeds; goes on where it stopped (PARTS='tests/kafka simulate', PARTS=--list)
+# Long tests run side by side, and two of them must not fetch the same program at once.
+.PHONY: all-programs
+all-programs:
 	@tools/check-machine $(PYTHON)
-	@$(MAKE) -s -j 4 $(STAMP) $(PROGRAMS) get-compose get-haproxy get-oldest-kafka get-lowest get-sqlite get-pretalx get-mariadb get-atheris
+	@$(MAKE) -s -j 4 $(STAMP) $(PROGRAMS) \
+	  $(addprefix get-,compose haproxy oldest-kafka lowest sqlite pretalx mariadb atheris celery-source)
 	@for each in 'postgres 12' 'postgres 18' python django 'celery 5.3' 'celery 5.4' 'celery 5.5' 'celery 5.6' 'celery eventlet'; do \
 	  PYTHON=$(PYTHON) tools/get-$$each >/dev/null || exit; done
+
+# tests/nightly/parts.py lists the parts. What has passed is remembered for the commit, in build/nightly.
+nightly: all-programs ## long tests, with fixed seeds; goes on where it stopped (PARTS='tests/kafka simulate', PARTS=--list)
 	@$(BIN)/python -m tests.nightly $(PARTS)
 
 MINUTES ?= 60
-search: ## searches for faults with new seeds, and adds each failure to `make nightly` (MINUTES=60, PARTS=simulate)
-	@tools/check-machine $(PYTHON)
-	@$(MAKE) -s -j 4 $(STAMP) $(PROGRAMS) get-atheris
+search: all-programs ## searches for faults with new seeds, and adds each failure to `make nightly` (MINUTES=60, PARTS=simulate)
 	@$(BIN)/python -m tests.nightly.search --minutes $(MINUTES) $(PARTS)
 
 bench: $(STAMP) ## measures speed; run it when nothing else runs
