@@ -60,6 +60,7 @@ from oncekeeper.worker.storing_threads import awaited_results, in_storing_thread
 Run = Callable[[CurrentTask, Any], Any]
 
 NO_RESULT: Any = object()
+_ITEMS_LEFT = "its stream may lack its last items, because its worker ended while it stored them"
 _log = logging.getLogger("oncekeeper.worker")
 
 
@@ -136,8 +137,9 @@ class AttemptRunner:
                 attempt.phase = ended
                 self._checks.look_for_mark(task, partial(check, task, arguments))
                 attempt.phase = running
+            items = attempt.items = StepItems(task, hosts[-1]) if task.run_key else None
             try:
-                value = _run_step(run, task, arguments) if task.run_key else run(task, arguments)
+                value = run(task, arguments)
             except BaseException as error:
                 # Call no function here if nothing was submitted. At a call, Python would raise a TimeIsUp that came
                 # too late for the handler, in place of the handler's own error.
@@ -146,11 +148,18 @@ class AttemptRunner:
                 if attempt.owned is None and not keeps and not task.run_key:
                     raise
                 with _after_error(task, error):
+                    if items is not None and _must_wait_after(error, items):
+                        items.wait(task)
                     noted = self._raised(task, attempt, error, partial(check, task, arguments))
                 if noted is None:
                     raise
                 return noted
             attempt.phase = ended
+            if items is not None:
+                if items.close():
+                    with self._storing_items(task, attempt, value):
+                        items.wait(task)
+                value = _with_note(value, items.loss) if items.loss else value
             mark = _mark_for(task) if task.run_key else None
             if attempt.owned is None and not keeps and mark is None:
                 return value
@@ -177,13 +186,15 @@ class AttemptRunner:
                 task, self._checks.look_for_mark, task, self._check_on_loop(task, arguments)
             )
         attempt.phase = Phase.RUNNING
+        items = attempt.items = StepItems(task, hosts[-1]) if task.run_key else None
         try:
-            value = await (
-                _run_async_step(self._run, task, arguments) if task.run_key else self._run(task, arguments)
-            )
+            value = await self._run(task, arguments)
         except BaseException as error:
             attempt.has_raised = True
             attempt.phase = Phase.ENDED
+            if items is not None and _must_wait_after(error, items):
+                with _after_error(task, error):
+                    await items.wait_async(task)
             if forked or type(error) is GeneratorExit:
                 raise
             if attempt.owned is None and not keeps and not self._may_fail_run(task, error):
@@ -195,6 +206,11 @@ class AttemptRunner:
                 raise
             return noted
         attempt.phase = Phase.ENDED
+        if items is not None:
+            if items.close():
+                with self._storing_items(task, attempt, value):
+                    await items.wait_async(task)
+            value = _with_note(value, items.loss) if items.loss else value
         mark = _mark_for(task) if task.run_key else None
         if forked or (not keeps and mark is None and (attempt.owned is None or attempt.owned.is_idle)):
             attempt.owned = None
@@ -206,6 +222,13 @@ class AttemptRunner:
         if held.error is not None:
             raise not_stored(held.error)
         return Noted(value, held.note) if held.note else value
+
+    def _storing_items(self, task: CurrentTask, attempt: RunningAttempt, value: Any) -> _Storing:
+        """For the wait of a step that has returned. Its items are only in this process. If that dies, a step that
+        may be repeated runs again, so that its stream is whole. The node finishes any other step without them."""
+        if self._handler.on_doubt == "rerun":
+            return _Storing(task, _no_leftover)
+        return _Storing(task, partial(self._leftover, task, attempt.owned, _with_note(value, _ITEMS_LEFT)))
 
     def _to_hold(
         self, task: CurrentTask, attempt: RunningAttempt, value: Any, mark: TaskResult | None
@@ -237,7 +260,8 @@ class AttemptRunner:
         if self._handler.keeps_result_of(task):
             with suppress(Exception, SystemExit):  # a result without a JSON form is not stored
                 result = self._handler.encode_result(value.value if type(value) is Noted else value)
-        return Leftover(result, tuple(map(encode_batch, batches)), notes)
+        remark = value.note if type(value) is Noted else ""
+        return Leftover(result, tuple(map(encode_batch, batches)), notes, remark)
 
     def _check_on_loop(self, task: CurrentTask, arguments: Any) -> Callable[[], bool | None]:
         loop = asyncio.get_running_loop()
@@ -367,31 +391,11 @@ def _torn_down(handler: Handler, task: CurrentTask, value: Any) -> Any:
     return value
 
 
-def _run_step(run: Run, task: CurrentTask, arguments: Any) -> Any:
-    """Runs a step of a workflow, and waits until what it has emitted is stored, unless it is interrupted."""
-    items = attempt_of(task).items = StepItems(task, hosts[-1])
-    try:
-        value = run(task, arguments)
-    except Interruption:
-        items.is_awaited = False
-        raise
-    finally:
-        if items.close():
-            items.wait(task)
-    return _with_note(value, items.loss) if items.loss else value
-
-
-async def _run_async_step(run: Run, task: CurrentTask, arguments: Any) -> Any:
-    items = attempt_of(task).items = StepItems(task, hosts[-1])
-    try:
-        value = await run(task, arguments)
-    except Interruption, asyncio.CancelledError, GeneratorExit:
-        items.is_awaited = False
-        raise
-    finally:
-        if items.close():
-            await in_storing_thread(task, items.wait, task)
-    return _with_note(value, items.loss) if items.loss else value
+def _must_wait_after(error: BaseException, items: StepItems) -> bool:
+    """Closes the items of a step that has raised. If it was interrupted, its last items are sent while it ends."""
+    return items.close() and not (
+        _is_cut_short(error) or issubclass(type(error), Interruption | GeneratorExit)
+    )
 
 
 def _mark_for(step: CurrentTask) -> TaskResult | None:

@@ -123,6 +123,7 @@ class Leftover(msgspec.Struct, frozen=True, array_like=True):
     result: bytes | None = None  # None: it keeps no result
     batches: tuple[bytes, ...] = ()  # its submits, as by ``encode_batch``
     notes: Annotated[int, Meta(ge=0, le=WORK_BYTES_MAX)] = 0  # how many notes its mark replaces
+    remark: str = ""  # what ``oncekeeper why`` shows with the task's end
 
     @property
     def size(self) -> int:

@@ -25,7 +25,8 @@ class LeftTask(msgspec.Struct, frozen=True):
 
 
 def store_leftover(client: Client, task: LeftTask) -> str:
-    """Tries until the log can be reached. Returns a note if the result is too large. Raises other errors."""
+    """Tries until the log can be reached. Returns the task's note, which also says if the result is too
+    large. Raises other errors."""
     left = task.leftover
     note = ""
     if left.result is not None:
@@ -37,4 +38,4 @@ def store_leftover(client: Client, task: LeftTask) -> str:
     if left.batches:
         mark = mark_of(task.id, task.handler, fence=task.fence, notes=left.notes)
         client.put_owned([decode_batch(each) for each in left.batches], mark)
-    return note
+    return "; ".join(filter(None, (left.remark, note)))

@@ -7,6 +7,7 @@ whatever the workflow does next.
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import math
 import os
@@ -41,6 +42,7 @@ EMIT_PATIENCE_S: Final = 60.0
 """The same while ``emit`` waits. It is shorter, because that may block an event loop, and so other tasks."""
 _POSITION_S: Final = 5.0  # the node would have to read all chunks since an older position
 _AGAIN_S: Final = 0.2
+_LOOK_S: Final = 0.001  # the shortest pause of a coroutine that waits for its items
 
 _log = logging.getLogger("oncekeeper.worker")
 
@@ -63,8 +65,6 @@ class StepItems:
         """Is finite while the step waits for its items, or has ended."""
         self.is_closed = False
         """It takes no further items."""
-        self.is_awaited = True
-        """False if the step was interrupted. Then its last items are sent while it ends."""
         self.loss = ""
         """Says where and why its stream ends, if items were dropped."""
         self._host = host
@@ -85,12 +85,19 @@ class StepItems:
         """Call it when the handler has ended. Returns whether there is a reason to call ``wait``."""
         self.is_closed = True
         has_unsent = bool(self.unsent) and os.getpid() == self._pid
-        return has_unsent and sender_of(self._host).hurry(self) and self.is_awaited
+        return has_unsent and sender_of(self._host).hurry(self)
 
     def wait(self, task: CurrentTask) -> None:
         """Waits until all items are stored, or given up."""
         task.extend(2 * PATIENCE_S)
         sender_of(self._host).wait(self, 0)
+
+    async def wait_async(self, task: CurrentTask) -> None:
+        """Does the same without a thread, because other tasks need those to store their results."""
+        task.extend(2 * PATIENCE_S)
+        began_s = time.monotonic()
+        while self.unsent:  # the sender's thread knows no event loop
+            await asyncio.sleep(min(_AGAIN_S, _LOOK_S + (time.monotonic() - began_s) / 10))
 
 
 class ItemSender:
@@ -194,7 +201,8 @@ class ItemSender:
         del self._waiting[items]
         if items.unsent:
             self._waiting[items] = None
-        is_hurried = items.is_closed or items.unsent_bytes > UNSENT_BYTES_MAX // 2
+        does_emit_wait = items.gives_up_s < math.inf and items.unsent_bytes > UNSENT_BYTES_MAX // 2
+        is_hurried = items.is_closed or does_emit_wait
         items.gives_up_s = time.monotonic() + items.patience_s if is_hurried else math.inf
 
     def _failed(self, sent: dict[StepItems, SentItems], error: Exception) -> None:

@@ -78,7 +78,9 @@ class Enlist(msgspec.Struct, frozen=True, array_like=True, tag="EN"):
     """The queues that the worker's access token allows; empty: all. It takes tasks only from these. Its handlers
     of other queues count only if nobody else declares them."""
     host: str = ""  # its machine's name, for people
-    release: str = ""  # of Oncekeeper. While an old one has a lease, nodes hold back the formats that it lacks
+    release: str = (
+        ""  # of Oncekeeper. While an old one has a lease, nodes hold back the formats that it lacks
+    )
     source: str = ""  # a digest of its application's source; with ``code`` it names the application's version
     resumes: bool = False
     """Whether the worker's program is able to go on under a lease that has become absent. The present program

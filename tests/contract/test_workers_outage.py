@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from oncekeeper import App, Client
+from oncekeeper import App, Client, workflows
 from oncekeeper.chaos.harness.waiting import eventually_async
 from oncekeeper.dedup.ids import Ids
 from oncekeeper.errors import LogUnusable
@@ -23,6 +23,7 @@ from oncekeeper.host.systems import boot_ns
 from oncekeeper.log.embedded.log import open_log
 from oncekeeper.node.cluster.directory import create
 from oncekeeper.node.pools.adopted_tasks import NOT_STORED
+from oncekeeper.runs.names import STEP_KEY
 from oncekeeper.worker.messages import Ended
 from tests.support.recorder import home, lines, record
 from tests.support.worker_pool import LEASE_FOR_EVER, Bench, bench, body, is_running
@@ -90,6 +91,20 @@ async def order_async(n: int, beside: str) -> None:
     await asyncio.to_thread(wait_for, "away")
     record("effects", n)
     await follow.options(key=str(n)).submit_async(n)
+
+
+def speak(n: int) -> int:
+    workflows.emit(n)  # no node runs, so the item stays unsent
+    return act(n, submits=False)
+
+
+async def speak_async(n: int) -> int:
+    return await asyncio.to_thread(speak, n)
+
+
+app.task(name="speak", keep_result=True)(speak)
+app.task(name="speak-async", keep_result=True)(speak_async)
+app.task(name="speak-again", on_doubt="rerun")(speak)
 
 
 def with_log_unless_away(client: Client, work, with_log=Client.with_log):
@@ -185,6 +200,24 @@ async def test_finished_tasks_outlast_the_kill_of_their_process_for_one_that_sti
         ]
     assert sorted(lines("effects")) == ["1", "2", "3"]
     assert stored() == ({1: b"1", 2: b"2", 3: b"3"}, [b'{"n":2}', b'{"n":3}'])
+
+
+async def test_a_step_that_waits_for_its_items_outlasts_its_process_unless_it_may_run_again(
+    tmp_path, monkeypatch
+):
+    async with workers(tmp_path, monkeypatch, cpu_workers=0) as it:
+        it.submit("away.export", [body()], start=50, grace_ms=1)
+        numbers = [
+            it.submit(f"away.{name}", [body(n=n)], start=n, grace_ms=1, run_keys=(f"{STEP_KEY}k1/b/{n}/1",))
+            for n, name in enumerate(("speak", "speak-async", "speak-again"), 1)
+        ]
+        await begin_outage(it, began=4, ended=3)
+        assert [each.ended for each in await it.ends(numbers.pop(), 1)] == [Ended.CRASHED]
+        end_outage(it)
+        ends = [(await it.ends(number, 1))[0] for number in numbers]
+        assert [(each.ended, each.results) for each in ends] == [(Ended.DONE, (b"%d" % n,)) for n in (1, 2)]
+        assert all("its stream may lack its last items" in each.error for each in ends)
+    assert (sorted(lines("effects")), stored()) == (["1", "2", "3"], ({1: b"1", 2: b"2"}, []))
 
 
 @pytest.mark.thinned(2)
