@@ -88,9 +88,9 @@ class Cancelled(msgspec.Struct, frozen=True, array_like=True, tag="x", gc=False)
 
     fence: int
     by: str
-    """Who or what has cancelled it, in words for people. An expiry, and the end of the task that it was merged
-    into, have fixed words, by which code recognises them (EXPIRED and LEAD_FAILED in
-    raft/ledger/cancel_causes.py)."""
+    """Who or what has cancelled it, in words for people. Code looks for two fixed texts here: EXPIRED for an
+    expiry, and LEAD_FAILED for the failure of a task that it was merged into, or that it waited for
+    (raft/ledger/cancel_causes.py)."""
     at_ms: int
     """When it was cancelled, at first. The ledger forgets the task ``closed_retention_ms`` after this time, and its
     id then counts as new. While another task waits for it, or its message is still unread (as in a paused queue),

@@ -14,8 +14,9 @@ covers.
 A fingerprint is two checksums: that of handler and arguments, and that of the options for time limit, priority, the
 tasks to wait for, and what to do if one of these fails (oncekeeper/log/fingerprints.py). It is kept until its task
 is executed or forgotten. For an executed task, the checksum of handler and arguments is kept for up to two days. By
-that checksum, a node drops a repeat of the task. A later submit with other arguments becomes a dead letter (fails
-for good), unless its submitter has said that it accepts a first submit with any arguments.
+that checksum, a node drops a repeat of the task. A later submit that differs only in its options is dropped, too.
+One with another handler or other arguments becomes a dead letter (fails for good). But it is dropped if it has a
+key, and its submitter accepts a first submit with any arguments, or is the cluster itself or the Celery adapter.
 """
 
 from __future__ import annotations

@@ -41,7 +41,9 @@ class Outcome(IntEnum):
     To an ``Admit``: a newer task of the value would stand for this one (a debounce), but was cancelled while it
     runs, so this one must wait for its end. To a ``Hold``: another reschedule of the task is at work."""
     SUSPECT = 4  # fence = the lost claim's fence
-    CANCELLED = 5  # also a task that has expired, or a dead letter that was closed (given up for good)
+    CANCELLED = 5
+    """Also a task that has expired, or a dead letter that was closed (given up for good). To a ``Revive`` with
+    ``reopens``: also a dead letter that has ended later than the command's proposer had seen."""
     DEAD = 6  # it is a dead letter: it has failed, and gets no further attempt
     STALE = 7
     """The task is at another attempt than the claim names; detail = the right one. Or the id was submitted more
@@ -89,7 +91,7 @@ class Joined(msgspec.Struct, frozen=True, array_like=True, tag="j"):
 
 class Renewed(msgspec.Struct, frozen=True, array_like=True, tag="h"):
     """To a heartbeat: the session is renewed, and live even if it was absent. To a ``Lapse``: nothing has changed,
-    because a newer heartbeat came first."""
+    because the session's expiry has moved meanwhile: by a renewal, or as ledger time caught up after an outage."""
 
     now_ms: int
 

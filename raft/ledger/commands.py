@@ -88,8 +88,12 @@ class Lost(IntEnum):
     """Why a claim is closed as DOUBT. Version 6."""
 
     STARTED = 0  # the task had started, and nobody knows how it ended
-    SHARED = 1  # it shared a process that died. From now on it gets a process of its own
-    UNKNOWN = 2  # nobody knows whether it has ever started
+    # As STARTED, but another task in its process may be to blame: that process died, or was blocked before the task
+    # reached its time limit. From now on it gets a process of its own
+    SHARED = 1
+    # Nobody knows whether it has ever started. That includes a task that this claim has not started, but that may
+    # have run before without the ledger knowing: long ago, under another id, or before a recovery
+    UNKNOWN = 2
     RAN_ON = 3  # as Fact.RAN_ON. Version 8
 
 
@@ -194,13 +198,14 @@ class Expire(msgspec.Struct, frozen=True, array_like=True, tag="EX"):
 
     ids: Ids
     before_ms: int
-    """The proposer's wall clock less ``expires``. A task has expired if it was submitted and due before this."""
+    """The proposer's wall clock less ``expires``. A task has expired if it was submitted and due before this. The
+    ledger checks that only for a task that stands for others. For the rest it trusts the proposer."""
 
 
 class DoubtRuns(msgspec.Struct, frozen=True, array_like=True, tag="DR"):
     """A recovery tells that *runs* (calls of workflows) may have gone further than their restored histories say.
-    Their further *steps*, the tasks that they start, then count as in doubt (raft/ledger/run_doubts.py). Version
-    8."""
+    Nodes then put their further *steps*, the tasks that they start, in doubt before the first attempt, unless the
+    step has ``on_doubt="rerun"`` (raft/ledger/run_doubts.py). Version 8."""
 
     before_ms: int  # the runs that were submitted before this time (wall clock)
 
@@ -291,8 +296,8 @@ class Extend(msgspec.Struct, frozen=True, array_like=True, tag="Y"):
     """Records that a program outside of the cluster, which has fetched these claimed tasks from a node, has got
     ``ms`` from now on to finish them. Version 6.
 
-    The program runs on if that node is lost. The tasks are suspects then, and must not be resolved before that
-    time."""
+    The program runs on if that node is lost. The tasks are suspects then, and nodes apply no check or policy to
+    them before that time. The ledger itself does not refuse an earlier ``Rule``."""
 
     fence: int
     ids: Ids

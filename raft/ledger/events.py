@@ -115,7 +115,9 @@ class Deleted(msgspec.Struct, frozen=True, array_like=True, tag="de"):
     otherwise wait for another attempt."""
 
     ids: Ids
-    by: str  # who has cancelled them, or the cause: "its expiry", "the failure of task ID"
+    by: str
+    """Who has cancelled them, or the cause: "its expiry", or "the failure of task ID", which stood for them or for
+    which they waited."""
 
 
 class LettersClosed(Deleted, frozen=True, array_like=True, tag="lx"):
@@ -138,14 +140,14 @@ class QueueChanged(msgspec.Struct, frozen=True, array_like=True, tag="qc"):
 
 
 class LimitChanged(msgspec.Struct, frozen=True, array_like=True, tag="li"):
-    """The limit of rate or concurrency of this queue or handler was changed, or a claim under it has closed while a
-    session waits for room."""
+    """The limit of this queue or handler was set, changed or removed. Beside rate and concurrency, a queue's limit
+    has its share of the workers. Or a claim under the limit has closed while a session waits for room."""
 
     scope: str  # "queue:NAME" or "handler:NAME"
 
 
 class ValuesFreed(msgspec.Struct, frozen=True, array_like=True, tag="vf"):
-    """These values may have a free permit now."""
+    """These values may have room for another permit or start now, or a permit of theirs has got a new rule."""
 
     keys: tuple[bytes, ...]
     """For each value, a 16-byte hash of it and of its handler. With the option ``ordered``, the tasks of a value

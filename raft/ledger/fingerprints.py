@@ -1,6 +1,6 @@
 """Binds ids to the fingerprints that a command names (dedup/first_submits.py), from ledger version 8 on.
 
-The task log may have several submits of one id, with different arguments, and only the first may run. A
+The task log may have several submits of one id, with different arguments, and only one of them may run. A
 *fingerprint* is a checksum of a submit. ``Claim`` and ``Admit`` ask the *ledger* (the replicated record of tasks)
 to let an id run. The first of them that has a fingerprint *binds* the id to it, even if a limit then refuses the
 task. A command with another fingerprint may not go on. The binding ends when the task is executed or the ledger
