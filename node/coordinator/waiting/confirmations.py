@@ -3,7 +3,7 @@
 
 The replica may lag. It may show a task as dead, for example, although a person has retried it since. A *Confirm* is
 a request that is answered when the replica has all that the ledger decided before the request. So a *piece* (some
-neighbouring tasks of one batch) cannot share a Confirm that is under way already, and waits for the next one.
+tasks that the node handles as one) cannot share a Confirm that is under way already, and waits for the next one.
 """
 
 from __future__ import annotations

@@ -82,5 +82,6 @@ def is_far(delay_ms: int) -> bool:
 
 
 def is_far_retry(delay_ms: int) -> bool:
-    """Like ``is_far``, for the wait of a retry, or for a debounce or limit of ``per``."""
+    """Like ``is_far``, for the wait of a retry, for a debounce or limit of ``per``, or for the time that the ledger
+    refuses a task after a reschedule."""
     return delay_ms > RETRY_HAND_ON_MS

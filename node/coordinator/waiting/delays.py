@@ -267,7 +267,8 @@ class Delays:
 
     def enqueued(self, event: m.DueEnqueued) -> list[DueEntry]:
         """Due tasks with the way ENQUEUE were appended to ``event.partitions``, so this node reads on in those that
-        it owns. Returns the entries that could not be decoded, and so not be appended: they become dead letters."""
+        it owns. Returns the entries that were not appended, usually because they cannot be decoded. The caller
+        treats them like fetched ones, so the undecodable ones become dead letters."""
         self._partitions.more(event.partitions)
         return [
             DueEntry(*each)

@@ -97,7 +97,7 @@ class _Loaded(msgspec.Struct):
 
 class _Busy:
     """The busy tasks, each with the due time of its row. A task counts as busy only for that time, so a row that
-    was moved since is a new one."""
+    was moved since is a new one. But ``DueQueue.is_busy`` ignores the time."""
 
     def __init__(self) -> None:
         self.by_partition: dict[int, RunMap[int]] = {}
@@ -357,8 +357,8 @@ class DueQueue:
         whose encryption key is missing is not in ``found`` either. It stays in the store, and is found again after
         the caller's periodic ``reload``.
 
-        The answer to an EnqueueDue comes here, too. Then ``found`` has only the entries that could not be decoded,
-        and so were not appended. The other tasks are no longer busy.
+        The answer to an EnqueueDue comes here, too. Then ``found`` has only the entries that were not appended,
+        usually because they cannot be decoded. The other tasks are no longer busy.
         """
         there = {whole.partition for whole, _ in _runs(fetch.rows) if self._busy.remove(whole)}
         ours = [

@@ -3,7 +3,8 @@
 In all logs but Kafka, a partition has tasks of all queues, and only its owner reads it. So a node that serves only
 some queues also reads tasks of others. It appends such a task to a partition whose owner serves the queue, and only
 then lets its own partition's *position* (the committed offset) pass the task. A crash in between leaves the task in
-the log twice, and the cluster lets only one of the two run. A *piece* is some neighbouring tasks of one batch.
+the log twice, and the cluster lets only one of the two run. A *piece* is some neighbouring tasks of one batch,
+or tasks of several batches that the node has joined; ``unjoined`` takes those apart again.
 
 If no owner of a partition serves a queue, its tasks wait in the *store* (a table of waiting tasks beside the log),
 like those of a paused queue. In memory they would take the room of other tasks.

@@ -13,7 +13,8 @@ In any log, a *foreign* producer (one that is not Oncekeeper's client) may have 
 unrelated tasks have one id, and the one that comes second becomes a dead letter. Tasks that Oncekeeper has numbered
 itself need no fingerprint unless their number was ever bound, so that a large batch costs nothing more. If another
 producer names a number that was used without a fingerprint, the node searches the log for the first task, and
-compares the two. A *piece* is some neighbouring tasks of one batch.
+compares the two. A *piece* is some neighbouring tasks of one batch, or a JoinedSlice: tasks that the node has
+joined. Each of its ``members`` is one task with its own batch, so some may be foreign and others not.
 """
 
 from __future__ import annotations

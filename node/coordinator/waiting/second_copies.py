@@ -11,9 +11,9 @@ that has a key or a due time:
    producer may have chosen the partition, and not the key (node/effects/key_probes.py).
 
 A long backlog is *left* in the log, to be read again, and other *streams* (the tasks of one queue, handler and
-priority) overtake it (node/coordinator/backlog.py). So the owner notes the ids at the first read, which goes in the
-order of the log. It looks for earlier copies when a task gets room in memory. A *piece* is some neighbouring tasks
-of one batch.
+priority, either delayed or not) overtake it (node/coordinator/backlog.py). So the owner notes the ids at the first
+read, which goes in the order of the log. It looks for earlier copies when a task gets room in memory. A *piece* is
+some neighbouring tasks of one batch.
 
 A second copy may also be right: when a person retries a task, it is appended to the log again, and the earlier copy
 may be gone at any moment. So a copy is skipped only if the ledger says that nothing but a reschedule has happened

@@ -78,8 +78,8 @@ class FirstOfValue(NamedTuple):
 
     submitted_ms: int  # as in ``_Neighbours``
     serial: int
-    """From the task's id. It sorts the tasks that one program has submitted in the same millisecond. For a task
-    with an idempotency key, it is arbitrary."""
+    """From the task's id. It sorts the tasks that one program has submitted in the same millisecond, if their ids
+    are all numbers or all random. For a task with an idempotency key, it is arbitrary."""
     partition: int
     offset: int
     id: TaskId

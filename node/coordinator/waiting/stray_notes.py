@@ -80,7 +80,8 @@ class StrayNotes:
                 self.meet(order, now_ms)
 
     def meet(self, order: str, now_ms: int) -> None:
-        """This node has read a stray of the order in one of its own partitions."""
+        """This node has read a stray of the order in one of its own partitions, or ``meet_changes`` has found
+        another rule in the ledger."""
         if order not in self._met_ms:
             self.hurry()  # the other nodes must learn it at once
         self._met_ms[order] = now_ms

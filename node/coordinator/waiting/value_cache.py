@@ -7,9 +7,10 @@ it.
 
 Every task is read, however many wait before it, so a flood of one value hides no other value. What does not fit
 into memory goes to the store: the later tasks of a long line, lines that are *blocked* (their value has no free
-permit, or has an earlier task in another partition) and have made no progress for ``idle_ms``, and further lines of
-a handler that has many already. None of this can change the order in which a value's tasks start. Lines are
-shortened or evicted only if the ledger's version shows that all nodes can load them from the store (``may_store``).
+permit, or may have an earlier task outside of the line) and have made no progress for ``idle_ms``, and further
+lines of a group (see below) in which many wait to ask already. None of this can change the order in which a value's
+tasks start. Lines are shortened or evicted only if the ledger's version shows that all nodes can load them from the
+store (``may_store``).
 
 A line's ``key`` is a hash of its value. The store finds it by a *short hash*, which two values may share. A *sweep*
 finds the lines that are only in the store, by going through the range of one handler's short hashes. A line's

@@ -42,7 +42,8 @@ UNKNOWN: Final = -1
 
 class LineState(Enum):
     OPEN = auto()
-    """The line waits for a free permit, a load, an absent task, or an earlier task in another partition."""
+    """The line neither asks nor leaves the memory. It may be waiting, for example for a free permit, a load, an
+    absent task, or an earlier task in another partition."""
     ASKING = auto()
     """It is queued to ask the ledger for a permit, or has asked and has no answer yet."""
     LEAVING = auto()
@@ -131,7 +132,8 @@ class ValueLine(msgspec.Struct, eq=False, gc=False):
     passed: tuple[Reservation, ...] = ()
     """The reservations that the last load found to be still waiting, so that later tasks may pass them. Before a
     task asks, the caller checks that they still wait. If one does not, it calls ``forget_passed``. Of those that
-    wait for a time, only the soonest is here, because no other is due before it."""
+    wait for a time, only the soonest is here, because no other is due before it. Some may belong to another value
+    with the same ``short_hash``."""
     state: LineState = OPEN
     is_swept: bool = False
     """Whether a sweep (a search through the store for lines that are not in memory) has brought the line into

@@ -147,7 +147,8 @@ class ValueLines:
     _rule_of: Callable[[TaskSlice], ValueRule | None]
     """Returns the rule for the value of a piece's tasks, if they have one."""
     strays: Strays
-    """Holds a line back if an earlier task of its value stands in another partition."""
+    """Holds an ordered or debounced line back while its value may have an earlier task that the line does not list,
+    usually in another partition."""
     former: FormerTurns
     """Holds a line back while an earlier task of its value has a permit under the rule from before a deploy."""
 
