@@ -36,7 +36,7 @@ LEASES_MAX = 2_000
 DIGEST_BYTES = 16  # of a code's digest
 QUEUES_MAX = 1024
 """The most queues that a worker may name in each of two lists: those whose tasks it takes (``queues``), and those
-for which its access key lets it declare handlers (``scope``)."""
+that its access key allows (``scope``)."""
 MANY_QUEUES_SINCE = 8
 """The first version of the ledger in which a worker may name QUEUES_MAX queues."""
 FEW_QUEUES_MAX = 64

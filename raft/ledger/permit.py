@@ -1,6 +1,14 @@
 """The permit of one task. It also says when a debounced task is due, and which of two tasks was submitted first.
 
-value_table.py keeps all permits, and explains the words that are used here.
+A handler's option ``per`` names some of its arguments. What a task has there is its *value*, such as one customer,
+and a *rule* limits or orders the tasks of each value. The *ledger* is the replicated record of tasks, and *ledger
+time* is its own clock. It grants such a task a *claim* (the right to run) only while the task has a *permit*.
+value_table.py keeps all permits.
+
+With ``unique`` or ``debounce``, tasks of one value are *merged*: one runs in place of the others. With ``unique``
+that is the first, and with ``debounce`` the newest, which waits until no newer one has come for a time. A task is
+*dead* if it has failed for good, and *in doubt* if nobody knows whether it took effect. A *recovery* rebuilds the
+ledger after its last changes were lost. *The log* is the task log, not Raft's.
 """
 
 from __future__ import annotations

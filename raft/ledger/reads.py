@@ -77,7 +77,7 @@ class LedgerReads:
 
     @property
     def speaks(self) -> int:
-        """The highest version that this replica's program knows."""
+        """The highest version that this replica's program knows, or the setting ``ledger_version_max`` if lower."""
         return self._state.speaks
 
     @property
@@ -92,8 +92,8 @@ class LedgerReads:
 
     def time_at(self, wall_ms: int) -> int:
         """Returns the ledger time from which to compute ages that people see. It is usually ``now_ms``. But that
-        stands still while no container runs. After more than five seconds of that, this adds the time that has
-        passed until ``wall_ms`` (wall clock), but at most a quarter of the time for which ended tasks are
+        stands still while no container runs. After more than five seconds of that, this adds about the time that
+        has passed until ``wall_ms`` (wall clock), but at most a quarter of the time for which ended tasks are
         remembered. The ledger's clock will catch up by no more than that, either."""
         return time_at(self._state, wall_ms)
 

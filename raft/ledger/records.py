@@ -88,8 +88,10 @@ class WorkerLease(msgspec.Struct, frozen=True, array_like=True):
     code: bytes
     """A digest of its declared handlers and their ``scope``. The ledger keeps their ``WorkerCode`` under it."""
     host: str
-    """With ``release``: its machine's name and its release of Oncekeeper, for people."""
+    """Its machine's name, for people."""
     release: str
+    """Its release of Oncekeeper. While a worker of an old release has a lease, nodes avoid formats that it cannot
+    read, and the leader may put off the ledger's version 8 (node/views/cluster/old_workers.py)."""
     source: str = ""
     """A digest of its application's source. It tells apart versions that declare the same handlers. Empty: the
     worker has named none."""
@@ -101,8 +103,8 @@ class WorkerCode(msgspec.Struct, frozen=True, array_like=True):
     handlers: bytes
     """The encoded list of handlers. The ledger only stores it for the nodes."""
     scope: tuple[str, ...]
-    """The queues whose handlers the worker may declare, by the access key with which it has signed in. Empty:
-    all."""
+    """The queues that the worker's access key allows; empty: all. ``handlers`` may also have handlers of other
+    queues. Those have no schedule here, and count only if nobody else declares them."""
     rank: int
     """Higher for a version of the application that the ledger first saw later, so that the newest can be told
     during a deploy. From version 8 on, old code that comes back keeps its rank, and if several sources have
@@ -116,7 +118,7 @@ class NodeCode(msgspec.Struct, frozen=True, array_like=True):
     """A digest of the names of the node's applications."""
     handlers: bytes
     """The encoded list of its handlers. The ledger only stores it for the nodes."""
-    rank: int  # as in WorkerCode
+    rank: int  # higher for a version that the ledger first saw later; old code that comes back keeps its rank
     handler_queues: tuple[tuple[str, str], ...] = ()  # each handler with the queue that this version declares
 
 
@@ -142,7 +144,7 @@ class Access(msgspec.Struct, frozen=True, array_like=True):
     role: str
     """What it may do. The nodes' HTTP API interprets this text."""
     digest: bytes
-    """The digest of its key, which no node stores."""
+    """The digest of its key. No node stores the key itself."""
     expires_ms: int  # wall clock; 0: never
     by: str
     """With ``since_ms``: who has set it, and when (ledger time)."""

@@ -1,7 +1,7 @@
 """Keeps the ledger from forgetting how a task ended while another task still waits for it.
 
 The *ledger* is the replicated record of tasks. After a time, their *retention*, it forgets dead and cancelled
-tasks, and executed ones that have an idempotency key. It does not know which tasks wait for these. So the leader
+tasks, and executed ones whose id is not a number. It does not know which tasks wait for these. So the leader
 names the awaited ids again and again in ``Renew``, which restarts a retention that is half over
 (node/leader/memory_renewer.py). It also names ended tasks whose messages are still unread, as in a paused queue.
 If those were forgotten, they would start when they are read.

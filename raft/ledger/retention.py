@@ -1,8 +1,9 @@
-"""Forgets ended tasks after a time, their *retention*: executed idempotency keys, and *failed* (dead or cancelled)
-tasks. A forgotten id counts as new again. Executed ids that are numbers are never forgotten. The retention is
-``keyed_retention_ms`` for executed keys, and ``closed_retention_ms`` for failed tasks. The latter also holds for
-the state of a waiting task that was never claimed. Forgetting that state does not lose the task: it stays in the
-task log, and still runs.
+"""Forgets ended tasks after a time, their *retention*: executed keys, and *failed* (dead or cancelled) tasks.
+
+A *key* is an id of 16 bytes: a hash, as of an idempotency key, or random. All other ids are numbers. A forgotten id
+counts as new again. Executed ids that are numbers are never forgotten. The retention is ``keyed_retention_ms`` for
+executed keys, and ``closed_retention_ms`` for failed tasks. The latter also holds for the state of a waiting task
+that was never claimed. Forgetting that state does not lose the task: it stays in the task log, and still runs.
 
 The *ledger* is the replicated record of tasks, and *ledger time* is its clock, which the command ``Advance`` moves.
 A task that was claimed (allowed to run) before and waits again has not ended: its queue may be paused for months.

@@ -57,10 +57,12 @@ class LedgerSettings(msgspec.Struct, frozen=True, array_like=True):
     may run on. A command that asks for more is rejected."""
     keyed_retention_ms: int = 35 * 86_400_000
     """How long keyed ids are remembered after they were executed; then they count as new. The time begins anew
-    while another task waits for them (``after``). The nodes can change it (raft/ledger/key_keeping.py)."""
+    while another task waits for them (``after``), or a message of theirs is still unread, as in a paused queue. The
+    nodes can change this setting (raft/ledger/key_keeping.py)."""
     closed_retention_ms: int = 35 * 86_400_000
     """How long dead and cancelled ids are remembered after their end; then they count as new. The time begins anew
-    while another task waits for them (``after``), or if a dead one holds back later ones (``ordered``).
+    while another task waits for them (``after``), while their message is still unread, or if a dead one holds back
+    later ones (``ordered``).
 
     The ledger keeps three more things for so long: the state of a waiting task that was never claimed (the task
     still runs afterwards); an attempt that was declared "not executed", but whose silent node or worker may yet

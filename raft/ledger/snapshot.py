@@ -1,7 +1,7 @@
 """Turns the whole ledger into bytes, and back.
 
 The *ledger* is the replicated record of tasks. Its *map of states* has each task that is neither new nor executed:
-ids that are numbers as *runs* (start, count), and hashed idempotency keys one by one. The *executed set* has the
+ids that are numbers as *runs* (start, count), and ids of 16 bytes (*keys*) one by one. The *executed set* has the
 ids of the executed tasks. Equal ledgers give equal bytes, because each table is written either sorted, or in an
 order that depends only on the applied commands. The indexes and counters beside the map of states are not written;
 they are built again from that map. A snapshot contains the ledger's settings, because answers depend on them. A

@@ -72,8 +72,8 @@ def catch_up(state: LedgerState, command: Advance) -> None:
 
 
 def time_at(state: LedgerState, wall_ms: int) -> int:
-    """Returns what the clock would show if it caught up at this time of the wall clock. It is only for times that
-    people see, because it rests on a single clock."""
+    """Returns about what the clock would show if it caught up at this time of the wall clock. It is only for times
+    that people see, because it rests on a single clock."""
     passed_ms = wall_ms - max(state.database_ms, state.worked_ms)
     if not state.database_ms or passed_ms <= STANDSTILL_MS:
         return state.now_ms

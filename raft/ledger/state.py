@@ -7,8 +7,9 @@ handler's option ``per`` names, such as one customer.
 A *claim* is the right to run a task, and its *fence* is the index of the entry that granted it. Its *holder* is the
 *session* of a node, or the *lease* of a remote worker. A *suspect* is a task in doubt. An *entry* is one proposal,
 a batch of commands, in the replicated log; but ``entries`` and ``entries_max`` count items of ``states``. A *range
-id* is a task's id that is a number, and a *key* is one that is the hash of an idempotency key. A *container* is a
-node without a disk. ``Advance`` is the command that moves the ledger's clock. A *proposer* is a proposal's sender.
+id* is a task's id that is a number. A *key* is one of 16 bytes: a hash, as of an idempotency key, or random. A
+*container* is a node without a disk. ``Advance`` is the command that moves the ledger's clock. A *proposer* is a
+proposal's sender.
 
 Every id that is neither new nor executed has one value in ``states``; executed ids are in ``executed``; every
 other id is new. Commands change an id's value only by ``move``, ``amend``, ``execute`` and ``forget``. These also
@@ -109,7 +110,7 @@ class Counts(msgspec.Struct, frozen=True):
     rescheduled."""
 
     executed: int
-    """Without forgotten keys. A key that is remembered for longer because a task waits for it (renewal.py) counts
+    """Without forgotten keys. A key that is remembered for longer, as when a task waits for it (renewal.py), counts
     twice, until it would have been forgotten otherwise."""
     claimed: int
     suspect: int
@@ -140,7 +141,7 @@ class LedgerState:
         self.version = 1
         """The version of the rules that the ledger follows (raft/ledger/versions.py)."""
         self.speaks = speaks
-        """The highest version that this replica's program knows.
+        """The highest version that this replica's program knows, or the setting ``ledger_version_max`` if lower.
 
         No rule may depend on it, because it differs between replicas."""
         self.heard: dict[int, Heartbeat] = {}
@@ -242,8 +243,8 @@ class LedgerState:
         self.queues: dict[str, QueueSetting] = {}
         """The queues that were ever paused or resumed, by name."""
         self.classes: dict[str, HandlerClass] = {}
-        """What the nodes have measured of each handler, by its name: whether its tasks compute or wait, and are
-        short or long."""
+        """What the nodes have measured of each handler, or its code declares, by its name: whether its tasks
+        compute or wait, and are short or long."""
         self.limits = LimitTable()
         """The limits of queues and handlers, and what is used of them."""
         self.values = ValueTable()

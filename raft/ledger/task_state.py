@@ -1,6 +1,13 @@
 """What the ledger tells about one task: the answer of ``LedgerReads.describe``.
 
-reads.py makes it from the ledger's state, and explains the words that are used here.
+The *ledger* is the replicated record of tasks, and *ledger time* is its own clock. A *claim* is the right to run a
+task, and its *fence* is the index of the Raft entry that granted it. Its *holder* is a node or a remote worker,
+whose registration has a number (``session``). The holder's *incarnation* grows each time that it registers anew.
+
+A *suspect* is a task in doubt: it may or may not have taken effect. A *dead letter* has failed for good. A *merged*
+task does not run, because another one runs in its place and *stands for* it (``unique``, ``debounce``). A *permit*
+is a task's turn under the limits or the order of one customer or the like (``per``). A *recovery* rebuilds the
+ledger after its last changes were lost.
 """
 
 from __future__ import annotations

@@ -54,7 +54,8 @@ class Admit(msgspec.Struct, frozen=True, array_like=True, tag="AD"):
     queue: str = ""
     """The tasks' queue. With ``unique="waiting"``, they are not merged into a task that waits in a paused queue,
     unless theirs is paused, too. Version 7 has it only with that rule. From version 8 on, the ledger also counts
-    the permits of each queue. "": the sender names none."""
+    each queue's permits that wait for a first claim. With ``unique="unfinished"`` it is the queue of each value's
+    first task in the command; the later ones may have another. "": the sender names none."""
     submits: tuple[SubmitTimes, ...] = ()
     """For each task, when it was submitted and whether later submits may have overtaken it. By this the ledger
     tells which task of a value is newer, and when it expires. Empty unless the rule merges. Version 8."""

@@ -6,7 +6,8 @@ on the version that is part of the ledger's state, never on the release of the p
 The leader proposes the next version when every node has reported that its program knows it
 (node/leader/version_raiser.py). For version 8 it may also have to wait for remote workers of older releases, which
 could lose a handler's submits in a crash. If no node has joined the ledger yet, a starting node raises it at once
-to the newest version that it speaks.
+to the newest version that it speaks. With the setting ``ledger_version_max``, a program acts as if it knew no later
+version than that. This keeps a way back to the former release.
 
 What version 1 answers, and the bytes and digests of its state, never change, because new programs replay old
 *journals* (Raft's log on disk). The same holds for every version that was released.

@@ -2,8 +2,8 @@
 
 A *code* is the list of handlers of one version of the workers' application, known by its digest. The *ledger*, the
 cluster's replicated state, keeps these lists, and all nodes learn the workers' handlers from them. A code's *scope*
-is the queues whose handlers its worker's access key lets it declare; empty: all. The last code for a queue stays
-when its workers have gone, so that nodes without an application of their own still take tasks and fire schedules.
+is the queues that its worker's access key allows; empty: all. The last code for a queue stays when its workers have
+gone, so that nodes without an application of their own still take tasks and fire schedules.
 
 A worker's *lease* is its registration in the ledger. It is *live* while the worker renews it, and after that
 *absent* for as long as the worker's tasks may still run.
