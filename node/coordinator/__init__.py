@@ -7,7 +7,7 @@ Words that its files share:
     store     a table of waiting tasks beside the log. The position may pass a task that has a *row* there
     position  the offset of a partition at which its next owner would begin to read
     epoch     the number of this node's present ownership of a partition
-    piece     some neighbouring tasks of one batch that are in the same state (``TaskSlice``)
+    piece     tasks in the same state (``TaskSlice``): a part of one batch, or single tasks that were joined
     stream    the tasks of one queue, handler and priority. Delayed ones are a stream of their own
     lane      a pool of workers, with the tasks that wait for it
     value     what ``per`` names, such as one customer. A task needs a *permit* for its value from the ledger
@@ -15,7 +15,8 @@ Words that its files share:
     ticket    a number by which an *event* (an input) names the *effect* (a request for I/O) that it answers
 
 "Ticket" has two more senses. The class ``Ticket`` (in_flight.py) lists what one proposal, a batch of commands, has
-asked of the ledger. In scheduling/limit_gate.py, a ticket is a place among those who wait for a limit.
+asked of the ledger. In scheduling/limit_gate.py, a ticket is a place among those who wait for a limit. "Stream" has
+other senses, too, in scheduling/ and working.py.
 
 ``now_ms`` is the machine's monotonic clock, and ``wall_ms`` its wall clock. But ``ledger.now_ms`` is the ledger's
 own clock, which all replicas share. A ``look_ms`` is the time at which something must be looked at again, usually

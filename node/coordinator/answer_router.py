@@ -5,8 +5,9 @@ A *claim* asks for the right to run tasks, a *settlement* tells how their attemp
 a doubt or cancels tasks. With ``per``, an *admit* first asks for a task's *permit*, for which the task waits in the
 *line* of its value, such as one customer.
 
-A *piece* is some neighbouring tasks of one batch, and a *span* is the ledger's answer for several ids in a row. A
-node holds its claims under its *session*, and a remote worker under its *lease*. Both end unless they are renewed.
+A *piece* is a part of one batch of tasks, or single tasks that the node has joined. A *span* is the ledger's answer
+for several ids in a row. A node holds its claims under its *session*, and a remote worker under its *lease*. Both
+end unless they are renewed.
 """
 
 from __future__ import annotations

@@ -3,7 +3,8 @@
 The others are on disk, in one of two places. The *log* has the submitted tasks in partitions, which the node reads
 in order. A task that it reads and does not keep is *left* there: the node notes its offset, and gets it back by a
 *second read*. The *store* is a table of waiting tasks beside the log, from which the node *fetches* them. A *piece*
-is some neighbouring tasks of one batch; ``piece.row`` is its row in the store, or None if it came from the log.
+is a part of one batch of tasks, or single tasks that the node has joined. ``piece.row`` is its row in the store
+(one of them, if it is joined), or None if it came from the log.
 
 A node has room for ``ready_max`` tasks that wait only for a worker and their *claim*, the grant of the *ledger*
 (the cluster's replicated record of tasks) to run them. The tasks of one handler in one queue are a *stream*. No

@@ -10,9 +10,10 @@
 The *log* has the submitted tasks, and the *store* beside it those that wait on disk. A partition's *position* is
 the offset at which its next owner would begin to read. The *ledger* (the cluster's replicated record of tasks)
 grants the *claim* to run a task, under a number, the *fence*. To *settle* is to tell the ledger how the attempt has
-ended; until then the task is *closing*. A task is *deferred* while it is written to the store. A *piece* or *slice*
-is some neighbouring tasks of one batch. A *session* is this node's registration in the ledger. A *ticket* is the
-number by which an answer names its request, such as a *proposal*: the commands that go to the ledger together.
+ended. From that end until the ledger answers, the task is *closing*. A task is *deferred* while it is written to
+the store. A *piece* or *slice* is a part of one batch of tasks, or single tasks that the node has joined. A
+*session* is this node's registration in the ledger. A *ticket* is the number by which an answer names its request,
+such as a *proposal*: the commands that go to the ledger together.
 
 A *suspect* is a task that may or may not have taken effect. A *ruling* decides that, by the lost node's record of
 what it ran (*testimony*), or by the handler's ``on_doubt`` (*policy*), which may call the user's *check*. A task
@@ -384,7 +385,8 @@ class Coordinator:
 
     @property
     def running_tasks(self) -> int:
-        """How many tasks this node is claiming, or has claimed and not settled yet. Not all of them run now."""
+        """How many tasks this node is claiming, or has claimed and not settled yet. Not all of them run now. Tasks
+        of remote workers count while this node awaits their result, whichever node has claimed them."""
         return len(self._state.claimed_ids)
 
     @property

@@ -3,10 +3,11 @@
 To *park* a task is to store its message outside of the log's partitions, so it holds up no other task. That is done
 with *dead letters*, which have failed for good, and with *suspects* (tasks in doubt) that are *held* for a person's
 decision. Log entries that cannot be decoded are parked here, too, and so are tasks that were refused because of
-their ids. A *notice* is a task that tells the application of a parked one. A *piece* is some neighbouring tasks of
-one batch. A task that has failed is parked while the node still has its *claim*, the grant of the *ledger* (the
-cluster's replicated record of tasks) to run it; a ``Closing`` is such a claim. A *fence* is a claim's number.
-An application gets notices only if it has the handler for them: ON_DEAD for dead letters, ON_HELD for suspects.
+their ids. A *notice* is a task that tells the application of a parked one. A *piece* is a part of one batch of
+tasks, or single tasks that the node has joined. A task that has failed is parked while the node still has its
+*claim*, the grant of the *ledger* (the cluster's replicated record of tasks) to run it; a ``Closing`` is such a
+claim. A *fence* is a claim's number. An application gets notices only if it has the handler for them: ON_DEAD for
+dead letters, ON_HELD for suspects.
 
 A dead letter's notice is stored before the ledger hears of the failure, so that no crash can lose it. But after
 such a crash the task may still end well. So the notice waits for the task's end (``after``), and its handler is not

@@ -7,10 +7,10 @@ about to go to a worker, or is being settled. Settlements wait for the next *pro
 ledger together (claimer.py). A task that has failed for good (a *dead letter*) is *parked* before that: its message
 is stored for a person.
 
-A *piece* is some neighbouring tasks of one batch, and a *Work* the tasks that a worker gets in one message.
-``piece.seat`` names the remote worker that gets them; it is None for this node's own workers. A *slot* is a
-worker's room for one running task. A *suspect* is a task *in doubt*: it may or may not have taken effect. A
-*pulled* task is fetched and run by a program outside of the cluster.
+A *piece* is a part of one batch of tasks, or single tasks that the node has joined. A *Work* is the tasks that a
+worker gets in one message. ``piece.seat`` names the remote worker that gets them; it is None for this node's own
+workers. A *slot* is a worker's room for one running task. A *suspect* is a task *in doubt*: it may or may not have
+taken effect. A *pulled* task is fetched and run by a program outside of the cluster.
 """
 
 from __future__ import annotations

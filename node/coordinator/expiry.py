@@ -1,8 +1,8 @@
 """Decides which tasks have waited longer than their handler's ``expires``, and how to cancel them (no I/O).
 
-claimer.py asks this just before it would claim a *piece*, which is some neighbouring tasks of one batch. With
-``unique`` or ``debounce``, a newer task may have been *merged* into a waiting one, which then runs for both. The
-*ledger*, the cluster's replicated record of tasks, knows of that.
+claimer.py asks this just before it would claim a *piece*: a part of one batch of tasks, or single tasks that the
+node has joined. With ``unique`` or ``debounce``, a newer task may have been *merged* into a waiting one, which then
+runs for both. The *ledger*, the cluster's replicated record of tasks, knows of that.
 """
 
 from __future__ import annotations

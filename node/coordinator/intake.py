@@ -6,15 +6,15 @@ it: it has ended, it is in doubt, it waits for a time, or it is due. line_up.py 
 is sorted again. So are waiting pieces when handlers, workers or pauses change. A *guest* (a task that another node
 has lent) is forgotten instead, because its owner has it, too.
 
-A *piece* is some neighbouring tasks of one batch. The *store* is a table beside the log, in which waiting tasks
-have *rows*; ``piece.row`` is set for tasks that came from there. A partition's *position* is the offset at which
-its next owner would begin to read, so it passes only tasks that have ended, are skipped as repeated submits, or are
-on disk elsewhere. A *lane* has the tasks that wait for one pool of workers. A *dependent* waits for other tasks
-(``after``). With ``per``, a task needs a *permit* for its *value*, such as one customer, and waits for it in the
-value's *line*. The *rule* of ``per`` may keep the *order* of each value's tasks. To *reschedule* a task is to
-change its due time, which writes a row and leaves its message in the log as it is. A *suspect* is a task in doubt:
-it may or may not have taken effect. A *Confirm* waits until our replica is up to date; ``piece.is_sure`` is set
-after it. A *ticket* is the number by which an answer names its request.
+A *piece* is a part of one batch of tasks, or single tasks that the node has joined. The *store* is a table beside
+the log, in which waiting tasks have *rows*; ``piece.row`` is set for tasks that came from there. A partition's
+*position* is the offset at which its next owner would begin to read, so it passes only tasks that have ended, are
+skipped as repeated submits, or are on disk elsewhere. A *lane* has the tasks that wait for one pool of workers. A
+*dependent* waits for other tasks (``after``). With ``per``, a task needs a *permit* for its *value*, such as one
+customer, and waits for it in the value's *line*. The *rule* of ``per`` may keep the *order* of each value's tasks.
+To *reschedule* a task is to change its due time, which writes a row and leaves its message in the log as it is. A
+*suspect* is a task in doubt: it may or may not have taken effect. A *Confirm* waits until our replica is up to
+date; ``piece.is_sure`` is set after it. A *ticket* is the number by which an answer names its request.
 """
 
 from __future__ import annotations
@@ -163,7 +163,8 @@ class Intake:
         self._delays.assign()
 
     def look_at_pauses(self) -> None:
-        """Notices which queues were paused or resumed. A queue that no live node serves counts as paused.
+        """Notices which queues were paused or resumed. A queue also counts as paused if this node has read tasks of
+        it, and neither this node nor any owner of a partition serves it.
 
         The waiting tasks of a paused queue go to the store. In memory they would take the room of other queues'
         tasks, and the position could not pass them. But if each queue has partitions of its own, as on Kafka, these

@@ -5,9 +5,10 @@ moment, and then reads in the *ledger* (the cluster's replicated record of tasks
 reports back. A loan cannot make a task run twice, because either node must first *claim* it in the ledger, which
 grants only one claim at a time.
 
-A *wish* asks for tasks of one queue and handler. A *piece* is some neighbouring tasks of one batch. The outcome
-HELD means that a node or remote worker has claimed them. NEW means that they may be claimed, for a first or a later
-attempt. UNALLOCATED means that our replica does not know their ids as given out, perhaps because it lags.
+A *wish* asks for tasks of one queue and handler. A *piece* is a part of one batch of tasks, or single tasks that
+the node has joined. The outcome HELD means that a node or remote worker has claimed them. NEW means that they may
+be claimed, for a first or a later attempt. UNALLOCATED means that our replica does not know their ids as given out,
+perhaps because it lags.
 """
 
 from __future__ import annotations

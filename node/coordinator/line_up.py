@@ -1,7 +1,8 @@
 """Queues tasks that are due for a *claim*, the ledger's grant to run them, unless something holds them (no I/O).
 
-The *ledger* is the cluster's replicated record of tasks. ``add`` takes a *piece* (some neighbouring tasks of one
-batch) through these steps, and the piece waits at the first one that it cannot pass:
+The *ledger* is the cluster's replicated record of tasks. ``add`` takes a *piece* (a part of one batch of tasks, or
+single tasks that the node has joined) through these steps, and the piece waits at the first one that it cannot
+pass:
 
 1. A *dependent* waits for other tasks (``after``).
 2. With ``per``, a task needs the ledger's *permit* for its *value*, such as one customer, and waits for it in the
@@ -261,8 +262,8 @@ class LineUp:
     # --- short cuts ---------------------------------------------------------------------------------------------
 
     def may_join(self, piece: TaskSlice) -> bool:
-        """Whether tasks like these, if they were submitted one by one, may be joined into one piece. That saves
-        work, but is allowed only if nothing depends on their submit times or their exact order."""
+        """Whether tasks like these may be joined with those of other batches into one piece. That saves work, but
+        is allowed only if nothing depends on their submit times or their exact order."""
         queue = piece.batch.queue
         handler = piece.batch.handler
         info = self._lanes.info(piece)

@@ -20,7 +20,7 @@ the effect by the task's id, which is not the twin's.
 The options ``unique`` and ``debounce`` *merge* tasks: one runs in place of several. Such a task is never held,
 because new tasks may be merged into it. They would be lost if a person resolved the repeat as executed.
 
-A *piece* is tasks that the node handles together: a part of one submitted batch, or single tasks that it has joined.
+A *piece* is a part of one batch of tasks, or single tasks that the node has joined.
 """
 
 from __future__ import annotations

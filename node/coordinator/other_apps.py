@@ -97,7 +97,8 @@ class OtherApps:
 
     def wait_ms(self, handler: str, now_ms: int) -> int:
         """How long a task of this handler waits until it is looked at again; 0: no other node has the handler. A
-        node that has been silent for UNSURE_MS_MAX counts as not having it."""
+        node that has been silent for UNSURE_MS_MAX counts as not having it. Without a fresh answer, this also notes
+        the handler for the next question."""
         answer = self._answers.get(handler)
         if answer is None or now_ms >= answer.trusted_until_ms:
             if handler not in self._asking:

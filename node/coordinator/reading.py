@@ -2,11 +2,12 @@
 decides where each waits (no I/O).
 
 Tasks come from the *log*, to which they were submitted, and from the *store*, a table beside it in which waiting
-tasks have *rows*. A *piece* is some neighbouring tasks of one batch. A *second read* gets back the tasks of one
-stream (queue, handler and priority) that were left in the log for lack of room. A *line* has the tasks of one value
-of ``per``, such as one customer, that wait for a *permit* to run from the *ledger* (the cluster's replicated record
-of tasks). An *ordered* task must not be overtaken by later tasks of its value. A *Confirm* waits until this node's
-replica of the ledger is up to date. A *ticket* is the number by which an answer names its request."""
+tasks have *rows*. A *piece* is a part of one batch of tasks, or single tasks that the node has joined. A *second
+read* gets back the tasks of one stream (queue, handler and priority) that were left in the log for lack of room. A
+*line* has the tasks of one value of ``per``, such as one customer, that wait for a *permit* to run from the
+*ledger* (the cluster's replicated record of tasks). An *ordered* task must not be overtaken by later tasks of its
+value. A *Confirm* waits until this node's replica of the ledger is up to date. A *ticket* is the number by which an
+answer names its request."""
 
 from __future__ import annotations
 

@@ -5,7 +5,7 @@ The *ledger* (the cluster's replicated record of tasks) grants the *claim* to ru
 it how the attempt has ended. The *session* is this node's registration in the ledger, and its *lease* the time for
 which it is sure without a break that its session is live. The *store* is a table of waiting tasks beside the log.
 With the option ``per``, a task needs the ledger's *permit* for its *value*, such as one customer, and waits for it
-in the value's *line*. A *slice* is some neighbouring tasks of one batch.
+in the value's *line*. A *slice* is a part of one batch of tasks, or single tasks that the node has joined.
 """
 
 from __future__ import annotations
@@ -182,7 +182,7 @@ class CoordinatorState:
         """The ids that this node is claiming or has claimed, until the claim is refused or settled. So a task that
         is in the log twice is claimed only once."""
         self.working = Working(self.numbers)
-        """The tasks that were handed to workers to run, and not reported on yet."""
+        """The tasks that were handed to workers to run, or taken from ``orphans``, and not reported on yet."""
         self.orphans: Mailbox[TaskSlice] = Mailbox()
         """Tasks of our partitions whose claim a remote worker holds. The node that made the claim may be gone, or
         may have stopped waiting for the report. So after the present events, the dispatcher takes them out, asks

@@ -3,9 +3,9 @@
 A node or worker runs a task under a *claim*, a grant of the *ledger* (the cluster's replicated record of tasks). If
 it is lost before it has reported the result, the task is in doubt (a *suspect*): it may have run. So is a task
 whose worker process died, whose run the ledger may have forgotten, or that a restore from a backup has brought
-back. A *ruling* tells the ledger whether it counts as executed. A *fence* is the number of a claim, and a *piece*
-is some neighbouring tasks of one batch. A partition's *position* is the offset at which its next owner would begin
-to read. Evidence is gathered in this order:
+back. A *ruling* tells the ledger whether it counts as executed. A *fence* is the number of a claim. A *piece* is a
+part of one batch of tasks, or single tasks that the node has joined. A partition's *position* is the offset at
+which its next owner would begin to read. Evidence is gathered in this order:
 
 1. *The crash report* (*testimony*): workers note the start and end of each task in a file, their *journal*. The
    lost node starts again, reads these, and tells the ledger "never started", "finished" or "failed", which closes
@@ -75,7 +75,8 @@ class _Doubt:
     placeholders until the first look reads them from the ledger."""
     attempt: int
     since_ms: int
-    """When this node learned of the doubt. The wait for testimony counts from here, as does ``is_early``."""
+    """When this node learned of the doubt. The wait for testimony counts from here, as does ``is_early``. On a node
+    without a disk, so does the wait for a missing handler."""
     look_ms: int
     """When this node next *looks* at the evidence. While a check runs, it keeps the time for which the look that
     started the check was planned."""
@@ -113,7 +114,9 @@ class _Ruling:
     fence: int  # the claim that was lost
     verdict: Verdict  # whether the tasks count as executed, may run again, or are held for a person
     by: str
-    """With ``reason``: who has decided, such as "check" or "policy:rerun", and why. Both are for people."""
+    """With ``reason``: who has decided, such as "check" or "policy:rerun", and why. People read both. With the
+    verdict HELD, the ledger also keeps ``by`` as ``Suspect.held_by``, from which nodes see that the task is
+    parked."""
     reason: str
     delay_ms: int = 0
     """How long the next attempt waits."""
@@ -371,9 +374,10 @@ class Suspects:
 
     def _claimed_ms(self, doubt: _Doubt, info: HandlerInfo, covers_older: bool) -> int:
         """Returns since when a check's records must be complete to prove "no effect" (wall clock); 0: unknown. That
-        is the time of the claim if our replica knows it, and this is surely the first attempt since the submit or a
-        person's retry. Otherwise it is the time of the submit. ``covers_older``: the doubt is about attempts before
-        this claim, which the ledger has forgotten, or lost in a *recovery* (a restore from a backup)."""
+        is a lower bound for the time of the claim, if our replica knows one, and this is surely the first attempt
+        since the submit or a person's retry. Otherwise it is the time of the submit. ``covers_older``: the doubt is
+        about attempts before this claim, which the ledger has forgotten, or lost in a *recovery* (a restore from a
+        backup)."""
         # A recovery claims thousands of tasks under one fence, so tasks whose ids are numbers count by their own
         # submit time. The others (``is_keyed``) count by the earliest one of their fence.
         own_ms = None if is_keyed(doubt.piece) else doubt.piece.first_submit_ms

@@ -1,9 +1,10 @@
 """What was handed to workers to run, and not reported on yet (no I/O).
 
-A worker gets tasks in a message, a *Work*, and answers with one or more *reports*. A *piece* is some neighbouring
-tasks of one batch of submits; its *seat* names the remote worker that gets them, and is None for this node's own
-workers. A *claim* is the grant of the *ledger* (the cluster's replicated record of tasks) to run them, and a
-*fence* is its number. To *follow* tasks is to wait for their report, in order to tell the ledger how they ended.
+A worker gets tasks in a message, a *Work*, and answers with one or more *reports*. A *piece* is a part of one batch
+of tasks, or single tasks that the node has joined. Its *seat* names the remote worker that gets them, and is None
+for this node's own workers. A *claim* is the grant of the *ledger* (the cluster's replicated record of tasks) to
+run them, and a *fence* is its number. To *follow* tasks is to wait for their report, in order to tell the ledger
+how they ended.
 
 The node claims short tasks (under about 0.1 s) ahead, so they queue at the workers. A handler is *stuck* if some of
 its tasks do not come back (``Working.stuck`` has the measure). Its tasks then count as long ones, of which the

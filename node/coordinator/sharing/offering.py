@@ -11,7 +11,8 @@ a steady backlog.
 A handler's tasks count as *short* or *long* by how long they run (node/coordinator/scheduling/learned_classes.py).
 To *claim* a task is to ask the cluster for the right to run it. An offer's ``waited_ms`` is its urgency: how long
 its first task has waited. Each *level* adds far more than any real wait, and a negative one subtracts as much. The
-level comes from the task's priority, its queue's rank, and whether it is a delayed task that is due.
+level comes from the task's priority, its queue's rank in the order of Celery's workers, and whether it goes ahead
+of its queue, as a delayed task does when it is due. The level may be raised, so that no task starves.
 """
 
 from __future__ import annotations
