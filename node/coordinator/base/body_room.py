@@ -2,8 +2,9 @@
 
 The other limits on the coordinator's backlog count tasks, which is enough while they are small. A batch is *heavy*
 if its tasks have more than LIGHT_BYTES on average. The bytes of heavy batches are counted here, in whatever state
-their tasks are, from the read until they leave the memory. A *batch* is tasks that were submitted together, and a
-*piece* is some neighbouring tasks of one batch; ``piece.weight`` is what ``weight_of`` returns for that batch.
+their tasks are, from the read until they leave the memory. A *batch* is tasks that were submitted together, or that
+the node has joined. A *piece* is all or a part of one batch; ``piece.weight`` is what ``weight_of`` returns for
+that batch.
 
 A *stream* is the tasks of one queue, handler and priority; delayed tasks form streams of their own. As with the
 number of tasks (node/coordinator/backlog.py), a stream has room while it has fewer bytes than are still unused. Its

@@ -67,7 +67,7 @@ class TellLoad(msgspec.Struct, frozen=True):
 class OthersUse(msgspec.Struct, frozen=True):
     """Another node has told what it uses and wants of the remote workers. This replaces its earlier ``load``.
 
-    If the connection to that node ends, the caller makes this event itself, at first only without ``hungry``. The
+    If the connection to that node ends, the caller makes this event itself. At first it clears only ``hungry``. The
     node's tasks run on, and other nodes take them over only once its registration in the ledger has expired
     (``session_timeout_ms``). So its ``parts`` are cleared only after 1.5 times that time."""
 

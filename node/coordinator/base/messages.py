@@ -251,8 +251,9 @@ class Tick(msgspec.Struct, frozen=True):
 
 
 class EconomyChanged(msgspec.Struct, frozen=True):
-    """``saves``: whether settlements may wait a moment, to share a proposal and its disk write. That needs
-    steady proposals, and that no node waits for another's, as for a task's end (raft/consensus/economy.py)."""
+    """``saves``: whether settlements may wait a moment, to share a proposal and its disk write. It is True only
+    while proposals come steadily, and no node waits for what another one proposes, such as the end of a task
+    (raft/consensus/economy.py)."""
 
     saves: bool
 

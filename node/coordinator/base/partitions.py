@@ -10,10 +10,10 @@ tasks back, for one stream (queue, handler and priority) at a time.
 Each ownership of a partition is an *epoch*. Tasks that were read under an earlier epoch may still run to their end,
 but they neither wait here nor move the position, because the partition's next owner reads them again.
 
-A *batch* is tasks that were submitted together, and a *piece* is some neighbouring tasks of one batch. The *store*
-is a table of waiting tasks beside the log. The *ledger* (the cluster's replicated record of tasks) says whether
-a task has run. A *value* is what a handler's option ``per`` names, such as one customer; its *rule* limits or
-orders the tasks of each value.
+A *piece* is some neighbouring tasks that were submitted together (a *batch*), or tasks of one partition that the
+node has joined. The offsets of a joined piece may have gaps. The *store* is a table of waiting tasks beside the
+log. The *ledger* (the cluster's replicated record of tasks) says whether a task has run. A *value* is what a
+handler's option ``per`` names, such as one customer; its *rule* limits or orders the tasks of each value.
 """
 
 from __future__ import annotations
@@ -272,7 +272,7 @@ class Partitions:
         return not self._owned.keys().isdisjoint(numbers)
 
     def more(self, numbers: frozenset[int] | None) -> bool:
-        """Reads these partitions again, because tasks may have been appended to them; None: all partitions.
+        """Lets reading go on in these partitions, because tasks may have been appended; None: in all.
 
         Returns False if partitions are named, and none of them is ours."""
         ours = self._owned.keys() if numbers is None else numbers & self._owned.keys()
@@ -401,8 +401,9 @@ class Partitions:
         further_ready: Mapping[int, int],
     ) -> list[PartitionView]:
         """Counts the tasks of each partition. ``ready`` and ``further_ready`` count as waiting, and so do left
-        tasks and those in the state ELSEWHERE. ``doubted`` count as suspect. Unsettled tasks that are not waiting,
-        delayed or suspect count as running, also those that wait as HELD.
+        tasks and those in the state ELSEWHERE. Those that ``wait`` as EARLY or NEW count as delayed, and
+        ``doubted`` as suspect. Unsettled tasks that are not waiting, delayed or suspect count as running, also
+        those that wait as HELD.
 
         ``kept``: tasks that count as delayed, because they are being stored with a due time, looked up in the
         store, or checked for a cancel that came while they were stored. ``in_hand``: by partition, how many tasks

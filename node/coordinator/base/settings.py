@@ -90,7 +90,9 @@ class CoordinatorSettings(msgspec.Struct, frozen=True):
     window_max: int = 500_000
     """Tasks of one partition that were read, and are in memory only: they have not ended, and were not stored
     elsewhere. Beyond this, no new tasks of that partition are read. Overflows (``ValueSettings``) do not count."""
-    held_look_ms: int = 100  # how often to look again at tasks that others hold, or after a refused claim
+    held_look_ms: int = 100
+    """How often to look again at tasks that have a holder, or whose due time is being changed. Also the wait after
+    the ledger has refused a claim as a whole, as when the registration of its holder had ended."""
     testimony_wait_ms: int = 1_500
     """How long a task in doubt waits at most for its former holder to come back and report on it, from when this
     node meets the doubt. 0 in a container."""

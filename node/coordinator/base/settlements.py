@@ -2,9 +2,9 @@
 
 A *claim* is the grant of the *ledger* (the cluster's replicated record of tasks) to run a task, and its *fence* is
 the claim's number. A *settlement* closes it, with the result of the attempt: DONE, RETRY, DEAD (failed for good),
-DOUBT (it may or may not have taken effect) or RELEASED (it never started). A *piece* is some neighbouring tasks of
-one batch, and a *Work* the tasks that a worker gets in one message. To *park* a task is to store its message for a
-person. The *history* records each attempt for people."""
+DOUBT (it may or may not have taken effect) or RELEASED (it never started). A *piece* is some tasks of one queue and
+handler that the node treats as one, and a *Work* the tasks that a worker gets in one message. To *park* a task is
+to store its message for a person. The *history* records each attempt for people."""
 
 from __future__ import annotations
 
@@ -55,9 +55,11 @@ class Closing:
     results: tuple[bytes, ...] | None = None
     """What each task has returned, as JSON. None: all returned null, or the report has no results."""
     error: str = ""
-    """A line for the history: what went wrong, or with DONE a note, such as why there is no result. "": none."""
+    """What went wrong, or with DONE a note, such as why there is no result. "": none. It goes to the history, and
+    with DEAD to the parked task. For tasks that a worker gave back unstarted, it says why: if they waited behind
+    slow ones (BEHIND_SLOW in worker/held_up.py), their claim is released, and that pool gets none for a while."""
     trace: str = ""  # the traceback, if the handler has raised
-    cause: Cause | None = None  # what similar failures have in common, so that they can be grouped
+    cause: Cause | None = None  # what similar failures have in common, to group them; see also ``is_unfit``
     number: int = 0
     """The number of the Work that had the tasks. The worker's journal, which records starts and ends, keeps that
     Work until the ledger has the settlement. 0: there was no Work, or the journal was told to forget it already.

@@ -1,4 +1,4 @@
-"""Task slices: neighbouring tasks of one batch of the log that are in the same state.
+"""Task slices: tasks that are in the same state, usually neighbours in one batch of the log.
 
 A batch of 1,000 tasks is one slice while all of them are in the same state; otherwise it is split. So the
 coordinator's work grows mostly with the number of slices, not of tasks. Single submits, and tasks that got permits
@@ -289,8 +289,9 @@ class TaskSlice(msgspec.Struct, eq=False):
     def is_delayed(self) -> bool:
         """Whether the store may have a row that says when the tasks are due.
 
-        That holds if they came from the store. It also holds if their message has a due time that still counts,
-        because a reschedule then writes a row and leaves the message as it is.
+        That holds if they came from the store, whatever they waited for there. It also holds if their message has a
+        due time that still counts, because a reschedule then writes a row and leaves the message as it is. It is
+        False for other retries that were read from the log, although a former owner may have stored those.
         """
         return self.row is not None or is_delayed(self.batch)
 
@@ -338,8 +339,9 @@ class JoinedSlice(TaskSlice, kw_only=True):
     """Two or more tasks that were submitted one by one, or got their permits under ``per`` together.
 
     ``batch`` has their ids, bodies and common options, and is never written anywhere. The offsets are in no order
-    and may have gaps; ``offset`` is the lowest. Code that stores a task, or names its place, takes ``unjoined``. A
-    part with one task is a usual slice again, with the options (the *header*) that the task has in the log.
+    and may have gaps; ``offset`` is the lowest. ``ready_ms`` is that of the task that was joined first. Code that
+    stores a task, or names its place, takes ``unjoined``. A part with one task is a usual slice again, with the
+    options (the *header*) that the task has in the log.
 
     Tasks from the store have a row each, and ``row`` is just one of these. So it tells why the tasks have waited,
     but not where they stand.

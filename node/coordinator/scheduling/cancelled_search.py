@@ -1,9 +1,9 @@
 """Finds cancelled tasks among those that wait in a node's memory (no I/O).
 
-Tasks wait in *lanes*, one for each pool of workers, as *pieces*: some neighbouring tasks of one batch. The *ledger*
-(the cluster's replicated record of tasks) does not let a cancelled task run. But it forgets after some weeks that a
-task was cancelled, and a queue may be paused for longer. A cancelled task that waited in a lane all that time would
-then run. So it is taken out soon after its cancellation.
+Tasks wait in *lanes*, one for each pool of workers, as *pieces*: groups of tasks that the node treats as one. The
+*ledger* (the cluster's replicated record of tasks) does not let a cancelled task run. But it forgets after some
+weeks that a task was cancelled, and a queue may be paused for longer. A cancelled task that waited in a lane all
+that time would then run. So it is taken out soon after its cancellation.
 """
 
 from __future__ import annotations

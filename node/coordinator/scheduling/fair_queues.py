@@ -1,10 +1,10 @@
 """The tasks that wait for one pool of workers, and which of them is next (no I/O).
 
 A *slot* is the room for one running task in the pool, and *slot time* is how many microseconds tasks take it up. A
-*piece* is some neighbouring tasks of one batch. To *claim* tasks is to ask the cluster for the right to run them. A
-*limit* of rate or concurrency may refuse that, and then the piece comes back here. A node *offers* the tasks for
-which it has no slot to the other nodes, and one with a free slot *borrows* and runs them
-(node/coordinator/sharing/).
+*piece* is some tasks of one queue and handler that the node treats as one. To *claim* tasks is to ask the cluster
+for the right to run them. A *limit* of rate or concurrency may refuse that, and then the piece comes back here. A
+node *offers* the tasks for which it has no slot to the other nodes, and one with a free slot *borrows* and runs
+them (node/coordinator/sharing/).
 
 Between queues: start-time fair queueing (Goyal, Vin and Cheng, SIGCOMM 1996). Each queue has a virtual start time,
 which grows by the slot time that its tasks take, divided by the queue's weight. The queue with the lowest start is

@@ -3,7 +3,8 @@
 A remote worker is known by the number of its *lease* in the *ledger* (the cluster's replicated record of tasks). It
 has *lanes* (pools, such as "io"), each with a *slot* for every task that can run at once. A *seat* names the worker
 and lane that get some tasks. To *claim* tasks is to ask the ledger for the right to run them, and a *look* is one
-round in which this node chooses what to claim. A *piece* is some neighbouring tasks of one batch.
+round in which this node chooses what to claim. A *piece* is some tasks of one queue and handler that the node
+treats as one.
 
 Every node claims tasks for every worker that it reaches, so the nodes share each worker's slots. They tell each
 other how many slots they use, and for which queues they find no room: for those they are *hungry*.

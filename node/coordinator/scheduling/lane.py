@@ -279,7 +279,7 @@ class Lane:
         stats = self.handler(name)
         alone = int(work_ms * 1000.0 / stats.run_us)
         if stats.run_us == RUN_US_UNKNOWN and self.length(name) == LONG:
-            alone = 1  # measured by another node, or before this one was restarted
+            alone = 1  # declared long, stuck, or measured by another node or before a restart
         beside = min(int(work_ms * stats.rate(now_ms)), self.slots // 8)
         return max(1, min(tasks_max, max(alone, beside)))
 

@@ -2,8 +2,8 @@
 
 A *lane* is a pool of workers with the tasks that wait for it. The pool has a *slot* for each task that it can hold
 at once. Before a task runs, the node *claims* it in the *ledger* (the cluster's replicated record of tasks). A
-*piece* is some neighbouring tasks of one batch, and a *stream* the waiting tasks of one queue, handler and level of
-urgency (urgency.py). *Pulled* tasks are fetched and run by a program outside of the cluster. A *seat* names the
+*piece* is some tasks that the node treats as one, and a *stream* the waiting tasks of one queue, handler and level
+of urgency (urgency.py). *Pulled* tasks are fetched and run by a program outside of the cluster. A *seat* names the
 remote worker that gets a task.
 
 A handler without ``kind`` or ``isolate`` that is no coroutine begins in the I/O lane. If it turns out to compute,
@@ -45,8 +45,9 @@ from oncekeeper.worker.messages import (
 )
 
 UNKNOWN_KIND = "?"
-"""The lane of handlers that this node has never known. Their tasks become dead letters, unless the handler turns up
-first. The ledger records a dead letter only for a claimed task, so they wait for a claim like all others."""
+"""The lane of handlers that this node has never known, and of log entries that cannot be decoded. A task comes here
+only if no other node seems to have its handler. These tasks become dead letters, unless the handler turns up first.
+The ledger records a dead letter only for a claimed task, so they wait for a claim like all others."""
 UNKNOWN_SLOTS = 64  # how many slots that lane counts with, which bounds its claims
 LEARNED_LOOK_MS = 50  # how often ``learn`` reads the handlers' classes from the ledger
 
@@ -78,7 +79,7 @@ class Lanes:
         """The handlers that were moved to the lane COMPUTING."""
         self.round_trip = RoundTrip()
         """How long the ledger usually takes to answer a claim. A lane claims enough short tasks ahead to keep its
-        workers busy for that long."""
+        workers busy for at least twice that long."""
         self.counts = StreamCounts()
         """How many tasks wait in all lanes, by partition and by a name: (queue, handler, the priority given at the
         submit, whether they are delayed)."""

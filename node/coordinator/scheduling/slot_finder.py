@@ -3,7 +3,7 @@
 A *lane* is a pool of workers with the tasks that wait for it (lanes.py). The pool has a *slot* for each task that
 it can hold at once. Before a task runs, the node *claims* it in the *ledger* (the cluster's replicated record of
 tasks), and lane.py says how much may be claimed for a pool. The *gate* says how much the cluster's limits of rate
-and concurrency allow. A *piece* is some neighbouring tasks of one batch, and a *stream* the waiting tasks of one
+and concurrency allow. A *piece* is some tasks that the node treats as one, and a *stream* the waiting tasks of one
 queue, handler and level of urgency (urgency.py).
 
 Tasks for which the node's own pool has no room go to remote workers, if there are any (fleet.py). The rest are
