@@ -6,6 +6,7 @@ import logging
 import zlib
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from oncekeeper.host.systems import try_lock, unlock
@@ -55,8 +56,8 @@ _TAKE = f"""
     DELETE FROM {TABLE} WHERE number IN (
       SELECT number FROM (
         SELECT number, sum(size) OVER (ORDER BY number) - size AS before FROM (
-          SELECT number, octet_length(body) AS size FROM {TABLE} WHERE {_WANTED} AND {{}}
-          ORDER BY number LIMIT {ROWS} FOR UPDATE SKIP LOCKED) AS free) AS summed
+          SELECT number, octet_length(body) AS size FROM {TABLE} WHERE {_WANTED} AND {{which}}
+          ORDER BY number LIMIT {ROWS} FOR UPDATE {{if_locked}}) AS free) AS summed
       WHERE before < {BODIES_BYTES})
     RETURNING {_ALL}"""
 _BEGIN = f"""
@@ -127,12 +128,15 @@ class OutboxTable:
             # only the worker with this lock moves rows that have a rule, or whose handler may have one. The lock
             # ends with the transaction, so after a crash the next worker begins with the same rows.
             given = {"app": zlib.crc32(self._app.encode()) >> 1, "silent_ms": f"{SILENT_S * 1000:.0f}"}
+            keeps_order = any(map(needs_order, self._handlers.values()))
+            # With an order, a locked row is an error, because later rows must not pass it. A person may hold it.
+            take = partial(_TAKE.format, if_locked="NOWAIT" if keeps_order else "SKIP LOCKED")
             if execute(_BEGIN, given)[0][0]:
-                taken = execute(_TAKE.format("true"), self._wanted)
-            elif any(map(needs_order, self._handlers.values())):
+                taken = execute(take(which="true"), self._wanted)
+            elif keeps_order:
                 return 0
             else:
-                taken = execute(_TAKE.format(_WITHOUT_RULE), self._wanted | {"with_rule": WITH_RULE})
+                taken = execute(take(which=_WITHOUT_RULE), self._wanted | {"with_rule": WITH_RULE})
             if rows := [StoredRow(*row) for row in taken]:
                 earlier = self._earlier(execute, rows)
                 _keep(execute, rows, store_rows(client, (*earlier, *rows), self._handlers))

@@ -888,6 +888,29 @@ def test_no_worker_moves_later_rows_of_an_order_while_another_has_earlier_ones(
     moves.engine.dispose()
 
 
+@pytest.mark.parametrize("lock", ["SELECT FROM {} FOR UPDATE", "UPDATE {} SET ttr_ms = ttr_ms"])
+def test_no_later_row_of_an_order_passes_one_that_somebody_has_locked(
+    postgres: str, library: None, lock: str
+) -> None:
+    deposit, _ = accounts(place := f"postgresql+psycopg://{postgres}")
+    engine = sa.create_engine(place, poolclass=sa.NullPool)
+    stored = Stored()
+
+    def commit(number: int) -> None:
+        with engine.begin() as connection:
+            deposit.submit_in(connection, 1, number)
+
+    commit(1)
+    with engine.begin() as administrator:
+        administrator.execute(sa.text(lock.format("oncekeeper_outbox")))
+        commit(2)
+        with pytest.raises(Exception, match="could not obtain lock on row"):
+            deposit.app.outbox.move(stored)
+    assert deposit.app.outbox.move(stored) == 2
+    assert stored.bodies == [b'{"account":1,"number":%d}' % number for number in (1, 2)]
+    deposit.app.outbox.engine.dispose()
+
+
 def without_a_table(place: str) -> None:
     engine = sa.create_engine(place)
     tables.outbox(sa.MetaData()).drop(engine, checkfirst=True)
