@@ -181,7 +181,7 @@ def resolve(
     missed = [each for each in outcomes if each["outcome"] != "ruled"]
     ruled = len(outcomes) - len(missed)
     if json:
-        error = {"error": f"{counted(len(missed), 'task was', 'tasks were')} not in doubt"} if missed else {}
+        error = {"error": f"{counted(len(missed), 'task was', 'tasks were')} not resolved"} if missed else {}
         print_json({**error, "ruled": ruled, "outcomes": outcomes})
     else:
         print(f"resolved {counted(ruled, 'task')}: {verdict.replace('_', ' ')}")

@@ -15,7 +15,7 @@ from oncekeeper.node.api import ApiError, NodeApi
 from oncekeeper.node.http.requests import PRINTABLE, ActBody, After, Query, Text
 from oncekeeper.node.http.runs import check_value
 from oncekeeper.node.operations.ask_check import DECIDED, ask_check
-from oncekeeper.node.operations.rule import LOST_AGAIN, RULED, first_fences, rule
+from oncekeeper.node.operations.rule import BEHIND_OUTBOX, LOST_AGAIN, RULED, first_fences, rule
 from oncekeeper.node.operations.supply_result import missing_results, rule_with_result
 from oncekeeper.node.telemetry.stall import NOT_IN_LOG
 from oncekeeper.node.views.attention.missing_tasks import missing_among
@@ -73,9 +73,9 @@ async def post_rule(node: NodeApi, body: RulingBody) -> RulingsAnswer:
     """Resolve tasks in doubt
 
     `executed`: it took effect and never runs again. `not_executed`: it runs again. Each id gets an `outcome`:
-    ruled, lost again (under another fence: look again), executed already, running, cancelled, dead, unknown, no
-    suspect. 409: none was resolved. Asking again is safe. `fences` may be left out, unless one of the tasks was in
-    doubt before.
+    ruled, lost again (under another fence: look again), behind the outbox (ask again later), executed already,
+    running, cancelled, dead, unknown, no suspect. 409: none was resolved. Asking again is safe. `fences` may be
+    left out, unless one of the tasks was in doubt before.
     """
     if body.fences is None:
         fences = await first_fences(node, [read_id(given, f"ids[{at}]") for at, given in enumerate(body.ids)])
@@ -116,6 +116,8 @@ async def post_rule(node: NodeApi, body: RulingBody) -> RulingsAnswer:
     ]
     ruled = sum(word.outcome == RULED for word in words)
     if not ruled:
+        if behind := [word.id for word in words if word.outcome == BEHIND_OUTBOX]:
+            raise ApiError(409, f"task {behind[0]} stays in doubt, {BEHIND_OUTBOX}", outcomes=words)
         lost_again = sum(word.outcome == LOST_AGAIN for word in words)
         why = f"; {lost_again} ran again since and are in doubt under another fence: look again" * bool(
             lost_again

@@ -31,12 +31,12 @@ from oncekeeper.worker.messages import HandlerInfo
 RULED = "ruled"
 LOST_AGAIN = "lost again"
 NO_SUSPECT = "no suspect"
+BEHIND_OUTBOX = (
+    "behind the outbox: its handler has submitted ordered tasks, and earlier ones may still be in the outbox. Ask "
+    "again when those rows are moved. If they stay, `oncekeeper attention` says why"
+)
 OUTBOX_S = 6.0
 """How long a resolution waits for the rows of the outbox to be moved. A client gives up after ten seconds."""
-_BEHIND_OUTBOX = (
-    "nothing was resolved, because a handler has submitted ordered tasks, and earlier ones may still be in the "
-    "outbox. Ask again when a worker has moved its rows; `oncekeeper attention` says what holds them up"
-)
 _NO_FENCE = 2**63 - 1  # no claim has it. 0 would mean any fence
 _OUTCOMES = {
     Outcome.SETTLED: RULED,
@@ -108,13 +108,17 @@ async def rule(
 
     ``fences``: for each task the fence that the list of tasks in doubt showed. ``failed`` and ``gave_up``: as in
     ``Rule``. ``handlers``: those of the application, which may want to be told of a person's resolution. With
-    ``look_at_outbox``, those submits do not overtake the rows of the outbox. Raises ApiError as ``propose_all``
-    does.
+    ``look_at_outbox``, a task is left in doubt if those submits could overtake rows of the outbox. Raises ApiError
+    as ``propose_all`` does.
     """
+    asked = list(fences)
+    outcomes: dict[TaskId, str] = {}
     if verdict is Verdict.EXECUTED:
         # Store the submitted tasks before the resolution. If we crashed after the resolution, nobody would store
         # them.
-        await _store_noted(node, fences, timeout_ms, now_ms or wall_ms(), look_at_outbox)
+        behind = await _store_noted(node, fences, timeout_ms, now_ms or wall_ms(), look_at_outbox)
+        outcomes = dict.fromkeys(behind, BEHIND_OUTBOX)
+        fences = {task_id: fence for task_id, fence in fences.items() if task_id not in outcomes}
         if handlers and are_wanted(handlers, ON_RULED):
             await node.barrier(timeout_ms)
             open_ones = [task_id for task_id, fence in fences.items() if is_open(node, task_id, fence)]
@@ -127,26 +131,26 @@ async def rule(
                     503, f"nothing was resolved, because the application cannot be told: {error}"
                 ) from error
     commands = rulings(fences, verdict, by, reason, gave_up, failed)
-    answers = await propose_all(node, commands, "the resolution", timeout_ms)
-    outcomes: dict[TaskId, str] = {}
+    answers = await propose_all(node, commands, "the resolution", timeout_ms) if commands else ()
     for command, answer in zip(commands, answers, strict=True):
         for task_id, outcome in outcomes_of(command.ids, answer):
             outcomes[task_id] = _OUTCOMES.get(outcome) or _not_open(node, task_id, command)
-    return {task_id: outcomes[task_id] for task_id in fences}
+    return {task_id: outcomes[task_id] for task_id in asked}
 
 
 async def _store_noted(
     node: LedgerAndLog, fences: Mapping[TaskId, int], timeout_ms: int, now_ms: int, look: OutboxLooker | None
-) -> None:
-    """Stores what the handlers of these tasks had submitted before their workers died."""
+) -> set[TaskId]:
+    """Stores what the handlers of these tasks had submitted before their workers died. Returns the tasks whose
+    submits must still wait for the outbox."""
     submitted: dict[TaskId, list[TaskBatch]] = {}
     await piecewise(node, list(fences), lambda log, some: submitted.update(_noted(log, some, fences)))
     if not submitted:
-        return
+        return set()
     # A handler may have inserted earlier tasks of the same values into the outbox.
-    are_ordered = any(has_order(batch) for batches in submitted.values() for batch in batches)
-    if are_ordered and look is not None and not await has_outbox_passed(look, OUTBOX_S):
-        raise ApiError(503, _BEHIND_OUTBOX)
+    behind = {task_id for task_id, batches in submitted.items() if any(map(has_order, batches))}
+    if behind and (look is None or await has_outbox_passed(look, OUTBOX_S)):
+        behind.clear()
     # Store them only if the ledger will accept the resolution. If the task may run again, its next attempt would
     # find the mark that we store, and count as executed without having run.
     await node.barrier(timeout_ms)
@@ -156,9 +160,11 @@ async def _store_noted(
 
     def store(log: TaskLog) -> None:
         for task_id, batches in open_ones.items():
-            log.append_once(submitted_at(batches, now_ms), mark_of(task_id, batches[0].handler))
+            if task_id not in behind:
+                log.append_once(submitted_at(batches, now_ms), mark_of(task_id, batches[0].handler))
 
     await node.with_log(store)
+    return behind & open_ones.keys()
 
 
 def _noted(

@@ -56,7 +56,7 @@ class OutboxWatch:
         has_warned = False
         while True:
             task.extend(task.ttr_ms / 1000)
-            why = "no worker moves them"
+            why = "they do not move, and `oncekeeper attention` says why"
             try:
                 if last is None and (last := self._last_number(keys)) is None:
                     return

@@ -251,8 +251,8 @@ async def test_a_resolution_stores_no_ordered_task_ahead_of_the_outbox(
     node: FakeNode, call: Caller, monkeypatch: pytest.MonkeyPatch, outbox: OutboxLook
 ) -> None:
     monkeypatch.setattr("oncekeeper.node.operations.rule.OUTBOX_S", 0)
-    await call.post("/v1/tasks", TASK)
-    fence = node.settle(node.join(), one(1), Result.DOUBT)
+    await call.post("/v1/tasks", {"tasks": [TASK] * 2})
+    fence = node.settle(node.join(), Ids(((1, 2),)), Result.DOUBT)
     later = keyed_id("default", "later")
     per = App("shop").task(name="post", per="account", ordered=True)(lambda account: None).handler.per
     ids = Ids(keys=(later,))
@@ -262,8 +262,14 @@ async def test_a_resolution_stores_no_ordered_task_ahead_of_the_outbox(
 
     node.outbox = outbox
     refused = await call.post("/v1/suspects/rule", ruling)
-    assert (refused.status, node.ledger.describe(1).state, node.log.find(later)) == (503, "suspect", [])
+    assert (refused.status, node.ledger.describe(1).state, node.log.find(later)) == (409, "suspect", [])
     assert "may still be in the outbox" in refused.body["error"]
+    both = await call.post("/v1/suspects/rule", ruling | {"ids": ["1", "2"]})
+    assert [row["outcome"].partition(":")[0] for row in both.body["outcomes"]] == [
+        "behind the outbox",
+        "ruled",
+    ]
+    assert (node.ledger.describe(1).state, node.log.find(later)) == ("suspect", [])
 
     slow_move = [OutboxLook(numbers=(None,)), outbox, OutboxLook(numbers=((4, 5),))]
 

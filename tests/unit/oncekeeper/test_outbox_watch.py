@@ -53,7 +53,7 @@ def test_it_outlasts_a_suspended_worker_that_holds_the_rows(monkeypatch: pytest.
     assert waited_s(monkeypatch, answers) == len(answers)
 
 
-@pytest.mark.parametrize(("answer", "said"), [((2, 5), "no worker moves them"), (AWAY, "database is away")])
+@pytest.mark.parametrize(("answer", "said"), [((2, 5), "they do not move"), (AWAY, "database is away")])
 def test_it_fails_if_the_rows_stand_still(monkeypatch: pytest.MonkeyPatch, answer: object, said: str) -> None:
     with pytest.raises(SubmitFailed, match=said):
         waited_s(monkeypatch, chain([(1, 5)], repeat(answer)))
