@@ -107,7 +107,8 @@ class AttemptRunner:
         self.leaves_open = handler.errors.leaves_open
         self._run = _with_teardown(handler, run) if handler.strict and not handler.starts_runs else run
         self._check = check
-        held = Holding.HELD if handler.on_doubt == "rerun" else Holding.NOTED
+        self._may_repeat = handler.on_doubt == "rerun"
+        held = Holding.HELD if self._may_repeat else Holding.NOTED
         self._holding = held if handler.owns_tasks else Holding.NONE
         """Whether and how the tasks that the handler submits are kept back until it has returned."""
         self._checks = CheckRunner(handler, check, self._holding)
@@ -122,6 +123,7 @@ class AttemptRunner:
         run = self._run
         check = self._check
         holding = self._holding
+        may_repeat = self._may_repeat
         keeps_all = self._handler.keep_result
         keeps_for_runs = self._handler.keeps_for_runs
         running = Phase.RUNNING
@@ -137,9 +139,8 @@ class AttemptRunner:
                 attempt.phase = ended
                 self._checks.look_for_mark(task, partial(check, task, arguments))
                 attempt.phase = running
-            items = attempt.items = StepItems(task, hosts[-1]) if task.run_key else None
             try:
-                value = run(task, arguments)
+                value = _run_step(run, task, arguments, may_repeat) if task.run_key else run(task, arguments)
             except BaseException as error:
                 # Call no function here if nothing was submitted. At a call, Python would raise a TimeIsUp that came
                 # too late for the handler, in place of the handler's own error.
@@ -148,20 +149,14 @@ class AttemptRunner:
                 if attempt.owned is None and not keeps and not task.run_key:
                     raise
                 with _after_error(task, error):
-                    if items is not None and _must_wait_after(error, items):
-                        items.wait(task)
                     noted = self._raised(task, attempt, error, partial(check, task, arguments))
                 if noted is None:
                     raise
                 return noted
             attempt.phase = ended
-            if items is not None:
-                if items.close():
-                    with self._storing_items(task, attempt, value):
-                        items.wait(task)
-                value = _with_note(value, items.loss) if items.loss else value
             mark = _mark_for(task) if task.run_key else None
-            if attempt.owned is None and not keeps and mark is None:
+            must_store = keeps or mark is not None or (task.run_key and _lacking_items(task))
+            if attempt.owned is None and not must_store:
                 return value
             if (held := self._to_hold(task, attempt, value, mark)) is not None:
                 return held
@@ -186,15 +181,15 @@ class AttemptRunner:
                 task, self._checks.look_for_mark, task, self._check_on_loop(task, arguments)
             )
         attempt.phase = Phase.RUNNING
-        items = attempt.items = StepItems(task, hosts[-1]) if task.run_key else None
         try:
-            value = await self._run(task, arguments)
+            value = await (
+                _run_async_step(self._run, task, arguments, self._may_repeat)
+                if task.run_key
+                else self._run(task, arguments)
+            )
         except BaseException as error:
             attempt.has_raised = True
             attempt.phase = Phase.ENDED
-            if items is not None and _must_wait_after(error, items):
-                with _after_error(task, error):
-                    await items.wait_async(task)
             if forked or type(error) is GeneratorExit:
                 raise
             if attempt.owned is None and not keeps and not self._may_fail_run(task, error):
@@ -206,13 +201,9 @@ class AttemptRunner:
                 raise
             return noted
         attempt.phase = Phase.ENDED
-        if items is not None:
-            if items.close():
-                with self._storing_items(task, attempt, value):
-                    await items.wait_async(task)
-            value = _with_note(value, items.loss) if items.loss else value
         mark = _mark_for(task) if task.run_key else None
-        if forked or (not keeps and mark is None and (attempt.owned is None or attempt.owned.is_idle)):
+        must_store = keeps or mark is not None or (task.run_key and _lacking_items(task))
+        if forked or (not must_store and (attempt.owned is None or attempt.owned.is_idle)):
             attempt.owned = None
             return value
         if self._writer is None or (held := self._to_hold(task, attempt, value, mark)) is None:
@@ -222,13 +213,6 @@ class AttemptRunner:
         if held.error is not None:
             raise not_stored(held.error)
         return Noted(value, held.note) if held.note else value
-
-    def _storing_items(self, task: CurrentTask, attempt: RunningAttempt, value: Any) -> _Storing:
-        """For the wait of a step that has returned. Its items are only in this process. If that dies, a step that
-        may be repeated runs again, so that its stream is whole. The node finishes any other step without them."""
-        if self._handler.on_doubt == "rerun":
-            return _Storing(task, _no_leftover)
-        return _Storing(task, partial(self._leftover, task, attempt.owned, _with_note(value, _ITEMS_LEFT)))
 
     def _to_hold(
         self, task: CurrentTask, attempt: RunningAttempt, value: Any, mark: TaskResult | None
@@ -240,7 +224,7 @@ class AttemptRunner:
         """
         if self._writer is None or attempt.owned is not None or task.attempt > 1 or forked:
             return None
-        if type(value) is Noted:
+        if type(value) is Noted or _lacking_items(task):
             return None
         try:
             held = HeldResult(TaskResult(task.id, task.handler, self._handler.encode_result(value)), mark)
@@ -260,7 +244,7 @@ class AttemptRunner:
         if self._handler.keeps_result_of(task):
             with suppress(Exception, SystemExit):  # a result without a JSON form is not stored
                 result = self._handler.encode_result(value.value if type(value) is Noted else value)
-        remark = value.note if type(value) is Noted else ""
+        remark = "" if (items := _lacking_items(task)) is None else items.loss or _ITEMS_LEFT
         return Leftover(result, tuple(map(encode_batch, batches)), notes, remark)
 
     def _check_on_loop(self, task: CurrentTask, arguments: Any) -> Callable[[], bool | None]:
@@ -299,6 +283,9 @@ class AttemptRunner:
             raise not_stored(error) from error
         if refusal:
             value = _with_note(value, refusal)
+        if (items := _lacking_items(task)) is not None:
+            items.wait(task)
+            value = _with_note(value, items.loss) if items.loss else value
         if owned is not None:
             _store(task, owned)
         if mark is not None and hosts[-1].results.keep_mark(task, mark):
@@ -391,11 +378,45 @@ def _torn_down(handler: Handler, task: CurrentTask, value: Any) -> Any:
     return value
 
 
-def _must_wait_after(error: BaseException, items: StepItems) -> bool:
-    """Closes the items of a step that has raised. If it was interrupted, its last items are sent while it ends."""
-    return items.close() and not (
-        _is_cut_short(error) or issubclass(type(error), Interruption | GeneratorExit)
-    )
+def _run_step(run: Run, task: CurrentTask, arguments: Any, may_repeat: bool) -> Any:
+    """Runs a step of a workflow, and waits until what it has emitted is stored, unless it is interrupted.
+
+    The node takes this wait for a part of the handler. So if the process dies, a step that ``may_repeat`` runs
+    again, and its stream is whole. Any other step that has returned must not lose its result. It waits later, in
+    ``_returned``, where the node can finish it."""
+    items = attempt_of(task).items = StepItems(task, hosts[-1])
+    waits = True
+    try:
+        value = run(task, arguments)
+        waits = may_repeat
+    except Interruption:
+        waits = False
+        raise
+    finally:
+        if items.close() and waits:
+            items.wait(task)
+    return value
+
+
+async def _run_async_step(run: Run, task: CurrentTask, arguments: Any, may_repeat: bool) -> Any:
+    items = attempt_of(task).items = StepItems(task, hosts[-1])
+    waits = True
+    try:
+        value = await run(task, arguments)
+        waits = may_repeat
+    except Interruption, asyncio.CancelledError, GeneratorExit:
+        waits = False
+        raise
+    finally:
+        if items.close() and waits:
+            await items.wait_async(task)
+    return value
+
+
+def _lacking_items(task: CurrentTask) -> StepItems | None:
+    """Returns the items of a step if some are not stored yet, or were dropped."""
+    items: StepItems | None = attempt_of(task).items
+    return items if items is not None and (items.unsent or items.loss) else None
 
 
 def _mark_for(step: CurrentTask) -> TaskResult | None:

@@ -95,7 +95,9 @@ async def order_async(n: int, beside: str) -> None:
 
 def speak(n: int) -> int:
     workflows.emit(n)  # no node runs, so the item stays unsent
-    return act(n, submits=False)
+    record("began", n)
+    record("effects", n)
+    return n
 
 
 async def speak_async(n: int) -> int:
@@ -211,7 +213,7 @@ async def test_a_step_that_waits_for_its_items_outlasts_its_process_unless_it_ma
             it.submit(f"away.{name}", [body(n=n)], start=n, grace_ms=1, run_keys=(f"{STEP_KEY}k1/b/{n}/1",))
             for n, name in enumerate(("speak", "speak-async", "speak-again"), 1)
         ]
-        await begin_outage(it, began=4, ended=3)
+        await begin_outage(it, began=4, ended=2)
         assert [each.ended for each in await it.ends(numbers.pop(), 1)] == [Ended.CRASHED]
         end_outage(it)
         ends = [(await it.ends(number, 1))[0] for number in numbers]
