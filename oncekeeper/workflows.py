@@ -267,7 +267,7 @@ def emit(value: object, /) -> None:
     elif (task := running_task()) is not None:
         need_own_task(task)  # a node takes items only from the attempt that has claimed the step
         if (items := attempt_of(task).items) is not None:
-            items.emit(text)
+            items.emit(task, text)
     elif not inherited.in_plain_call.get():
         raise OncekeeperError(
             "emit() works only in the function of a workflow that was submitted, or in a task"

@@ -26,6 +26,7 @@ from oncekeeper.errors import InvalidHandler, Refused
 from oncekeeper.host.background import lasting_thread
 from oncekeeper.runs.chunks import PATH, SENT_STEPS_MAX, SentItems, StreamPosition
 from oncekeeper.submits.owned_writes import OUTAGE_S
+from oncekeeper.submits.patience import blocks_loop
 
 Send = Callable[[Sequence[SentItems]], Sequence[StreamPosition | None]]
 
@@ -34,12 +35,15 @@ GAP_S: Final = 0.025
 REQUEST_BYTES: Final = 256 << 10
 """A larger item is sent alone."""
 UNSENT_BYTES_MAX: Final = 8 << 20
-"""With more of them, ``emit`` waits."""
+"""With more of them, ``emit`` waits until half of that is left."""
+STALL_S: Final = 1.0
+"""If a step waits for so long without an answer, the cluster is slow or away. The wait then no longer counts toward
+the step's time limit."""
+STALLED_BYTES_MAX: Final = 64 << 20
+"""On an event loop, ``emit`` then stops waiting unless more is unsent, because it would block other tasks."""
 PATIENCE_S: Final = OUTAGE_S
-"""If a step has ended, and none of its items can be stored for so long, its stream ends there, and the run goes on.
+"""If a step waits, and none of its items can be stored for so long, its stream ends there, and the step goes on.
 A result waits as long for a log that is away."""
-EMIT_PATIENCE_S: Final = 60.0
-"""The same while ``emit`` waits. It is shorter, because that may block an event loop, and so other tasks."""
 _POSITION_S: Final = 5.0  # the node would have to read all chunks since an older position
 _AGAIN_S: Final = 0.2
 _LOOK_S: Final = 0.001  # the shortest pause of a coroutine that waits for its items
@@ -61,8 +65,8 @@ class StepItems:
         self.position: StreamPosition | None = None
         self.position_until_s = math.inf
         """When ``position`` is too old. It must stay while a node may have stored some of ``unsent``."""
-        self.gives_up_s = math.inf
-        """Is finite while the step waits for its items, or has ended."""
+        self.waits_since_s = math.inf
+        """While the step has ended or is slowed down: since when it has had no answer. Otherwise infinite."""
         self.is_closed = False
         """It takes no further items."""
         self.loss = ""
@@ -70,16 +74,23 @@ class StepItems:
         self._host = host
         self._pid = os.getpid()
 
-    @property
-    def patience_s(self) -> float:
-        return PATIENCE_S if self.is_closed else EMIT_PATIENCE_S
-
-    def emit(self, text: bytes) -> None:
+    def emit(self, task: CurrentTask, text: bytes) -> None:
         if os.getpid() != self._pid:
             raise InvalidHandler(
                 "emit() works only in the process of the step, and not in one that it has forked"
             )
-        sender_of(self._host).add(self, text)
+        sender = sender_of(self._host)
+        sender.add(self, text)
+        if self.unsent_bytes > UNSENT_BYTES_MAX and sender.hurry(self):
+            self._slow_down(task, sender)
+
+    def _slow_down(self, task: CurrentTask, sender: ItemSender) -> None:
+        while self.unsent and self.unsent_bytes > UNSENT_BYTES_MAX // 2:
+            if time.monotonic() - self.waits_since_s > STALL_S:
+                if self.unsent_bytes <= STALLED_BYTES_MAX and blocks_loop():
+                    return
+                task.extend(task.ttr_ms / 1000)
+            sender.wait_a_moment(self, UNSENT_BYTES_MAX // 2)
 
     def close(self) -> bool:
         """Call it when the handler has ended. Returns whether there is a reason to call ``wait``."""
@@ -90,7 +101,8 @@ class StepItems:
     def wait(self, task: CurrentTask) -> None:
         """Waits until all items are stored, or given up."""
         task.extend(2 * PATIENCE_S)
-        sender_of(self._host).wait(self, 0)
+        while self.unsent:
+            sender_of(self._host).wait_a_moment(self, 0)
 
     async def wait_async(self, task: CurrentTask) -> None:
         """Does the same without a thread, because other tasks need those to store their results."""
@@ -107,6 +119,7 @@ class ItemSender:
     def __init__(self, send: Send, has_thread: bool = True) -> None:
         self._send = send
         self._has_thread = has_thread
+        self._is_failing = False  # whether the last request has failed
         self._lock = threading.Lock()
         """``with`` takes it directly. A TimeIsUp could leave it locked in the Python code of a Condition."""
         self._changed = threading.Condition(self._lock)
@@ -124,13 +137,11 @@ class ItemSender:
             if not self._waiting:
                 self._changed.notify_all()
             self._waiting[items] = None
-        if items.unsent_bytes > UNSENT_BYTES_MAX and self.hurry(items):
-            self.wait(items, UNSENT_BYTES_MAX // 2)
 
     def hurry(self, items: StepItems) -> bool:
         """Has the items sent without a pause. Returns whether some are left."""
         with self._lock:
-            items.gives_up_s = time.monotonic() + items.patience_s
+            items.waits_since_s = min(items.waits_since_s, time.monotonic())
             if items.unsent:  # a TimeIsUp may have cut ``add`` short
                 self._waiting[items] = None
             self._changed.notify_all()
@@ -138,10 +149,12 @@ class ItemSender:
             self._send_some()
         return bool(items.unsent)
 
-    def wait(self, items: StepItems, bytes_max: int) -> None:
+    def wait_a_moment(self, items: StepItems, bytes_max: int) -> None:
+        """Waits for the next answer, if more than ``bytes_max`` are unsent. A wait without an end could not be
+        interrupted at a time limit."""
         with self._lock:
-            while items.unsent and items.unsent_bytes > bytes_max:
-                self._changed.wait(1)  # a wait without an end could not be interrupted at a time limit
+            if items.unsent and items.unsent_bytes > bytes_max:
+                self._changed.wait(_AGAIN_S)
 
     def _run(self) -> None:
         while True:
@@ -153,7 +166,7 @@ class ItemSender:
                 self._changed.wait_for(self._is_urgent, began_s + GAP_S - time.monotonic())
 
     def _is_urgent(self) -> bool:
-        return any(each.gives_up_s < math.inf or not each.stored for each in self._waiting)
+        return any(each.waits_since_s < math.inf or not each.stored for each in self._waiting)
 
     def _send_some(self) -> None:
         with self._lock:
@@ -161,8 +174,12 @@ class ItemSender:
         try:
             positions = self._send([*sent.values()]) if sent else ()
         except Exception as error:  # noqa: BLE001 - the items are sent again, or their steps' logs say why not
+            if not self._is_failing:
+                _log.warning("the items of steps cannot be stored yet: %s", error)
+            self._is_failing = True
             self._failed(sent, error)
             return
+        self._is_failing = False
         with self._lock:
             for (items, part), position in zip(sent.items(), positions, strict=True):
                 self._answered(items, len(part.values), position)
@@ -201,15 +218,14 @@ class ItemSender:
         del self._waiting[items]
         if items.unsent:
             self._waiting[items] = None
-        does_emit_wait = items.gives_up_s < math.inf and items.unsent_bytes > UNSENT_BYTES_MAX // 2
-        is_hurried = items.is_closed or does_emit_wait
-        items.gives_up_s = time.monotonic() + items.patience_s if is_hurried else math.inf
+        is_slowed = items.waits_since_s < math.inf and items.unsent_bytes > UNSENT_BYTES_MAX // 2
+        items.waits_since_s = time.monotonic() if items.is_closed or is_slowed else math.inf
 
     def _failed(self, sent: dict[StepItems, SentItems], error: Exception) -> None:
         is_final = isinstance(error, Refused) and error.status not in (408, 429)
         with self._lock:
             for items in [*self._waiting]:
-                if (is_final and items in sent) or time.monotonic() > items.gives_up_s:
+                if (is_final and items in sent) or time.monotonic() > items.waits_since_s + PATIENCE_S:
                     self._drop(items, str(error))
             self._changed.notify_all()
         if self._has_thread:

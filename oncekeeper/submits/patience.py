@@ -29,7 +29,7 @@ def patiently[T](task: CurrentTask, act: Callable[[], T], what: str = "a submit"
         except (LogUnusable, SubmitFailed, UnknownSubmit) as error:
             host = attempt_of(task).host
             waited_s = 0.0 if began_s is None else time.monotonic() - began_s
-            if host is None or isinstance(error.__cause__, TooLarge) or _blocks_loop():
+            if host is None or isinstance(error.__cause__, TooLarge) or blocks_loop():
                 raise
             if host.suspend(task):
                 began_s = time.monotonic()
@@ -42,7 +42,7 @@ def patiently[T](task: CurrentTask, act: Callable[[], T], what: str = "a submit"
         time.sleep(_AGAIN_S)
 
 
-def _blocks_loop() -> bool:
-    """Whether a coroutine has called ``submit``. Its wait would hold up all others."""
+def blocks_loop() -> bool:
+    """Whether the caller is a coroutine. Its wait would hold up all others."""
     asyncio = sys.modules.get("asyncio")
     return asyncio is not None and asyncio._get_running_loop() is not None

@@ -282,7 +282,7 @@ def test_steps_share_requests_and_wait_if_too_much_is_unsent(monkeypatch):
 
     def run(task, items):
         for number in range(3_000):
-            items.emit(b"%d" % number)
+            items.emit(task, b"%d" % number)
         if items.close():
             items.wait(task)
 
@@ -292,6 +292,37 @@ def test_steps_share_requests_and_wait_if_too_much_is_unsent(monkeypatch):
             act(thread)
     assert [*stored.values()] == [[*range(3_000)]] * 4
     assert max(requests) <= 4 * 2_004
+
+
+@pytest.mark.parametrize("is_on_loop", [False, True])
+def test_emit_loses_nothing_in_an_outage_and_blocks_no_event_loop(monkeypatch, is_on_loop):
+    """The outage ends when the step gets more time, which it needs only if it waits; or else at its end."""
+    monkeypatch.setattr(item_sender, "UNSENT_BYTES_MAX", 10)
+    monkeypatch.setattr(item_sender, "STALL_S", 0)
+    is_back = threading.Event()
+    monkeypatch.setattr(CurrentTask, "extend", lambda *_: is_back.set())
+    stored = []
+
+    def send(sent):
+        if not is_back.is_set():
+            raise ClusterUnreachable("the log is away")
+        stored.extend(int(bytes(value)) for part in sent for value in part.values)
+        return [StreamPosition(0, 0)] * len(sent)
+
+    ((task, items),) = steps_of(send, 1)
+
+    def step():
+        for number in range(100):
+            items.emit(task, b"%d" % number)
+        return is_back.is_set()
+
+    async def coroutine():
+        return step()
+
+    has_waited = asyncio.run(coroutine()) if is_on_loop else step()
+    items.close()
+    items.wait(task)
+    assert (has_waited, stored) == (not is_on_loop, [*range(100)])
 
 
 def test_a_step_that_has_ended_outlasts_an_outage_of_minutes(monkeypatch):
@@ -307,8 +338,9 @@ def test_a_step_that_has_ended_outlasts_an_outage_of_minutes(monkeypatch):
         return [StreamPosition(0, 0)] * len(sent)
 
     host = SimpleNamespace(item_sender=ItemSender(send, has_thread=False))
-    items = StepItems(CurrentTask(1, "say", 1, run_key="1"), host)
-    items.emit(b"1")
+    task = CurrentTask(1, "say", 1, run_key="1")
+    items = StepItems(task, host)
+    items.emit(task, b"1")
     items.close()
     assert stored == [b"1"]
 
@@ -321,7 +353,7 @@ def test_a_step_goes_on_without_its_items_if_no_node_takes_them(monkeypatch, cap
         raise error
 
     ((task, items),) = steps_of(send, 1)
-    items.emit(b"1")
+    items.emit(task, b"1")
     items.close()
     items.wait(task)
     assert f"the stream of step say (0) ends after 0 items: {error}" in caplog.text
