@@ -116,7 +116,8 @@ class CoordinatorState:
         """Decides which waiting tasks stay in memory."""
         self.later_submits = LaterSubmits(ledger)
         """Does the job of ``copies`` from the first claim on: keeps a later submit of an id from running in place
-        of the first. Even a log that refuses a second submit of a key needs it. A task without a key may have a
+        of the first. For example, while the first waits for a retry, a later one with other arguments could take
+        that attempt. Even a log that refuses a second submit of a key needs this. A task without a key may have a
         number as its id, and a producer other than Oncekeeper's client may choose one that another task has."""
         self.confirmations = Confirmations(self.numbers)
         """Our replica may lag, and show a task as dead although a person has retried it. So before the node acts on
@@ -134,7 +135,8 @@ class CoordinatorState:
         self.strays = Strays(ledger, self.partitions, self.numbers, self.dependents.flows)
         """If a value's tasks must start in order, submitters put them all into one partition. But one that lacks
         the handler's present ``per``, such as older code, may use any. Its tasks are *strays*. This keeps the order
-        across partitions."""
+        across partitions: of the first tasks of a value's lines, the one that was submitted earliest goes first.
+        ``dependents.flows`` tells whether a task has ended with all its descendants. A stray may wait for that."""
         self.lines = ValueLines(
             settings.values,
             ledger,
@@ -143,7 +145,9 @@ class CoordinatorState:
             self.store_writer,
             self.lanes.rule_of,
             self.strays,
-            FormerTurns(ledger),  # keeps a value's order when a deploy changes ``per`` or the order's name
+            # A deploy may change ``per``, or the name in ``ordered="name"``. The same customer then counts
+            # as a new value. This holds its line back while a task still has a permit under the former rule.
+            FormerTurns(ledger),
         )
         """The tasks that wait for a permit. A value has a line in each partition that has such tasks of it. These
         are the lines of this node's partitions."""
@@ -195,7 +199,8 @@ class CoordinatorState:
         """The settlements that were not sent to the ledger yet."""
         self.moved_keys = MovedKeys(ledger)
         """A deploy may move a handler to another queue, where an idempotency key gets another id. This finds the
-        tasks whose key was used before in the other queue, so that they are not run as if they were new."""
+        tasks whose key was used before in the other queue, so that they are not run as if they were new. They are
+        not dropped as duplicates: they are put in doubt, and wait for a person."""
         self.suspects = Suspects(ledger, settings, self.numbers, self.other_apps, self.moved_keys)
         """The tasks *in doubt*, which may or may not have taken effect."""
         self.parking = Parking(self.numbers)

@@ -23,7 +23,8 @@ from oncekeeper.raft.ledger.commands import Proposal
 
 PROPOSAL_VERSION = 1  # of a proposal's byte format, not of the ledger's rules
 PROPOSAL_BYTES_MAX = 32 * 1024 * 1024
-"""Room for a claim of as many ids as one command may name: 1,048,576 hashed idempotency keys are 18 MiB."""
+"""Room for as many ids as one command may name by default: 1,048,576 hashed idempotency keys are 18 MiB. A claim's
+other fields, such as its fingerprints, and the proposal's other commands must fit into the rest."""
 
 _SNAPSHOT_MAGIC = b"OKsnap"
 _SNAPSHOT_HEAD = struct.Struct(">6sBQI")  # magic, version, the body's length in bytes, CRC32C

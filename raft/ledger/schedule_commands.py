@@ -2,7 +2,7 @@
 
 The *ledger* is the replicated record of who may run which task, and how tasks have ended. It also has the
 schedules. A *firing* is one time at which a schedule submits its task. An *entry* is one batch of commands in the
-Raft log. ``name`` is always the schedule's name, and ``by`` names who has asked, for display.
+Raft log. ``name`` is always the schedule's name, and ``by`` names who has asked; a schedule keeps it for display.
 
 The answer is Done, Rejected if the command breaks a rule, or Stale if the proposer's view of the schedule is
 outdated. raft/ledger/schedules.py applies these commands.
@@ -30,7 +30,8 @@ class Timetable(msgspec.Struct, frozen=True, array_like=True):
     ttr_ms: int = 0  # the task's time limit; 0: the handler's own
     catch_up: str = "latest"
     """Which overdue firings still happen if the first of them is *missed*: "none", the "latest", or "all" (at most
-    the newest 1,000). A firing is missed if it is overdue by more than the leader's ``schedule_late_ms``."""
+    the newest 1,000). A firing is missed if it is overdue by more than the leader's ``schedule_late_ms``.
+    This option also decides if more than 1,000 firings are overdue, though none is missed."""
 
 
 class PutSchedule(msgspec.Struct, frozen=True, array_like=True, tag="P"):
@@ -66,7 +67,7 @@ class DeleteSchedule(msgspec.Struct, frozen=True, array_like=True, tag="D"):
 
     name: str
     owner: str
-    by: str = ""
+    by: str = ""  # the ledger checks this text, but does not keep it
     seen_index: int = 0  # as in PutSchedule
     sets_aside: bool = False  # whether the deleted schedule is kept for a day, as in PutSchedule
 
@@ -108,7 +109,10 @@ class Fire(msgspec.Struct, frozen=True, array_like=True, tag="F"):
     Stale if there is a newer one. A pause or a firing does not change it."""
     at_ms: int
     runs: bool = True  # False: this time is left out because of ``catch_up``, and no task is made
-    missed: int = 0  # how many earlier firings ``catch_up`` leaves out, plus this one if ``runs`` is False
+    missed: int = 0
+    """How many earlier firings ``catch_up`` leaves out, plus this one if ``runs`` is False. The ledger adds them to
+    the schedule's count. If there are any, it also notes a long gap before ``at_ms``, because the wall clock may
+    have jumped (``note_gap`` in raft/ledger/leaps.py)."""
     after_ms: int = 0
     """Up to where the schedule had come, as the leader knew it: the last time that has fired or was left out, or a
     later one at which the schedule got its times, was resumed, or to which it was moved. Stale if the ledger has

@@ -55,7 +55,8 @@ set forward meanwhile."""
 
 class DueSettings(msgspec.Struct, frozen=True):
     horizon_ms: int = 60_000
-    """How far ahead rows are loaded."""
+    """How far ahead a load reaches. Once all rows up to there are loaded, the next load waits until the cursor is
+    less than half of this ahead."""
     rows_max: int = 5_000
     """Loads fill the wheel up to this many rows of one partition, and go on when half of them are gone. Newly
     stored rows come on top. Above twice this number, the partition is loaded anew."""
@@ -389,7 +390,9 @@ class DueQueue:
 
     def again(self, row: WaitRow, offset: int, count: int) -> None:
         """Fetches these tasks of a due row again before they run. They were left in the store for lack of room. Or
-        they waited in memory, and somebody may have deleted or moved their row meanwhile."""
+        they waited in memory, and somebody may have deleted or moved their row meanwhile.
+
+        If the row asks for ENQUEUE, they go into an EnqueueDue instead of a fetch."""
         if row.partition in self._known:
             part = part_of(row, offset, count)
             self._busy.add(part)
@@ -432,7 +435,9 @@ class DueQueue:
     def in_hand_by_partition(self) -> dict[int, int]:
         """Counts the tasks in hand, and those from ``forget`` that ``drops`` has not returned yet.
 
-        The store still counts those that have rows as delayed.
+        Their rows are still in the store. Status reports subtract this number from the store's count, so that no
+        task counts twice (node/views/counts/open_tasks.py). A task from ``forget`` may have no row. This class
+        cannot tell, and counts it all the same.
         """
         tasks = {number: len(busy) for number, busy in self._busy.by_partition.items() if busy}
         for place in gathered(self._drops):

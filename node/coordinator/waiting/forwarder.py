@@ -59,8 +59,12 @@ class Forwarder:
 
     def may_receive(self, queue: str) -> bool:
         """Whether another node may forward tasks of this queue to this one: this node serves the queue, and some
-        owner of a partition does not, or once did not. Such a task may arrive before this node's copy of the
-        cluster's state shows what the other node has done for it, so the caller may have to catch up first."""
+        owner of a partition does not, or once did not.
+
+        A task with the option ``per`` is forwarded once it has its *permit*: its turn among the tasks of one value,
+        such as a customer. It may arrive before this node's copy of the cluster's state shows that permit. It could
+        then queue behind tasks that wait for the permit which it holds. So the caller may have to let that copy
+        catch up first (node/coordinator/line_up.py)."""
         return bool(self._choices) and any(queue not in each for each in self._choices) and self.serves(queue)
 
     def assign(self, owners: Mapping[int, frozenset[str]]) -> None:
@@ -75,7 +79,8 @@ class Forwarder:
         )
 
     def forward(self, piece: TaskSlice) -> bool:
-        """Moves the piece to a node that serves its queue. Returns False if no owner of a partition does."""
+        """Chooses a partition whose owner serves the piece's queue, and keeps the piece for the next write
+        (``moves``). If there is no such partition, returns False and adds the queue to ``unserved``."""
         places = self._places(piece.batch.queue)
         if not places:
             self.unserved |= {piece.batch.queue}
