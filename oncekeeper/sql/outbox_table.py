@@ -64,7 +64,8 @@ _BEGIN = f"""
     SELECT pg_try_advisory_xact_lock(
         CAST(CAST(CAST('{TABLE}' AS regclass) AS oid) AS integer), CAST(:app AS integer)),
       set_config('idle_in_transaction_session_timeout', :silent_ms, true)"""
-_EARLIER = f"SELECT {_ALL} FROM {TABLE} WHERE {_WANTED} AND number < :last AND task_key = ANY(:keys)"
+_EARLIER = f"""
+    SELECT {_ALL} FROM {TABLE} WHERE {_WANTED} AND number < :last AND (task_key = ANY(:keys) OR {{also}})"""
 _PAGE = f"SELECT {_ALL} FROM {TABLE} WHERE {_WANTED} AND number >= :first ORDER BY number LIMIT 50"
 _DROP = f"DELETE FROM {TABLE} WHERE number = :number AND task_key = :task_key"
 _LOCK = f"SELECT number FROM {TABLE} WHERE number = :number FOR UPDATE SKIP LOCKED"
@@ -131,22 +132,26 @@ class OutboxTable:
             keeps_order = any(map(needs_order, self._handlers.values()))
             # With an order, a locked row is an error, because later rows must not pass it. A person may hold it.
             take = partial(_TAKE.format, if_locked="NOWAIT" if keeps_order else "SKIP LOCKED")
-            if execute(_BEGIN, given)[0][0]:
+            if has_lock := execute(_BEGIN, given)[0][0]:
                 taken = execute(take(which="true"), self._wanted)
             elif keeps_order:
                 return 0
             else:
                 taken = execute(take(which=_WITHOUT_RULE), self._wanted | {"with_rule": WITH_RULE})
             if rows := [StoredRow(*row) for row in taken]:
-                earlier = self._earlier(execute, rows)
+                earlier = self._earlier(execute, rows, with_rules=has_lock and not keeps_order)
                 _keep(execute, rows, store_rows(client, (*earlier, *rows), self._handlers))
         return len(rows)
 
-    def _earlier(self, execute: Execute, rows: Sequence[StoredRow]) -> list[StoredRow]:
-        """Another node may be moving an earlier row with the key of one of these. That row decides the task's
-        options, so it must be stored first."""
+    def _earlier(self, execute: Execute, rows: Sequence[StoredRow], with_rules: bool) -> list[StoredRow]:
+        """Returns the skipped rows that must be stored before these. A later move stores them again, harmlessly.
+
+        Another node may be moving an earlier row with the key of one of these, and that row decides the task's
+        options. ``with_rules``: also the rows that bring their own rule, which a person may have locked."""
         bounds = {"last": max(row.number for row in rows), "keys": [row.task_key for row in rows]}
-        return [StoredRow(*row) for row in execute(_EARLIER, self._wanted | bounds)]
+        query = _EARLIER.format(also=f"NOT {_WITHOUT_RULE}" if with_rules else "false")
+        rule = {"with_rule": WITH_RULE} if with_rules else {}
+        return [StoredRow(*row) for row in execute(query, self._wanted | bounds | rule)]
 
     def _move_without_lock(self, client: Client) -> int:
         """Moves rows without holding SQLite's only write lock while the tasks are stored, because the application

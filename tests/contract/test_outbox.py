@@ -911,6 +911,25 @@ def test_no_later_row_of_an_order_passes_one_that_somebody_has_locked(
     deposit.app.outbox.engine.dispose()
 
 
+def test_a_worker_that_lacks_the_handler_stores_a_locked_row_of_an_order_first(
+    postgres: str, library: None
+) -> None:
+    deposit, _ = accounts(place := f"postgresql+psycopg://{postgres}")
+    moves = App(deposit.app.name, outbox=place).outbox
+    engine = sa.create_engine(place, poolclass=sa.NullPool)
+    stored = Stored()
+    with engine.begin() as connection:
+        deposit.submit_in(connection, 1, 1)
+    with engine.begin() as administrator:
+        administrator.execute(sa.text("SELECT FROM oncekeeper_outbox FOR UPDATE"))
+        with engine.begin() as connection:
+            deposit.submit_in(connection, 1, 2)
+        assert moves.move(stored) == 1
+    assert moves.move(stored) == 1
+    assert stored.bodies == [b'{"account":1,"number":%d}' % number for number in (1, 2, 1)]
+    moves.engine.dispose()
+
+
 def without_a_table(place: str) -> None:
     engine = sa.create_engine(place)
     tables.outbox(sa.MetaData()).drop(engine, checkfirst=True)
