@@ -73,9 +73,9 @@ async def post_rule(node: NodeApi, body: RulingBody) -> RulingsAnswer:
     """Resolve tasks in doubt
 
     `executed`: it took effect and never runs again. `not_executed`: it runs again. Each id gets an `outcome`:
-    ruled, lost again (under another fence: look again), behind the outbox (ask again later), executed already,
-    running, cancelled, dead, unknown, no suspect. 409: none was resolved. Asking again is safe. `fences` may be
-    left out, unless one of the tasks was in doubt before.
+    ruled, lost again (under another fence: look again), behind the outbox (followed by a colon and advice),
+    executed already, running, cancelled, dead, unknown, no suspect. 409: none was resolved. Asking again is safe.
+    `fences` may be left out, unless one of the tasks was in doubt before.
     """
     if body.fences is None:
         fences = await first_fences(node, [read_id(given, f"ids[{at}]") for at, given in enumerate(body.ids)])

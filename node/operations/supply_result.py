@@ -16,7 +16,7 @@ from oncekeeper.log.locating import locate_one
 from oncekeeper.log.port import TaskResult
 from oncekeeper.node.api import ApiError, LedgerAndLog
 from oncekeeper.node.operations.proposals import PROPOSE_MS, piecewise
-from oncekeeper.node.operations.rule import is_open
+from oncekeeper.node.operations.rule import BEHIND_OUTBOX, is_open
 from oncekeeper.node.views.runs.loading import find_history
 from oncekeeper.node.views.task.texts import read_id
 from oncekeeper.runs import entries as e
@@ -87,6 +87,8 @@ async def rule_with_result(
         return await resolve()  # the ledger refuses it
     await _store(node, task_id, result)
     outcomes = await resolve()
+    if outcomes[task_id] == BEHIND_OUTBOX:  # another request may be about to succeed with this result
+        return outcomes
     if node.ledger.describe(task_id).state != "executed":  # another resolution was first
         await _withdraw(node, fences, only_open=False)
     return outcomes

@@ -149,10 +149,13 @@ def test_a_person_opens_the_link_finds_a_task_in_doubt_and_rules_on_it(
         expect(page.get_by_role("heading", name="One thing needs you")).to_be_visible()
         page.get_by_role("button", name="Resolve").click()
         expect(page.get_by_role("button", name=WHOM)).to_be_visible()
-        page.get_by_label("How do you know?").fill("dora says that it rang")
-        page.keyboard.press("Tab")  # out of the text
-        page.keyboard.press("e")
-        expect(page.get_by_text("1 task counts as executed")).to_be_visible()
+        left = {"ruled": 0, "outcomes": [{"id": task, "outcome": "behind the outbox: ask again"}]}
+        page.route("**/v1/suspects/rule", lambda route: route.fulfill(json=left), times=1)
+        for said in (f"Task {task}: behind the outbox", "1 task counts as executed"):
+            page.get_by_label("How do you know?").fill("dora says that it rang")
+            page.keyboard.press("Tab")  # out of the text
+            page.keyboard.press("e")
+            expect(page.get_by_text(said)).to_be_visible()
         page.get_by_role("link", name="Overview").first.click()
         expect(page.get_by_role("heading", name="Nothing needs you")).to_be_visible()
     assert complaints == []

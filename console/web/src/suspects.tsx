@@ -228,10 +228,9 @@ function Resolution({ on }: { on: Suspect[] }) {
       box.current?.focus();
       return;
     }
-    const names = on.map(nameOf);
-    const put = (isRuled: boolean) => {
+    const put = (isRuled: boolean, some = on) => {
       const next = new Set(resolved.value);
-      for (const name of names) isRuled ? next.add(name) : next.delete(name);
+      for (const name of some.map(nameOf)) isRuled ? next.add(name) : next.delete(name);
       resolved.value = next;
     };
     put(true);
@@ -243,7 +242,12 @@ function Resolution({ on }: { on: Suspect[] }) {
     soon(
       text,
       async () => {
-        const answer = await post<{ ruled: number }>("v1/suspects/rule", { ...claims, verdict, reason: why });
+        type Answer = { ruled: number; outcomes: { id: string; outcome: string }[] };
+        const answer = await post<Answer>("v1/suspects/rule", { ...claims, verdict, reason: why });
+        const left = answer.outcomes.filter((one) => one.outcome !== "ruled");
+        const ids = new Set(left.map((one) => one.id));
+        put(false, on.filter((one) => ids.has(one.id)));
+        if (left[0]) tell(`${tasks(left.length)} could not be resolved. Task ${left[0].id}: ${left[0].outcome}`, "failed");
         const said = verdict === "executed" ? (many ? "count as executed" : "counts as executed") : "runs again";
         return `${tasks(answer.ruled)} ${many && said === "runs again" ? "run again" : said}`;
       },
