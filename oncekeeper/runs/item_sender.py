@@ -40,7 +40,8 @@ STALL_S: Final = 1.0
 """If a step waits for so long without an answer, the cluster is slow or away. The wait then no longer counts toward
 the step's time limit."""
 STALLED_BYTES_MAX: Final = 64 << 20
-"""On an event loop, ``emit`` then stops waiting unless more is unsent, because it would block other tasks."""
+"""On an event loop, ``emit`` then stops waiting, because it would block other tasks until their time is up. If
+more than this is unsent, the stream ends there."""
 PATIENCE_S: Final = OUTAGE_S
 """If a step waits, and none of its items can be stored for so long, its stream ends there, and the step goes on.
 A result waits as long for a log that is away."""
@@ -87,10 +88,17 @@ class StepItems:
     def _slow_down(self, task: CurrentTask, sender: ItemSender) -> None:
         while self.unsent and self.unsent_bytes > UNSENT_BYTES_MAX // 2:
             if time.monotonic() - self.waits_since_s > STALL_S:
-                if self.unsent_bytes <= STALLED_BYTES_MAX and blocks_loop():
+                if blocks_loop():
+                    if self.unsent_bytes > STALLED_BYTES_MAX:
+                        sender.cut_off(self)
                     return
                 task.extend(task.ttr_ms / 1000)
             sender.wait_a_moment(self, UNSENT_BYTES_MAX // 2)
+
+    def end_after(self, count: int, why: str) -> None:
+        _log.warning("the stream of %s ends after %d items: %s", self.name, count, why)
+        self.loss = f"its stream ends after {count} items: {why}"
+        self.is_closed = True
 
     def close(self) -> bool:
         """Call it when the handler has ended. Returns whether there is a reason to call ``wait``."""
@@ -148,6 +156,14 @@ class ItemSender:
         while items.unsent and not self._has_thread:
             self._send_some()
         return bool(items.unsent)
+
+    def cut_off(self, items: StepItems) -> None:
+        """Takes no further items, but still sends those that it has."""
+        with self._lock:
+            if not items.is_closed:
+                items.end_after(
+                    items.stored + len(items.unsent), "too many are unsent, and a coroutine cannot wait"
+                )
 
     def wait_a_moment(self, items: StepItems, bytes_max: int) -> None:
         """Waits for the next answer, if more than ``bytes_max`` are unsent. A wait without an end could not be
@@ -233,9 +249,7 @@ class ItemSender:
 
     def _drop(self, items: StepItems, why: str) -> None:
         """Later items are dropped, too. So readers never get a stream with a hole."""
-        _log.warning("the stream of %s ends after %d items: %s", items.name, items.stored, why)
-        items.loss = f"its stream ends after {items.stored} items: {why}"
-        items.is_closed = True
+        items.end_after(items.stored, why)
         items.unsent.clear()
         items.unsent_bytes = 0
         del self._waiting[items]

@@ -294,11 +294,14 @@ def test_steps_share_requests_and_wait_if_too_much_is_unsent(monkeypatch):
     assert max(requests) <= 4 * 2_004
 
 
-@pytest.mark.parametrize("is_on_loop", [False, True])
-def test_emit_loses_nothing_in_an_outage_and_blocks_no_event_loop(monkeypatch, is_on_loop):
+@pytest.mark.parametrize(
+    ("is_on_loop", "bytes_max", "kept"), [(False, 50, 100), (True, 500, 100), (True, 50, 31)]
+)
+def test_emit_outlasts_an_outage_and_blocks_no_event_loop(monkeypatch, is_on_loop, bytes_max, kept):
     """The outage ends when the step gets more time, which it needs only if it waits; or else at its end."""
     monkeypatch.setattr(item_sender, "UNSENT_BYTES_MAX", 10)
     monkeypatch.setattr(item_sender, "STALL_S", 0)
+    monkeypatch.setattr(item_sender, "STALLED_BYTES_MAX", bytes_max)
     is_back = threading.Event()
     monkeypatch.setattr(CurrentTask, "extend", lambda *_: is_back.set())
     stored = []
@@ -322,7 +325,8 @@ def test_emit_loses_nothing_in_an_outage_and_blocks_no_event_loop(monkeypatch, i
     has_waited = asyncio.run(coroutine()) if is_on_loop else step()
     items.close()
     items.wait(task)
-    assert (has_waited, stored) == (not is_on_loop, [*range(100)])
+    assert (has_waited, stored) == (not is_on_loop, [*range(kept)])
+    assert (f"ends after {kept} items" in items.loss) == (kept < 100)
 
 
 def test_a_step_that_has_ended_outlasts_an_outage_of_minutes(monkeypatch):
