@@ -19,13 +19,19 @@ async def has_outbox_passed(look: OutboxLooker, wait_s: float) -> bool:
     """Whether the rows that are in the outbox now leave it within ``wait_s``. False if nobody can tell, and
     True if the application has no outbox."""
     until_s = time.monotonic() + wait_s
+
+    async def look_again() -> OutboxLook | None:
+        await asyncio.sleep(min(PAUSE_S, wait_s))
+        return await look(min(LOOK_S_MAX, max(LOOK_S_MIN, until_s - time.monotonic())))
+
     first = await look(LOOK_S_MAX)
+    while first is not None and first.is_unknown and time.monotonic() < until_s:
+        first = await look_again()  # the worker that answers may be starting anew
     if first is None or first.is_unknown:
         return first is None
     has_passed = first.has_passed(first)
     while not has_passed:
-        await asyncio.sleep(min(PAUSE_S, wait_s))
-        found = await look(min(LOOK_S_MAX, max(LOOK_S_MIN, until_s - time.monotonic())))
+        found = await look_again()
         has_passed = found is not None and not found.is_unknown and found.has_passed(first)
         if time.monotonic() >= until_s:
             break

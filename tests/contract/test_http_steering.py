@@ -271,7 +271,7 @@ async def test_a_resolution_stores_no_ordered_task_ahead_of_the_outbox(
     ]
     assert (node.ledger.describe(1).state, node.log.find(later)) == ("suspect", [])
 
-    slow_move = [OutboxLook(numbers=(None,)), outbox, OutboxLook(numbers=((4, 5),))]
+    slow_move = [OutboxLook(numbers=(None,)), outbox, OutboxLook(numbers=((4, 5),)), outbox]
 
     async def look_at_outbox(_: float) -> OutboxLook:
         return slow_move.pop()
