@@ -106,7 +106,10 @@ CAUSES: Final = {
         "Tasks wait for a node that has their handler",
         "Give all nodes an application that has it, or cancel the tasks.",
     ),
-    "outbox": Advice("Tasks do not get out of the outbox", "Nodes must be able to read and delete its rows."),
+    "outbox": Advice(
+        "Tasks do not get out of the outbox",
+        "Nodes must be able to read and delete its rows, and no open transaction may lock them.",
+    ),
     "unwatched": Advice(
         "Tasks may wait in the outbox, and no worker looks there",
         "Only workers can reach its database. Start `oncekeeper worker`, or look at the autoscaler.",

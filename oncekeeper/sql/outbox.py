@@ -176,7 +176,7 @@ class DatabaseOutbox:
                 table.trouble = str(error)
                 _log.warning("tasks wait in the outbox: %s; trying again", first_line(table.trouble))
             return 0
-        if table.trouble:
+        if table.trouble and not table.has_given_way:
             _log.info("tasks are taken from the outbox again")
             table.trouble = ""
         return moved

@@ -114,6 +114,8 @@ class OutboxTable:
         """The error that keeps rows from being moved."""
         self.again_s = 0.0
         """After an error: when to try again, by the monotonic clock."""
+        self.has_given_way = False
+        """Whether the last move has left the rows to another worker. Then it says nothing about ``trouble``."""
         self._app = app
         self._handlers = handlers
         names = {"plain": app, "dependent": app + DEPENDENT, "flow": app + FLOW, "group": app + GROUP}
@@ -132,7 +134,9 @@ class OutboxTable:
             keeps_order = any(map(needs_order, self._handlers.values()))
             # With an order, a locked row is an error, because later rows must not pass it. A person may hold it.
             take = partial(_TAKE.format, if_locked="NOWAIT" if keeps_order else "SKIP LOCKED")
-            if has_lock := execute(_BEGIN, given)[0][0]:
+            has_lock = execute(_BEGIN, given)[0][0]
+            self.has_given_way = keeps_order and not has_lock
+            if has_lock:
                 taken = execute(take(which="true"), self._wanted)
             elif keeps_order:
                 return 0

@@ -911,6 +911,28 @@ def test_no_later_row_of_an_order_passes_one_that_somebody_has_locked(
     deposit.app.outbox.engine.dispose()
 
 
+def test_a_worker_that_gives_way_to_another_does_not_call_its_trouble_over(
+    postgres: str, library: None
+) -> None:
+    deposit, _ = accounts(f"postgresql+psycopg://{postgres}")
+    outbox = deposit.app.outbox
+    (table,) = outbox._tables
+    table.trouble = "a row is locked"
+    troubles = []
+
+    def take_turn() -> None:
+        with ThreadPoolExecutor() as other:  # Django has one connection for each thread
+            other.submit(outbox._turn, table, Stored(), {table}).result()
+        troubles.append(table.trouble)
+
+    with outbox.engine.begin() as connection:
+        deposit.submit_in(connection, 1, 1)
+    outbox.move(Stored(take_turn))
+    take_turn()
+    assert troubles == ["a row is locked", ""]
+    outbox.engine.dispose()
+
+
 def test_a_worker_that_lacks_the_handler_stores_a_locked_row_of_an_order_first(
     postgres: str, library: None
 ) -> None:
