@@ -4,7 +4,7 @@ A *claim* is the right to run some tasks. Its *fence* is the index of the Raft e
 can write a *mark* into a table of the user's database, in one transaction with its effect. If the node that runs
 the task is lost, a missing mark proves "no effect", but only if the table has kept all marks since the attempt
 began. An attempt begins after its claim. So the claim's time can show that the table is old enough, even if the
-task was submitted before the table was made.
+task was submitted before the table was made. Nodes use it so only for a task's first attempt.
 
 A *note* is a fence with such a time. Snapshots of the replicated state lack the notes, so a node knows only the
 claims whose Raft entries it has applied itself.
@@ -34,7 +34,8 @@ class ClaimTimes:
 
     def note(self, fence: int, wall_ms: int) -> None:
         """``wall_ms``: the clock of the node that asks for the claim; 0: unknown. A recovery from a backup passes
-        0, too, because it claims tasks whose attempts began earlier. Fences must not decrease."""
+        0, too, because it claims tasks whose attempts began earlier. That 0 also tells nodes that a claim may be a
+        recovery's (node/coordinator/base/older_attempts.py). Fences must not decrease."""
         is_same_entry = fence == self._last_fence  # then the earliest of its claims counts
         self._last_fence = fence
         if self._notes:

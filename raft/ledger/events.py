@@ -104,7 +104,8 @@ class Resolved(msgspec.Struct, frozen=True, array_like=True, tag="re"):
 
 class Freed(msgspec.Struct, frozen=True, array_like=True, tag="fr"):
     """These ids may be claimed again, some of them only after a delay. The exception is a task that was cancelled
-    during its attempt: it may be named here, but is cancelled now (``Deleted``)."""
+    during its attempt: it may be named here, but is cancelled now (``Deleted``). If their messages were *parked*
+    (stored for a person), this event has the leader append them to the task log again."""
 
     ids: Ids
 

@@ -7,7 +7,7 @@ The *ledger* is the replicated record of tasks. An id's *value* is its state the
 *fence* is the index of the Raft entry that granted it. Its holder is the *session* of a node or the *lease* of a
 remote worker. A *suspect* is a task whose claim has ended without a known result, for example because the holder
 went silent ("lapsed") or does not know it either ("doubt"). It stays one until evidence, the handler's policy or a
-person decides whether it took effect. If only a person may decide, it is *held*.
+person decides whether it took effect. If it waits for a person, it is *held*; its holder's report can still end it.
 
 In ``state.values``, "value" means something else: what a task has in the arguments that the option ``per`` names,
 such as one customer. Such a task can be claimed only while it has a *permit*, by which the tasks of a value are

@@ -1,8 +1,8 @@
 """What follows if the holder of an *overruled* claim reports that its task has gone on.
 
 A *claim* is the right to run a task, which the *ledger* (the replicated record of tasks) grants. Its *holder* is
-the node or remote worker that has it. A claim is overruled if it was put in doubt (a *suspect*), and resolved as
-"not executed" while its holder was silent (dedup/overruled.py).
+the node or remote worker that has it. A claim is overruled if it was put in doubt (a *suspect*) because its holder
+went silent or registered anew, and was then resolved as "not executed" (dedup/overruled.py).
 
 A holder that cannot reach the ledger kills its task before the task is in doubt, but not if its whole machine is
 frozen. Then the task goes on for a moment when the machine wakes, perhaps long after a person or the handler's

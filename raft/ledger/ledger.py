@@ -281,6 +281,7 @@ class Ledger(ScheduleReads):
 
     def checksum(self) -> bytes:
         """Returns a digest that takes some milliseconds at most, so that nodes can compare their ledgers often.
+        If these differ, each node stops unless a majority agrees with it (node/session/ledger_comparison.py).
 
         For a large state it covers only numbers, such as the index and the counts, and not the ids. It is empty for
         a large state before the ledger's version VALUES_SINCE."""

@@ -4,6 +4,7 @@ A *key* is an id of 16 bytes: a hash, as of an idempotency key, or random. All o
 counts as new again. Executed ids that are numbers are never forgotten. The retention is ``keyed_retention_ms`` for
 executed keys, and ``closed_retention_ms`` for failed tasks. The latter also holds for the state of a waiting task
 that was never claimed. Forgetting that state does not lose the task: it stays in the task log, and still runs.
+The leader has an ended task's retention begin anew while others wait for it, or its message is unread (renewal.py).
 
 The *ledger* is the replicated record of tasks, and *ledger time* is its clock, which the command ``Advance`` moves.
 A task that was claimed (allowed to run) before and waits again has not ended: its queue may be paused for months.

@@ -26,7 +26,8 @@ if somebody has made this attempt its last (``Cancel.after_attempt``). So does o
 Only the holder can testify (a remote worker through a node), in the incarnation that had the claim or a later one.
 Each incarnation can testify once about a suspect; its later testimonies change nothing. (The ledger checks this
 only for the first eight that testify.) If the holder settles its claim (reports the attempt's result in the usual
-way) when it is a suspect already, that counts as the testimony of the claim's incarnation.
+way) when it is a suspect already, that counts as the testimony of the claim's incarnation. So does a doubt that it
+reports. For a remote worker's testimony, its node therefore names the incarnation after that of the claim.
 
 A claim that is resolved as "not executed" is *overruled* if its holder had gone silent or registered anew. The
 holder may yet report that the attempt went on. If it has finished, a task that waits or is in doubt again counts as
@@ -228,7 +229,7 @@ def rule(state: LedgerState, command: Rule) -> Answered:
 
 
 def _rule_suspect(state: LedgerState, command: Rule, ids: Ids, count: int, suspect: Suspect) -> None:
-    if command.verdict is Verdict.HELD:  # it stays in doubt until a person decides
+    if command.verdict is Verdict.HELD:  # it stays in doubt until a person decides, or testimony does
         held = suspect.held_for(command.by, command.reason)
         if held == suspect:
             return  # a repeated resolution changes nothing
@@ -242,7 +243,8 @@ def _rule_suspect(state: LedgerState, command: Rule, ids: Ids, count: int, suspe
         if command.gave_up or command.failed:
             _failed(state, ids, suspect, command.gave_up)
         else:
-            # The handler has not failed, so this attempt uses up no retry.
+            # The handler has not failed, so this attempt uses up no retry. But nodes make a dead letter of a task
+            # whose attempts exceed those that its handler allows by more than the setting ``lost_attempts_max``.
             state.remember(ids, lambda past: replace(past, lost=past.lost + 1))
         # ``may_repeat``: a second run does no harm, so nobody need be told if this attempt finishes after all.
         overrule(state, ids, suspect, command.may_repeat)

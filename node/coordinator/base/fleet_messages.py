@@ -38,7 +38,8 @@ class RemoteWorker(msgspec.Struct, frozen=True):
 
 class WorkerReached(msgspec.Struct, frozen=True):
     """This node now reaches the remote worker with this lease, or that worker's ``rooms`` or ``is_near`` have
-    changed. If ``worker`` is None, this node no longer reaches it, although it may still be running."""
+    changed. If ``worker`` is None, this node no longer reaches it, or its lease has expired or ended. It may still
+    be running."""
 
     lease: int
     worker: RemoteWorker | None

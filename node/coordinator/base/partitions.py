@@ -95,7 +95,8 @@ class Partitions:
         self._queues: Mapping[int, str] = {}
         """The queue of each partition. Empty if the log mixes the queues in its partitions."""
         self._paused: frozenset[str] = frozenset()
-        """The queues that are paused now, or that no live node serves."""
+        """The queues that are paused now. One also counts as paused once this node has read tasks of it, if neither
+        this node nor any owner of a partition serves it."""
         self.costs = Costs()
         """What this kind of log can do, and how cheaply: whether it finds a task by its id without a search, for
         example. It is kept here only for other parts of the coordinator. Until ``describe`` is called, it has the

@@ -104,7 +104,9 @@ class LimitGate:
         self._revision = -1
         """The index of the ledger's last entry that had changed a limit when ``_weights`` and ``reserved`` were
         read. 0: none had; -1: they were never read."""
-        self.answer_ms = 0.0  # how long the ledger's slowest recent answers to claims took (see FADING)
+        self.answer_ms = 0.0
+        """How long the ledger's slowest recent answers to claims took (see FADING and ANSWER_TIME_FACTOR). On a
+        node without a disk a slot may stand idle that long, which then counts for its queue's share of the pool."""
         self._weights: dict[str, int] = {}
         """For each queue that has settings in the ledger: its weight, by which queues share the workers' time.
         Others have 1."""
