@@ -52,8 +52,8 @@ from oncekeeper.worker.held_up import BEHIND_SLOW
 from oncekeeper.worker.messages import Ended, HandlerInfo, Mode, Report
 
 FORGOTTEN = "it is older than the ledger's memory of keyed tasks, so it may have run long ago"
-"""Why a task is in doubt, for people. The ledger forgets that an idempotency key was executed, by default after 35
-days."""
+"""Why a task is in doubt, for people. If a task's id is no number, but random or the hash of an idempotency key,
+the ledger forgets that it was executed, by default after 35 days."""
 
 
 class Dispatcher:
@@ -141,7 +141,8 @@ class Dispatcher:
             self._start_unless_repeated(closing, info, asked_ms)
 
     def _start_unless_repeated(self, claim: Closing, info: HandlerInfo, asked_ms: int) -> None:
-        """Puts the tasks in doubt whose key may have run in another queue of their handler. The others go on."""
+        """Puts the tasks in doubt whose key may have run in another queue of their handler. They then wait for a
+        person, whatever their ``on_doubt``. The others go on."""
         at = 0
         for count, reason in self._moved_keys.repeats(claim.piece, claim.fence, claim.attempt, info):
             part = claim.part(at, count)

@@ -8,7 +8,7 @@ how they ended.
 
 The node claims short tasks (under about 0.1 s) ahead, so they queue at the workers. A handler is *stuck* if some of
 its tasks do not come back (``Working.stuck`` has the measure). Its tasks then count as long ones, of which the
-node claims only as many as the workers can run at once."""
+node claims at most as many as the workers can run at once."""
 
 from __future__ import annotations
 

@@ -6,7 +6,8 @@ before. Such a step should be *in doubt*: it does not run until it is decided wh
 lacks these steps. So the recovery notes a time in the *ledger* (the cluster's replicated state) instead. If a run
 was submitted before that time, nodes put each of its steps in doubt when they are about to run its first attempt,
 unless the step has ``on_doubt="rerun"`` (node/coordinator/base/restored_steps.py). A run that another run has
-started counts as being as old as that one.
+started counts as being as old as that one. A person must decide each such step, even with ``on_doubt="skip"``,
+unless its handler has a *check* (a function that looks for the effect) that does not rely on the task's id.
 
 Nothing tells how far a run had come. Even a step that left no effect may have been tried: it may have failed, and
 the run may have gone on to later ones. So the doubt stays *open* until a person *trusts* the runs. The ledger notes

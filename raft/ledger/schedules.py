@@ -62,7 +62,8 @@ from oncekeeper.raft.ledger.state import LedgerState
 
 CATCH_UPS: Final = ("none", "latest", "all")
 """The choices for the option ``catch_up``. A time is *missed* if it is overdue by more than the leader's setting
-``schedule_late_ms``. If the first overdue time is missed, the option says which of the overdue times still fire."""
+``schedule_late_ms``. If the first overdue time is missed, or over 1,000 are overdue, the option says which of them
+still fire. "all" fires at most the newest 1,000."""
 OWNERS: Final = ("code", "hand")
 """Who has made a schedule: the application's code, or a person. Neither may replace or delete the other's.
 Anybody may pause it."""

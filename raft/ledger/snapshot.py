@@ -171,9 +171,9 @@ class _Body(msgspec.Struct, frozen=True, array_like=True):
     and how often the leader has moved it back to before a time that had fired. That count is part of its tasks'
     ids, so such a time can fire again."""
     set_aside: tuple[tuple[str, SetAside], ...] = ()
-    """Schedules as they were before the leader deleted them or changed their times, because the code that declares
-    them stopped running. If that code returns within a day, they go on from here. A name may be in ``schedules``,
-    too."""
+    """Schedules as they were before the leader deleted them or changed their times, if the code that declares them
+    may come back: it is an application's newest and no node runs it, or the ledger has remote workers' ``codes``.
+    If that code returns within a day, they go on from here. A name may be in ``schedules``, too."""
     declared_index: int = 0
     """The last entry in which the leader changed the schedules that the code declares. A change from a leader that
     has not seen this entry is refused."""

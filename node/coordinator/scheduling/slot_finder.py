@@ -78,8 +78,9 @@ class SlotFinder:
         """Takes out and yields what may be claimed now. If the caller claims a piece, it must call
         ``Lanes.claimed`` before it takes the next one.
 
-        The caller may add handlers to ``enough`` while it iterates. After a piece of such a handler, its lane
-        yields no more. So the handler keeps its place and the free slots for the next call."""
+        The caller may add handlers to ``enough`` while it iterates, when it has got too many expired tasks.
+        After a piece of such a handler, its lane yields no more. So the handler keeps its place and the free slots
+        for the next call."""
         self._was_crowded = self.crowded
         self.crowded = {}
         for lane in self._lanes:

@@ -24,7 +24,9 @@ class Confirmations:
         self._asked: dict[int, list[TaskSlice]] = {}
         """The pieces of the Confirm that is under way, by its ticket. A Confirm never fails: the node tries again
         until it has the answer."""
-        self.unasked_tasks = 0  # how many tasks ``unasked`` has
+        self.unasked_tasks = 0
+        """How many tasks ``unasked`` has. If they are too many, further tasks that another node may have forwarded
+        go on without a Confirm (UNCONFIRMED_MAX in node/coordinator/line_up.py)."""
 
     def wait(self, piece: TaskSlice) -> None:
         """Lets the piece wait for the next Confirm."""
