@@ -22,7 +22,8 @@ class Past(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """How many attempts were in doubt, and were then resolved as "not executed" without a failure of the handler:
     for example by a person, the handler's policy for doubts, or its *check*, a function that looks for the effect.
     One that its node reports as never started does not count. Lost attempts use up no retry, but nodes bound the
-    number of all attempts, and make a dead letter of a task beyond that."""
+    number of all attempts, and make a dead letter of a task beyond that. From the second loss on (with
+    ``runs_apart``, from the first), a policy or check delays the next attempt like a retry."""
     runs_apart: bool = False
     """The task shared a process with others, and that process died. Or the task reached its time limit there, after
     some task had blocked the event loop or held Python's interpreter lock. It may or may not have been the cause,

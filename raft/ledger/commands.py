@@ -14,7 +14,7 @@ These fields mean the same wherever they occur:
     session      the number of a node's registration in the ledger (*session*), or of a remote worker's (*lease*)
     node         the name of that node or worker; ``incarnation`` grows each time that it registers anew
     fence        the index of the entry that granted a claim; it names that claim
-    by, reason   who has asked for it, and why, in words for people (but see ``Rule``)
+    by, reason   who has asked for it, and why, in words for people (but see ``Rule`` and cancel_causes.py)
 
 A *claim* is the right to run a task, and its *holder* is the session or lease that has it. To *settle* is to close
 a claim with a result. A *suspect* is a task in doubt, because its holder was lost, or does not know the result.
@@ -163,7 +163,8 @@ class Claim(msgspec.Struct, frozen=True, array_like=True, tag="C"):
     scopes: tuple[str, ...] = ()  # the limits that apply, such as "queue:mail" (raft/ledger/limits.py)
     revision: int = 0
     """The index of the last entry that changed a limit, as far as the node knew. If there is a later one,
-    ``scopes`` may be wrong, and the claim is answered LIMITED. -1, from a recovery, always fits. Version 2."""
+    ``scopes`` may be wrong, and the claim is answered LIMITED. -1 always fits, and marks the claim as a
+    recovery's: for example, it is granted even before the time to which its task was rescheduled. Version 2."""
     start_within_ms: int = 0
     """How long after proposing this the node may still start the tasks. A rate counts their starts for that much
     longer. 0: no rate applies, and they may start at any time. Version 2."""
@@ -246,8 +247,8 @@ class Testify(msgspec.Struct, frozen=True, array_like=True, tag="T"):
 
     A node can only testify about its own claims, of this incarnation or an earlier one. Each incarnation can
     testify once about an id and fence: a later testimony is ignored, and answered FENCED if it would close the
-    suspect. A remote worker's report is sent under its lease's incarnation plus 1, because a settlement as DOUBT
-    may have used up the lease's own.
+    suspect. So is NEVER_STARTED after the testimony of any incarnation. A remote worker's report is sent under its
+    lease's incarnation plus 1, because a settlement as DOUBT may have used up the lease's own.
     """
 
     node: str
@@ -419,7 +420,7 @@ class PutLimit(msgspec.Struct, frozen=True, array_like=True, tag="M"):
 
 class PutClass(msgspec.Struct, frozen=True, array_like=True, tag="K"):
     """Records what the nodes have measured of a handler: whether its tasks compute or wait, and how long they
-    take."""
+    take. By this, all nodes choose the tasks' pool of workers, and how many they claim."""
 
     handler: str
     kind: str  # "cpu" or "io"

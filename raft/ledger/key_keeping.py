@@ -3,7 +3,7 @@ From version 7 of the ledger's rules on.
 
 A forgotten key cannot be brought back. So each node tells its setting (its *wish*) to the *ledger*, the cluster's
 replicated state, and the longest one counts: one node with a wrong setting makes the cluster forget nothing. A node
-that has told nothing has the default, 35 days.
+that has told nothing has the default, 35 days. A time below that also shortens how long results are kept.
 
 A longer time applies at once. A shorter one is approached slowly. A task may wait for an executed one, whose key
 must not be forgotten meanwhile. The leader *renews* such a key, which restarts its time. But it does so only when

@@ -26,7 +26,8 @@ class LedgerSettings(msgspec.Struct, frozen=True, array_like=True):
     entries_max: int = 8_388_608
     """How many entries the map of task states may have. A run of consecutive ids in the same state is one entry,
     and so is each keyed id. From version 7 on, cancelled tasks and *dead* ones (that have failed for good) do not
-    count. Executed ones never do."""
+    count. Executed ones never do. From half of this limit on, ``unique`` and ``debounce`` mostly stop merging
+    tasks, so that each runs itself."""
     sessions_max: int = 1024
     """While so many sessions are live, no further node may join. Leases do not count, nor do the sessions of silent
     nodes that are only kept because their tasks may still run."""
@@ -64,9 +65,9 @@ class LedgerSettings(msgspec.Struct, frozen=True, array_like=True):
     while another task waits for them (``after``), while their message is still unread, or if a dead one holds back
     later ones (``ordered``).
 
-    The ledger keeps three more things for so long: the state of a waiting task that was never claimed (the task
-    still runs afterwards); an attempt that was declared "not executed", but whose silent node or worker may yet
-    report a success; and a warning that a task may have taken effect twice, once a person has dismissed it."""
+    The ledger keeps three more things for up to so long: the state of a waiting task that was never claimed (the
+    task still runs afterwards); an attempt that was declared "not executed", but whose silent node or worker may
+    yet report a success; and a warning that a task may have taken effect twice, once a person has dismissed it."""
     tokens_per_proposer: int = 256
     """A node that gets no answer sends its proposal again, and must then get the first answer. The ledger remembers
     the answers to so many of each proposer's last proposals."""

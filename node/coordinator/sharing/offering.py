@@ -1,14 +1,16 @@
 """Decides which ready tasks this node offers to the others, and when they must hear of it (no I/O).
 
-An *offer* names a *kind* of tasks (a queue and a handler) that is *crowded*: this node's workers have no room for
-them. Another node may then ask for a *loan* of some. A *lane* is one pool of this node's workers, with the tasks
-that wait for it, and the cluster has one *session* for each live node. Offers travel in the node's heartbeats. An
-offer that is new, or has become more urgent by over OLDER_MS, causes a heartbeat at once. An offer that has ended
-waits for the next regular heartbeat, unless the node notices the end when it answers a request for a loan. So a
-cluster in which no task waits sends nothing more than its heartbeats, and neither does one in which all nodes have
-a steady backlog.
+An *offer* names a *kind* of tasks (a queue and a handler) that is *crowded*: this node finds no room for them, at
+its own or at remote workers (scheduling/slot_finder.py names the tasks that never count). Another node may then ask
+for a *loan* of some. A *lane* is one pool of this node's workers, with the tasks that wait for it, and the cluster
+has one *session* for each live node. Offers travel in the node's heartbeats. An offer that is new, or has become
+more urgent by over OLDER_MS, causes a heartbeat at once. An offer that has ended waits for the next regular
+heartbeat, unless the node notices the end when it answers a request for a loan. So a cluster in which no task waits
+sends nothing more than its heartbeats, and neither does one in which all nodes have a steady backlog.
 
 A handler's tasks count as *short* or *long* by how long they run (node/coordinator/scheduling/learned_classes.py).
+They are also long if they are declared so, or while one of them is stuck at a worker.
+
 To *claim* a task is to ask the cluster for the right to run it. An offer's ``waited_ms`` is its urgency: how long
 its first task has waited. Each *level* adds far more than any real wait, and a negative one subtracts as much. The
 level comes from the task's priority, its queue's rank in the order of Celery's workers, and whether it goes ahead
@@ -68,7 +70,7 @@ class Offering:
 
     def has_news(self, paused: frozenset[str], now_ms: int) -> bool:
         """Whether the others must get a heartbeat now. Call it each time that the node has chosen which tasks to
-        take for its own workers. ``paused``: the queues whose tasks are not offered."""
+        claim, for any worker. ``paused``: the queues whose tasks are not offered."""
         self.look_ms = None
         if not self._lanes.counts:
             self._slot_finder.crowded.clear()

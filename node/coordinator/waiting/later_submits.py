@@ -53,13 +53,14 @@ class Fate(Enum):
     its submitter accepts a conflict. So is a known later submit whose first one cannot be read, if it has a key or
     Oncekeeper has numbered it."""
     REFUSED = auto()
-    """It becomes a dead letter: it has another handler or other arguments than the first, or Oncekeeper has
-    numbered it and a foreign task has used that number."""
+    """It becomes a dead letter under a new id: it has another handler or other arguments than the first, or
+    Oncekeeper has numbered it and a foreign task has used that number."""
     TO_COMPARE = auto()
     """Only the log can tell whether it repeats the first task with its number."""
     INCOMPARABLE = auto()
     """The ledger has forgotten the arguments of the first task with its number, or a search of the log has not
-    found that task. So nobody can tell whether this is a repeat, and it becomes a dead letter."""
+    found that task. So nobody can tell whether this is a repeat, and it becomes a dead letter under a new id, which
+    cannot be retried."""
 
 
 def fate_of(piece: TaskSlice, task_id: TaskId, likeness: Likeness) -> Fate:
