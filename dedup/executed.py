@@ -144,7 +144,8 @@ class ExecutedSet:
         """Returns those of the keys that are in the set, and may be removed within half of the retention.
 
         A task that was submitted with ``after`` waits for the tasks that it names. Meanwhile the caller should
-        ``renew`` their keys: a removed key looks like a task that has not run yet."""
+        ``renew`` their keys: a removed key looks like a task that has not run yet. It also renews the key of an
+        executed task whose message is still unread, as in a paused queue."""
         keys = list(dict.fromkeys(keys))
         if not keys:
             return []

@@ -36,7 +36,7 @@ from oncekeeper.dedup.sorted_records import NAME_BYTES, TIME_BYTES, RecordsView,
 
 Failure = Dead | Cancelled | Closed
 """``Dead`` is a *dead letter*: a task that has failed, and gets no further attempt. ``Cancelled`` also stands for
-tasks that have *expired*: they did not start in time. ``Closed`` is a subclass of ``Cancelled``."""
+tasks that have *expired*: they or their retry did not start in time. ``Closed`` is a subclass of ``Cancelled``."""
 
 _RUN = Struct(">QQ")  # the name of a run's record: end (exclusive), start
 _PREFIX_BITS = 25  # a bitmap of 4 MiB; with two million keys here, 6 % of all other keys need a search

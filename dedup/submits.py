@@ -19,8 +19,8 @@ class SubmitTimes(msgspec.Struct, frozen=True, array_like=True, gc=False):
     at_ms: int
     """When the task was submitted."""
     expires_from_ms: int
-    """A task is cancelled if it has not started within the handler's ``expires``, counted from this time: its
-    submit, or its due time if that is later. If the task stands for others, this is the latest time of them all."""
+    """A task is cancelled if it still waits, even for a retry, after the handler's ``expires``. That counts from
+    this time: its submit, or its due time if later. If the task stands for others, it is the latest of them all."""
     has_waited: bool = False
     """Whether the task had a delay or waited for other tasks (``after``), so that later submits may have overtaken
     it. With ``debounce`` the ledger then looks for a newer task that can stand for it, as it does with

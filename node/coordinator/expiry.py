@@ -27,7 +27,9 @@ def has_expired(state: CoordinatorState, piece: TaskSlice) -> bool:
     if not (expires_ms := expires_ms_of(state, piece)):
         return False
     before_ms = state.wall_ms - expires_ms
-    # The wait counts from the submit, or from the due time if that is later. 0: the message has no time.
+    # The wait counts from the submit, or from the due time if that is later. 0: the message has no time. An attempt
+    # does not restart it, so retries expire, too. But if the message has a due time, and the task has waited in the
+    # table of delayed tasks until a later time, as for a long retry delay, that time counts.
     if not 0 < expires_from_ms(piece) < before_ms:
         return False
     # A task that tells the application of a dead letter counts from that failure, which may be later still.

@@ -200,7 +200,8 @@ class LineUp:
         fitting code (``wait_ms`` is 0), they go into a lane, too, and may fail here."""
         handler = piece.batch.handler
         queue = piece.batch.queue
-        # A paused queue with partitions of its own, as on Kafka, is just not read, so its tasks may stay in a lane.
+        # ``paused`` also has the queues for which ``forward`` has found no node that serves them. A paused queue
+        # with partitions of its own, as on Kafka, is just not read, so its tasks may stay in a lane.
         is_paused = queue in self._state.paused and queue not in self._partitions.unread_queues
         is_for_others = bool(handler) and self._is_for_others(piece)
         if handler and not is_for_others:

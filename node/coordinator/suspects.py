@@ -94,7 +94,8 @@ class _Doubt:
     """Why a person must decide. Empty until the tasks are to be parked."""
     past: Past = NO_PAST
     """What the ledger remembers of the tasks' earlier attempts."""
-    is_stopped: bool = False  # whether somebody has cancelled the tasks while they ran
+    is_stopped: bool = False
+    """Whether somebody has cancelled the tasks while they ran. A cancel that lets them finish does not count."""
     is_apart: bool = False
     """Whether their check must run in a process of its own, because they or their check may have crashed a shared
     one."""

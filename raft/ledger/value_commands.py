@@ -26,10 +26,11 @@ from oncekeeper.raft.ledger.lost_leads import LostMerge
 class Admit(msgspec.Struct, frozen=True, array_like=True, tag="AD"):
     """Asks for a permit for each task, under the rule for its value (raft/ledger/values.py). Version 6.
 
-    SETTLED: the task is new or waits, and has a permit, now or from before. LIMITED: its value has none free.
-    MERGED: another task stands for it. Other tasks get their state, such as HELD (it runs), SUSPECT (in doubt) or
-    DEAD. If one of the last two must hold back its value's later tasks, it also gets a permit. A dead letter, or a
-    suspect that waits for a person, gets it even if none is free. Any other suspect gets LIMITED then.
+    SETTLED: the task is new or waits, and has a permit, now or from before. LIMITED: its value has none free, or
+    the ledger's table for all values is full. MERGED: another task stands for it. Other tasks get their state, such
+    as HELD (it runs), SUSPECT (in doubt) or DEAD. If one of the last two must hold back its value's later tasks, it
+    also gets a permit. A dead letter, or a suspect that waits for a person, gets it even if none is free. Any other
+    suspect gets LIMITED then.
 
     A debounced task may ask late, as after a delay. It gets EXECUTED if a newer one has run in its place, and HELD
     (ask again) while a newer one, cancelled as it ran, has not ended."""
@@ -66,7 +67,8 @@ class Admit(msgspec.Struct, frozen=True, array_like=True, tag="AD"):
     fingerprints: tuple[bytes, ...] | None = None
     """The task log may have several submits of one id, and only the first may run. This is a checksum of each task,
     and the answer is STALE if the ledger knows another for its id. Empty, as a whole or for one task: STALE if it
-    knows any. None: the log has only one submit of each id, so nothing is compared. Version 8."""
+    knows any. None: nothing is compared, because the log has only one submit of each id, or a recovery asks.
+    Version 8."""
 
 
 class ChangeRule(msgspec.Struct, frozen=True, array_like=True, tag="CU"):

@@ -33,9 +33,9 @@ after all submits that it stands for. ``unique="unfinished"`` is the exception t
 open until it has ended, or is cancelled while it runs. Under any rule, a task also stops being open if it cannot
 stand for the next task, as when its own handler has submitted that one (``_must_run_itself``).
 
-**No submit expires early.** A task *expires*, and is cancelled, if it has not started within its handler's
-``expires``. A task that stands for others expires only when the last of them would. With ``unique``, an open task
-that has expired stands for no new one: it is cancelled when the new one asks for a permit.
+**No submit expires early.** A task *expires*, and is cancelled, if it still waits, even for a retry, after its
+handler's ``expires``. A task that stands for others expires only when the last of them would. With ``unique``, an
+open task that has expired stands for no new one: it is cancelled when the new one asks for a permit.
 
 **Older arguments must not run last.** A debounced task may ask late, because it has waited or a person has retried
 it. So for debounced tasks the ledger does compare offsets and submit times. It merges the late task into a newer

@@ -116,7 +116,8 @@ class Delays:
         self._look_ups.assign()
 
     def pause(self, queues: frozenset[str]) -> None:
-        """Exactly these queues are paused now. The tasks of queues that were resumed are fetched from the store."""
+        """Exactly these queues are paused now, or count as paused because no node serves them. The tasks of queues
+        that were resumed are fetched from the store."""
         self._writer.paused = queues
         # ``epochs`` leaves out the partitions that a paused queue has to itself, so their rows are forgotten.
         self._due_queue.assign(self._partitions.epochs())
@@ -125,7 +126,7 @@ class Delays:
         self._scans.pause(queues, self._partitions.epochs())
 
     def changed(self, partitions: Iterable[int]) -> None:
-        """Somebody has rescheduled tasks of these partitions, so their rows are loaded anew."""
+        """A reschedule or another node has changed rows of these partitions, so their rows are loaded anew."""
         for number in partitions:
             self._due_queue.reload(number)
 

@@ -149,7 +149,7 @@ class ValueLoads:
 
         The news comes from resumed.py, which scans the rows that wait for anything but a time: a paused queue, room
         in memory, other tasks or a permit. Only the last kind belongs to lines, and is reported here."""
-        self._lines.has_met_rules = True
+        self._lines.has_met_rules = True  # until this is set, the node makes no loads or sweeps
         hash_range = self._cache.hash_range(partition, short_hash)
         hash_range.is_due |= not hash_range.was_swept
 
@@ -233,7 +233,8 @@ class ValueLoads:
         owned = self._lines.owned[event.load.partition]
         wanted = owned.loading or {}
         old_lines = len(owned.lines)
-        # *Bare*: the store has nothing for any line. ``missed`` has lines that may have got rows meanwhile.
+        # *Bare*: the store has nothing for any line, so a new line needs no first load. ``missed`` has lines that
+        # may have got rows meanwhile.
         owned.is_bare = event.is_bare and not owned.missed
         owned.finds_rows = len(found) > LINES_MAX // 4
         unread = range(self._partitions.read_to(owned.partition) + 1, event.log_end)
