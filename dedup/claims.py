@@ -94,7 +94,7 @@ class Cancelled(msgspec.Struct, frozen=True, array_like=True, tag="x", gc=False)
     at_ms: int
     """When it was cancelled, at first. The ledger forgets the task ``closed_retention_ms`` after this time, and its
     id then counts as new. While another task waits for it, or its message is still unread (as in a paused queue),
-    the ledger keeps moving this to the present time."""
+    the ledger keeps moving this to the present time. A retry that began before this time is refused."""
 
 
 class Closed(Cancelled, frozen=True, array_like=True, tag="z", gc=False):

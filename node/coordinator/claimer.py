@@ -313,8 +313,9 @@ class Claimer:
 
     def _claims_at_once(self, admits: list[Admitting]) -> list[Claiming]:
         """Claims tasks in the proposal that asks for their permits, which saves an entry of the ledger. This node's
-        own workers must be free for them, with no other task waiting. Tasks that may be merged, or may have to wait
-        for more than their permit, are claimed later."""
+        own workers must be free for them, with no other task waiting, and there must be no remote workers and no
+        slots reserved for a queue. Tasks that may be merged, or may have to wait for more than their permit, are
+        claimed later."""
         claims: _Claims = {}
         for admitting in admits:
             pieces = admitting.pieces
@@ -332,7 +333,8 @@ class Claimer:
     def _claims_of_next(self) -> list[Claiming]:
         """Claims a task that waits for others (``after``) in the proposal that settles those, so that a step of a
         chain needs only one entry of the ledger. It must be the only piece that waits for them, and must wait for
-        nothing else, not even for one of this node's own workers."""
+        nothing else, not even for one of this node's own workers. There must be no remote workers and no slots
+        reserved for a queue."""
         if not self._dependents.tasks or self._ledger.version < AFTER_SINCE:
             return []
         claims: _Claims = {}

@@ -68,7 +68,8 @@ def bind_all_new(state: LedgerState, ids: Ids, fingerprints: tuple[bytes, ...] |
 
 def parked_submits(state: LedgerState, command: Revive, count: int) -> dict[TaskId, tuple[bytes, int]]:
     """For a person's retry (``Revive``): returns the fingerprint of each task's stored message, and the time before
-    which the task must not start (wall clock). Empty if the command has no fingerprints."""
+    which the task must not start (wall clock). Empty if the command has no fingerprints. It has them only if the
+    task log stores every submit of an id, as Kafka does."""
     if state.version < FIRSTS_SINCE or not command.fingerprints:
         return {}
     check_fingerprints(state, command.fingerprints, count)
@@ -82,7 +83,8 @@ def parked_submits(state: LedgerState, command: Revive, count: int) -> dict[Task
 def bind_revived(state: LedgerState, ids: Ids, parked: Mapping[TaskId, tuple[bytes, int]]) -> None:
     """When a person retries a task, its stored (*parked*) message is appended to the task log again. So that
     message's fingerprint replaces any earlier one. If its due time lies ahead, the ledger notes that time, so that
-    no other submit of the id starts the task earlier. ``parked`` is the result of ``parked_submits``."""
+    no other submit of the id starts the task earlier. ``parked`` is the result of ``parked_submits``; if it is
+    empty, nothing changes."""
     for task_id in ids if parked else ():
         fingerprint, due_ms = parked[task_id]
         state.firsts.bind(task_id, fingerprint)

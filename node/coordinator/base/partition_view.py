@@ -1,4 +1,5 @@
-"""What the coordinator shows to people of a partition that this node owns (no I/O).
+"""What the coordinator shows to people of a partition that this node owns (no I/O). For nodes without a disk,
+``frontier`` and ``waiting`` can also go into the estimate for an autoscaler (node/views/counts/backlog.py).
 
 A *partition* is a part of the task log, in which each task has an *offset*. The *store* is a table of waiting tasks
 beside the log, in which tasks have *rows*. A node *claims* a task before it runs, and *settles* it afterwards. A

@@ -15,10 +15,12 @@ class ValueSettings(msgspec.Struct, frozen=True):
     or ``debounce``, tasks of one value are *merged*: one of them runs for all."""
 
     tasks_max: int = 65_536
-    """Tasks in memory in all lines. Beyond this, each line keeps one task, and a blocked line none."""
+    """Tasks in memory in all lines. Beyond this, each line keeps one task, and a blocked line none. So the total
+    can be higher. Beyond four times this, ``ready_max`` counts as 1 for the lines that wait to ask."""
     line_tasks: int = 256
     """Tasks of one line in memory. Only a 16th of this once all lines together have half of ``tasks_max``. With
-    ``unique`` or ``debounce``, a line that is asking for a permit may keep up to a quarter of ``tasks_max``."""
+    ``unique`` or ``debounce``, a line that is asking for a permit may keep up to a quarter of ``tasks_max``. A
+    line with large arguments keeps one task once over half of ``CoordinatorSettings.bodies_bytes_max`` is used."""
     ready_max: int = 4_096
     """Lines of one partition, handler and queue that wait in memory to ask for a permit. Further ones go to the
     store. Reading the log also pauses while more of the node's lines than this are new, and have not yet looked
@@ -30,7 +32,9 @@ class ValueSettings(msgspec.Struct, frozen=True):
     merging_max: int = 4_096
     """Replaces ``admitted_max`` with ``unique`` or ``debounce``, where a task holds its permit while others are
     merged into it."""
-    sweep_rows: int = 128  # rows of one step of a sweep (node/coordinator/waiting/hash_range.py)
+    sweep_rows: int = 128
+    """Rows of one step of a sweep (node/coordinator/waiting/hash_range.py). One request to the store also asks
+    about at most four times as many lines, and lines that a sweep finds may exceed ``ready_max`` by twice this."""
     sweep_ms: int = 15_000  # the least time between two periodic sweeps
     idle_ms: int = 5_000
     """A blocked line goes to the store if it has got no permit for this long. A task that has got its permit should
@@ -39,7 +43,8 @@ class ValueSettings(msgspec.Struct, frozen=True):
     has not yet had its chance to ask, usually stays in memory 120 times as long."""
     read_max: int = 512
     """Tasks of one read, if the partition's last read put at least half as many tasks into lines one by one. Each
-    may need a new line, and a large read would block the event loop, which also replicates the ledger."""
+    may need a new line, and a large read would block the event loop, which also replicates the ledger. The
+    log's reader also cuts any read after about so many such tasks, but always by the default of this field."""
     overflow_row: int = 16
     """A batch can go into an overflow if it has at least so many tasks, all of one value and with small
     arguments, and that value's line is long already."""
@@ -62,7 +67,8 @@ class CoordinatorSettings(msgspec.Struct, frozen=True):
     """This node's name."""
     horizon_ms: int = 50
     """The node claims twice as many short tasks (under about 0.1 s) as its workers have lately finished in this
-    time, or in the time that the ledger takes to answer, if longer (node/coordinator/scheduling/lane.py)."""
+    time, or in the time that the ledger takes to answer, if longer (node/coordinator/scheduling/lane.py). It may
+    claim more to keep all its workers busy."""
     rerun_horizon_ms: int = 200
     """Replaces ``horizon_ms`` for handlers with ``on_doubt="rerun"``. Their tasks in doubt just run again, so it
     does little harm if the node has claimed many when it crashes."""
@@ -84,8 +90,11 @@ class CoordinatorSettings(msgspec.Struct, frozen=True):
     # settlements of successful tasks may wait for the next claim, until this long after the last claim. It is a
     # little more than a busy node usually waits between two reads of the log (node/effects/wake_pacer.py).
     next_claim_ms: int = 40
-    ready_max: int = 65_536  # tasks in memory that wait for a worker; further ones stay on disk
-    bodies_bytes_max: int = 512 << 20  # arguments in memory, of batches with over 1 KiB per task
+    ready_max: int = 65_536
+    """Tasks in memory that wait for a worker; further ones stay on disk. Slow tasks and those under a limit usually
+    count for at most half of this, so there can be more (node/coordinator/backlog.py)."""
+    bodies_bytes_max: int = 512 << 20
+    """Bytes of arguments in memory, of batches with over 1 KiB per task. At this bound, all reading pauses."""
     read_max: int = 8_192  # tasks of one read
     window_max: int = 500_000
     """Tasks of one partition that were read, and are in memory only: they have not ended, and were not stored
@@ -112,7 +121,9 @@ class CoordinatorSettings(msgspec.Struct, frozen=True):
     lost_attempts_max: int = 20
     """An attempt that is lost with its worker or node need not use up a retry. So that this ends, a task gets at
     most ``1 + retries + lost_attempts_max`` attempts in all. Then it becomes a dead letter."""
-    served: frozenset[str] = frozenset()  # the queues that this node's own workers serve; empty: all
+    served: frozenset[str] = frozenset()
+    """The queues that this node's own workers serve; empty: all. It moves tasks of other queues to a node that
+    serves them, unless it reaches a remote worker that does."""
     tells_errors: bool = True
     """Whether the ledger gets the text of a check's error, when a task in doubt is left to a person. False if the
     node has encryption keys, because the ledger is not encrypted."""
