@@ -49,7 +49,8 @@ def enlist(state: LedgerState, command: Enlist) -> Joined | Gone:
     If that is 0, the worker asks for a new lease. But a live one of the same incarnation is renewed instead, and
     one of a lower incarnation is closed first. An absent lease becomes live again only if the worker says that it
     can go on under it (``command.resumes``), in the same incarnation. While a worker has an absent lease, it gets
-    no new one: a higher incarnation closes the absent one, and the answer is still Gone."""
+    no new one: a higher incarnation, or the same without ``resumes``, closes the absent one, and the answer is
+    still Gone."""
     check_name("name", command.name)
     if isinstance(absent := absent_named(state, command.name), WorkerLease):
         if command.incarnation < absent.incarnation or command.continues not in (0, absent.session):

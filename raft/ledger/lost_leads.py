@@ -4,7 +4,8 @@ With ``unique`` or ``debounce``, tasks of one *value* (the arguments that ``per`
 *merged*: one of them, the *lead*, runs in place of the others. A *recovery* rebuilds the *ledger*, the replicated
 record of tasks, after its last changes were lost, and may not know which task was the lead
 (node/recovery/lost_merges.py). The merged task then counts as executed, although its lead may not have finished. So
-the tasks that wait for the merged one also wait for each task that may be its lead."""
+the tasks that wait for the merged one also wait for each task that may be its lead. Those that exist at the
+recovery wait for a person if such a lead has not ended, because it may itself be waiting for them."""
 
 from __future__ import annotations
 

@@ -350,13 +350,15 @@ class LedgerReads:
         return self._claimed_in(self._state.steering.last_attempts, holder)
 
     def has_reschedules(self, ids: Ids) -> bool:
-        """Whether a reschedule works on one of these waiting tasks, or has done so."""
+        """Whether a reschedule works on one of these waiting tasks, or has done so. A claim usually makes the
+        ledger forget that."""
         turns = self._state.steering.turns
         return bool(turns) and any(turn for _, turn in turns.spans(ids))
 
     def was_moved(self, task_id: TaskId) -> bool:
         """Whether the last reschedule of the task has succeeded. Only then is ``rescheduled_to_ms`` surely the
-        time that the task log was given."""
+        time that the task log was given. The ledger forgets both when the task is claimed after that time, or
+        ends."""
         turn = self._state.steering.turns.get(task_id)
         return turn is not None and turn.is_stored
 

@@ -195,7 +195,7 @@ class LedgerState:
         """The sessions and leases that have timed out, but whose tasks may still run for a time (their *grace*), by
         number. They are not *live*, and get no new claims (raft/ledger/absences.py)."""
         self.leases_given = 0
-        """How many leases there have ever been."""
+        """How many leases this ledger has given. The newest has the number LEASES_FROM plus this."""
         self.codes: dict[bytes, WorkerCode] = {}
         """The lists of handlers that remote workers have declared, by the digest of each (worker_codes.py)."""
         self.node_codes: dict[bytes, NodeCode] = {}
@@ -267,7 +267,8 @@ class LedgerState:
         when the task is executed or forgotten, or when a person's retry or a recovery revives it after its end."""
         self.overruled = OverruledClaims()
         """The claims that were in doubt, and were resolved as "not executed" after their holder had timed out or
-        registered anew. The holder may still report that the task has finished."""
+        registered anew. The holder may still report that the task has finished. They are forgotten after
+        ``closed_retention_ms``, or sooner if there are too many."""
         self.late_effects: RunMap[LateEffect] = RunMap()
         """The tasks whose overruled attempt went on after all, so that they may have taken effect twice. A note
         stays until a person dismisses it, and for ``closed_retention_ms`` after that."""
@@ -290,7 +291,8 @@ class LedgerState:
         Missed times that span over five minutes are a jump, too. A schedule without any jump is not listed."""
         self.set_aside: dict[str, SetAside] = {}
         """Schedules as they were before they were deleted or got other times, because the code that declares them
-        stopped running. It may come back in a rollback. By name."""
+        stopped running. If a rollback brings it back within ASIDE_MS (schedules.py), they go on from there. By
+        name."""
         self.declared_index = 0
         """The index of the last entry in which the leader changed the schedules that the code declares. A change
         from a leader that has not seen this entry is refused. 0: there was none."""

@@ -51,7 +51,7 @@ class Offer(msgspec.Struct, frozen=True, array_like=True):
     code: str
     """What ``code_of`` returns on the offering node. Only a node with the same text may borrow the tasks."""
     count: int
-    """How many such tasks wait in that node's memory."""
+    """How many such tasks wait in that node's memory. It may refuse to lend some of them."""
     waited_ms: int
     """How urgent the first of them is; higher is more urgent. For an ordinary task that is how long it has waited.
     Priority, for example, adds or subtracts far more than any wait (node/coordinator/scheduling/urgency.py). It is

@@ -15,7 +15,8 @@ same number belongs to another step.
 
 A handler's *check* looks whether a task in doubt took effect. Some ready-made checks look by the task's id
 (``stops_repeats`` or ``checks_by_id`` in ``HandlerInfo``), so they may miss the step's effect, or find another
-step's. A wrong "no" would repeat an effect, and a wrong "yes" lose one, so a person must decide.
+step's. A wrong "no" would repeat an effect, and a wrong "yes" lose one, so a person must decide. A person also
+decides such a step if it has ``on_doubt="skip"``, which would otherwise make it count as executed.
 """
 
 from __future__ import annotations

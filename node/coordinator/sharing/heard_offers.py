@@ -34,7 +34,7 @@ class _Owner:
     offers: dict[Kind, tuple[Offer, int]] = field(default_factory=dict)
     """Its offers, each with the time from which this node may ask for it (see WAVE_MS)."""
     failures: int = 0
-    """How many wishes in a row have timed out, or got an answer that could not be read."""
+    """How many wishes in a row have got no answer in time, or one that could not be read."""
     rests_until_ms: int = 0
     """After such a failure, it is not asked before this time."""
 

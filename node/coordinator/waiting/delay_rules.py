@@ -34,7 +34,7 @@ RETRY_HAND_ON_MS = 60_000
 The ledger (the cluster's replicated record of tasks) decides by its own clock whether a retry may run. The store
 knows only the wall clock, so if that was an hour fast when the retry was written, the retry runs an hour late. A
 retry with a shorter delay avoids this: it waits in memory, by the machine's monotonic clock. The price is that the
-position cannot pass it meanwhile.
+position cannot pass it meanwhile, and that a reschedule is refused, except in the retry's last seconds.
 """
 DUE_LOOK_MS = 10_000
 """A task that waits in memory for its due time, or for a debounce or limit of ``per``, is looked at again after at

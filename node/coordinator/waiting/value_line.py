@@ -52,8 +52,8 @@ class LineState(Enum):
     its value has a free permit, or a periodic search through the store (a *sweep*) finds it."""
     LEAVING_FOR_SWEEP = auto()
     """The same, but its first task might get a permit. The line leaves because memory is short, too many lines wait
-    to ask, it is idle, or it is queued under a paused queue that its next task may not be in. No freed permit will
-    bring it back, so the store must be swept soon."""
+    to ask, it is idle, or it is queued under a paused queue that its next task may not be in. Perhaps no permit
+    will become free to bring it back, so the store must be swept soon."""
 
 
 # These are read for each task, and Python finds a global faster than a member of an enum.
