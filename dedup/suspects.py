@@ -58,12 +58,14 @@ class Suspect(msgspec.Struct, frozen=True, array_like=True, tag="s"):
     attempt: int  # which attempt of the task the claim was for, from 1
     why: str
     """How the claim was lost. "lapsed": the holder went silent. "replaced": a later incarnation of it has joined
-    (but a remote worker that was known to be silent before counts as "lapsed"). "left": it has signed off, as a
-    recovery from a backup also does with the tasks that it claims. "doubt": the holder itself has reported that it
-    does not know the result, as when a worker process dies or is killed at the time limit, or the task is so old
-    that an earlier run may be forgotten."""
+    (but a remote worker that was known to be silent before counts as "lapsed"). "left": it has signed off. A
+    recovery from a backup signs off all holders in the backup, and itself after its own claims. "doubt": the holder
+    itself has reported that it does not know the result, as when a worker process dies or is killed at the time
+    limit. Or it has not started the task, because that may have run before: so long ago that it is forgotten, in
+    another queue of its handler, or as a workflow's step before a restore."""
     since_ms: int
-    """When the claim became a suspect."""
+    """When the claim became a suspect. Two waits count from here: for a check that cannot tell yet, and for an
+    outside program that may have fetched the task from a lost node."""
     testified: tuple[int, ...] = ()
     """The incarnations of ``node`` whose testimony has closed nothing, in the order in which they gave it; at most
     TESTIMONIES_MAX. If ``why`` is "doubt", the holder's report of that doubt is the first. While this is empty, a

@@ -72,8 +72,9 @@ def join(
 ) -> Iterator[TaskSlice]:
     """Yields the pieces of one read or fetch, joined where possible. A slice stands where its first task stood.
 
-    ``may_join`` says no if a task's own times or exact order matter, as with an expiry or a limit. It is asked only
-    about the first task of each slice, so its yes must hold for all later tasks that could join it.
+    ``may_join`` says no if a task's own times or exact order matter, as with an expiry, a limit, or a handler
+    whose tasks run for long. It is asked only about the first task of each slice, so its yes must hold for all
+    later tasks that could join it.
     """
     if len(pieces) < 2:
         yield from pieces

@@ -128,11 +128,11 @@ class Done(msgspec.Struct, frozen=True, array_like=True, tag="d"):
 class Stale(msgspec.Struct, frozen=True, array_like=True, tag="f"):
     """A command about a schedule has changed nothing, because the proposer's view of it is outdated.
 
-    The schedule has *fired* (decided to submit its task) for this or a later time already, or it was deleted,
-    paused or changed meanwhile. A leader's change to the schedules that the code declares gets this if the leader
-    has not seen the last change to any of them. After a jump of the wall clock, the leader may move a schedule back
-    to before its last firing. That command also gets this answer while a fired task is still on its way to the task
-    log."""
+    The schedule has *fired* (decided to submit its task) for this or a later time already, or (version 7) its last
+    time is not the one that the command names. Or it was deleted, paused or changed meanwhile. A leader's change to
+    the schedules that the code declares gets this if the leader has not seen the last change to any of them. After
+    a jump of the wall clock, the leader may move a schedule back to before its last firing. That command also gets
+    this answer while a fired task is still on its way to the task log."""
 
 
 class Rejected(msgspec.Struct, frozen=True, array_like=True, tag="r"):

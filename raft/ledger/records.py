@@ -30,7 +30,8 @@ class KeyKeeping(msgspec.Struct, frozen=True, array_like=True):
     renew that one's key, which is then remembered as if it had just been executed (raft/ledger/renewal.py)."""
     known_from_ms: int = 0
     """When the retention is raised, keys that the shorter one has dropped do not come back. So keys that were
-    executed before this ledger time may be missing. 0: no raise has left such a gap."""
+    executed before this ledger time may be missing. A node that reads an older task with a key that the ledger does
+    not know puts it in doubt. 0: no raise has left such a gap."""
 
 
 class RunDoubt(msgspec.Struct, frozen=True, array_like=True):
@@ -149,7 +150,8 @@ class Access(msgspec.Struct, frozen=True, array_like=True):
     by: str
     """With ``since_ms``: who has set it, and when (ledger time)."""
     since_ms: int
-    revision: int  # the index of the entry that has set it
+    revision: int
+    """The index of the entry that has set it. When it changes, the console ends the sign-ins made with the key."""
 
 
 class HandlerClass(msgspec.Struct, frozen=True, array_like=True):
@@ -162,7 +164,7 @@ class HandlerClass(msgspec.Struct, frozen=True, array_like=True):
     length: str
     """Whether they run for a "short" or a "long" time. Long: declared so, or over 100 ms on average. Short: under
     50 ms. In between, the class stays. A node takes a long task only for a worker slot that no other long task
-    has."""
+    has, and keeps fewer waiting ones in memory."""
 
 
 class Schedule(msgspec.Struct, frozen=True, array_like=True):
@@ -178,7 +180,8 @@ class Schedule(msgspec.Struct, frozen=True, array_like=True):
     paused: bool
     revision: int
     """The index of the entry that has last changed the schedule, or moved it after a jump of the clock. A pause or
-    a firing does not count. A leader's firing names it, and is refused if the schedule has changed since."""
+    a firing does not count. A leader's firing names it, and is refused if the schedule has changed since. A
+    person's change or deletion may name it for the same purpose."""
     since_ms: int
     """Firings that were due up to this time never happen. It is when the schedule got its times or was resumed, or
     where the leader has moved it."""

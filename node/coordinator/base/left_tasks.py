@@ -19,8 +19,9 @@ RANGES_MAX = 20_000
 """How many ranges are noted for one partition. Beyond that, a stream's last range grows instead, and then also
 covers tasks of other streams."""
 ROWS_MAX = 200_000
-"""With so many rows noted in all partitions (some 300 bytes each), the node leaves no more tasks in the store.
-Those that find no room stay in memory all the same, unless they were just read and can be left in the log."""
+"""With so many rows noted in all partitions (some 300 bytes each), the node leaves no more tasks in the store,
+not even old ones (``LeftStream.since_ms``). Those that find no room stay in memory all the same, unless they were
+just read and can be left in the log."""
 
 
 @dataclass(slots=True)
@@ -90,7 +91,7 @@ class LeftTasks:
 
 
 class LeftRows:
-    """The due tasks that were left in the store: a queue of rows for each stream and partition.
+    """The tasks that wait in the store only for room: a queue of rows for each stream and partition.
 
     Rows wait in the order in which they were left, so that retries cannot keep the others waiting for ever. Rows
     that were left with none taken out in between sort by due time, then by offset. ``is_first`` puts a row in

@@ -15,11 +15,12 @@ from oncekeeper.node.coordinator.base.messages import LedgerReads
 
 def may_be_of_recovery(ledger: LedgerReads, why: str, fence: int) -> bool:
     """Whether a recovery may have made the lost claim with this fence. ``why``: how it was lost; "left" means that
-    its holder has signed off, which a crashed node never does.
+    its holder was signed off.
 
-    A node that is shut down signs off, too. The claim's time tells the two apart: this node's copy of the ledger
-    remembers when recent claims were asked for (``claimed_not_before_ms``), but has 0 for a recovery's claim. It
-    also has 0 once it has forgotten the time, so an old claim of a stopped node may give True as well.
+    A node or remote worker that is shut down signs off, too, and a recovery signs off all holders in the backup.
+    The claim's time tells these apart: this node's copy of the ledger remembers when recent claims were asked for
+    (``claimed_not_before_ms``), but has 0 for a recovery's claim. It also has 0 if it has forgotten the time, or
+    knows the claim only from a snapshot, so another holder's claim may give True as well.
 
     From the ledger's version FIRSTS_SINCE on, ``firsts.unknown_until`` is the fence of the last claim of a
     recovery. If there was none since the upgrade to that version, no fence from before the upgrade exceeds it.
