@@ -79,10 +79,10 @@ class Intake:
         """Finds second submits of a task that has not been claimed yet, in logs that store every submit."""
         self._later_submits = state.later_submits
         """Once an id was claimed, compares its later submits with the first, by a checksum in the ledger or else by
-        a search of the log. An equal task goes on, and the ledger lets only one run. One with other options is
-        skipped. One with other arguments becomes a dead letter, unless its submitter accepts such conflicts. This
-        is needed in any log, because a producer other than Oncekeeper's client may have chosen an id that is
-        taken."""
+        a search of the log. With an equal checksum a task goes on, and the ledger lets only one run. Other repeats
+        are skipped, even if their options differ. One with another handler or other arguments becomes a dead
+        letter, unless its submitter accepts such conflicts. So may one whose first submit is lost. This is needed
+        in any log, because a producer other than Oncekeeper's client may have chosen an id that is taken."""
         self._gate = state.gate  # is told which limits of rate and concurrency the handlers declare
         self._backlog = state.backlog  # decides which ready tasks stay in memory
         self._confirmations = state.confirmations  # the pieces that wait for a Confirm

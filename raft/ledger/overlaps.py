@@ -58,8 +58,8 @@ def holds_back(state: LedgerState, overlap: Overlap) -> bool:
 
 def leave_out(state: LedgerState, name: str, overlap: Overlap, at_ms: int) -> None:
     """Counts the firing that was due at ``at_ms`` (wall clock) as left out. ``behind`` names the task that was in
-    its way. ``skipped`` counts all such firings, and ``in_a_row`` those since the last task was fired. The first of
-    the latter was left out at ``held_since_ms``, by the ledger's own clock."""
+    its way. ``skipped`` counts all such firings, and ``in_a_row`` those since the last task was fired, or the rule
+    was changed. The first of the latter was left out at ``held_since_ms``, by the ledger's own clock."""
     state.overlaps[name] = replace(
         overlap,
         in_a_row=overlap.in_a_row + 1,

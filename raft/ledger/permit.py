@@ -35,13 +35,14 @@ class Permit(msgspec.Struct, array_like=True, gc=False):
     rule: ValueRule
     partition: int  # with ``offset``: where the task stood in the log when it got the permit
     offset: int
-    """0 is a real offset, but a recovery names it, too. Its tasks stand in no partition, so it names one as a
-    substitute."""
+    """A recovery gives permits to dead tasks and tasks in doubt, which stand in no partition. These get a
+    substitute partition and the offset 0, which can also be a real offset."""
     since_ms: int
     """When the permit was given (ledger time). With debounce, a newer task that replaces this one takes over this
     time."""
     is_open: bool = False
-    """Whether further tasks of the value are merged into this one."""
+    """Whether further tasks of the value are merged into this one. A value has at most one open permit. The first
+    claim closes it, unless the rule is ``unique="unfinished"``."""
     is_running: bool = False
     """Whether the task is claimed now."""
     was_claimed: bool = False

@@ -90,7 +90,8 @@ class Steering:
         waits again."""
         self.last_attempts = _map_of(row.last_attempts)
         """For tasks that run or are in doubt, and whose further attempts were cancelled: who has done that. If such
-        a task would wait for another attempt, it is cancelled in that name instead."""
+        a task would wait for another attempt, it is cancelled in that name instead. A task that is claimed, but has
+        not started yet, is kept from starting."""
         self.turns = _map_of(row.turns)
         """For waiting tasks: the turn of their last reschedule, even if that has ended. When a task stops waiting,
         its entry is removed, or becomes ``_ONLY_STORED``, which stays if the task waits again before its time."""

@@ -80,7 +80,8 @@ class BodyRoom:
 
     @property
     def free(self) -> int:
-        """The unused bytes. It is negative if the heavy batches exceed their bound."""
+        """The unused bytes. It is negative if the heavy batches exceed their bound. At 0 or less, the node reads
+        no new tasks from the log, not even light ones."""
         return self._bytes_max - self.total
 
     def takes(self, stream: StreamName, partition: int) -> bool:

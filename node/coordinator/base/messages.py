@@ -229,7 +229,8 @@ class HandlersFound(msgspec.Struct, frozen=True):
     """The answer to LookUpHandlers."""
 
     handlers: Mapping[TaskId, str]
-    """The handler of each id that was asked for; "" if the log has not found the task."""
+    """The handler of each id that was asked for; "" if the log has not found the task. The new task may then be a
+    repeat, and waits for a person."""
 
 
 class ArgumentsFound(msgspec.Struct, frozen=True):
@@ -237,7 +238,8 @@ class ArgumentsFound(msgspec.Struct, frozen=True):
 
     checksums: Mapping[TaskId, set[bytes]]
     """For each id that was asked for: the checksums of handler and arguments of the tasks that may have run under
-    it. An id is left out if the log has no such task any more, or if the search has given up before finding one."""
+    it. An id is left out if the log has no such task any more, or if the search has given up before finding one.
+    The task that was to be compared then becomes a dead letter."""
 
 
 class FlowsWalked(msgspec.Struct, frozen=True):
@@ -259,7 +261,8 @@ class EconomyChanged(msgspec.Struct, frozen=True):
 
 
 class Drain(msgspec.Struct, frozen=True):
-    """The node is about to stop: it claims nothing more, and running tasks may finish."""
+    """The node is about to stop: it reads and claims nothing more, and gives back claims that are granted from now
+    on. Running tasks may finish."""
 
 
 StoreAnswer = Deferred | DelayedMoved | DueLoaded | DueFetched | DueEnqueued | LookedUp | LinesLoaded
@@ -362,7 +365,7 @@ class LookUpHandlers(msgspec.Struct, frozen=True):
 
     A task's id is the hash of its queue and its idempotency key. So after a handler has moved to another queue, a
     repeated submit gets a new id. It is a repeat only if the task with that key in the former queue has the same
-    handler (node/coordinator/moved_keys.py)."""
+    handler. A repeat is not dropped, but waits for a person (node/coordinator/moved_keys.py)."""
 
     ids: tuple[bytes, ...]  # the ids that the keys have in the handler's other queues
 
@@ -400,7 +403,8 @@ class Forward(msgspec.Struct, frozen=True):
 
 
 class Remember(msgspec.Struct, frozen=True):
-    """Write these attempts to the history, in which people see what has run."""
+    """Write these attempts to the history, in which people see what has run. The node's metrics and log lines about
+    ended attempts come from this effect, too."""
 
     attempts: tuple[Attempt, ...]
 

@@ -33,7 +33,7 @@ from oncekeeper.raft.ledger.answers import Span
 T = TypeVar("T")
 GUEST: Final = -1
 """Stands in ``TaskSlice.epoch`` for *borrowed* tasks. The owner of their partition had no free worker, and has sent
-them to this node to claim and run (node/coordinator/sharing/borrower.py)."""
+them to this node to claim and run (node/coordinator/sharing/borrower.py). Only the owner retries them."""
 StreamName = tuple[str, str, int | None, bool]
 """Names a *stream*, a group of tasks that gets its own share of memory: a queue, a handler, the priority with which
 the tasks were submitted (None: the handler's), and whether they are delayed."""
@@ -57,7 +57,7 @@ class SliceState(Enum):
     SETTLING = "is telling the ledger how it ended"
     TIMED = "keeps it until its time has come"
     """It waits in memory for its due time, a retry's delay, or a limit of its value. Or for the end of a
-    *debounce*: a wait in which a newer task may replace it."""
+    *debounce*: a wait in which a newer task may replace it. Also while somebody changes its due time."""
     HELD = "has read it, and waits until the node that claimed it has settled it"
     """A remote worker may have the claim, too, or this node for another copy of the task. Also the short wait after
     the ledger has refused a request for claims as a whole."""
