@@ -84,7 +84,10 @@ def audit(
                 if state == "waiting" and reason == "time":
                     state = "delayed"
                 elif state == "waiting" and reason == "tasks":
-                    has_failed = "dead" in before or "cancelled" in before
+                    known = [
+                        each for other in job.after for each in _walked(other, job.with_children, states)
+                    ]
+                    has_failed = "dead" in known or "cancelled" in known
                     waits_for = "failed" if has_failed and job.if_fails == "wait" else "tasks"
                 elif state == "waiting" and queue in paused:
                     waits_for = "queue"
@@ -149,6 +152,15 @@ def _of_killed_owners(app: Application, facts: Facts) -> Iterator[Job]:
     for owner in app.jobs():
         if any(not run.how for run in facts.tasks[owner.name, 0].runs):
             yield from (job for step in owner.steps for job in step.jobs)
+
+
+def _walked(job: Job, with_children: bool, states: Mapping[str, Sequence[str]]) -> Iterator[str]:
+    """Yields the states that a dependent of this job sees. Children count once their parent is executed, though
+    those with ``submit_now`` may have failed before."""
+    yield from states[job.name]
+    if with_children and "executed" in states[job.name]:
+        for child in (each for step in job.steps for each in step.jobs):
+            yield from _walked(child, with_children, states)
 
 
 def _reason_by_plan(job: Job, before: Sequence[str]) -> str:
