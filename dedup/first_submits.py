@@ -133,7 +133,8 @@ class FirstSubmits:
         self.numbers: RunMap[bool] = RunMap()
         """All range ids that were ever bound; the value is always True. Nodes send fingerprints for these, so the
         record for which the cluster gave out the number is compared, too, however late it comes. If another
-        producer names a used number that is not here, the node searches the log for the first submit."""
+        producer names a used number that is not here, the node searches the log for the first submit, unless that
+        producer's record may itself be the first (see ``unknown_until`` and ``unknown_until_ms``)."""
         self._recent = list(row.recent)
         """The checksums of executed tasks' arguments, for at most two periods, the newest first. A period is
         dropped when a third begins, or twice RECENT_MS after its start."""

@@ -39,7 +39,8 @@ from oncekeeper.runs.names import STEP_KEY
 from oncekeeper.worker.messages import HandlerInfo
 
 # The reasons that ``refused`` takes as ``why``. People read them in the dead letter. A *key* is an idempotency key.
-# A task without one may have a number as its id, which the ledger gives out.
+# A task without one may have a number as its id, which the ledger gives out. ID_TAKEN is for any task without a
+# key, whether its id is a number or not.
 KEY_TAKEN = "this submit was refused, because task {id} has its key and asks for something else"
 ID_TAKEN = "this task was refused, because id {id} belongs to another task"
 ID_USED = (
@@ -136,8 +137,8 @@ def occasions_of(put: Closing | TaskSlice, fence: int, ledger: m.LedgerReads) ->
         return [str(fence)] * put.count
     if ledger.version < LOST_FENCES_SINCE:
         return [f"{put.piece.partition}/{offset}" for offset in put.piece.offsets]
-    # ``lost_fence`` is that first lost claim, if there is one. Take the lower number, because our own claim may
-    # itself have been lost long ago, before that one.
+    # ``lost_fence`` is that first lost claim, if there is one. A retry clears it, so if our own claim was lost long
+    # ago, it may by now belong to a later occasion. Take the lower number, so as not to use up that occasion's key.
     return [str(min(put.fence, ledger.lost_fence(each) or put.fence)) for each in put.piece.ids]
 
 

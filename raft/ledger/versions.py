@@ -4,10 +4,13 @@ The *ledger* is the cluster's replicated state machine. A program *speaks* the v
 All replicas must give the same answer to every command, but a cluster is upgraded node by node. So the rules depend
 on the version that is part of the ledger's state, never on the release of the program. A new ledger has version 1.
 The leader proposes the next version when every node has reported that its program knows it
-(node/leader/version_raiser.py). For version 8 it may also have to wait for remote workers of older releases, which
-could lose a handler's submits in a crash. If no node has joined the ledger yet, a starting node raises it at once
-to the newest version that it speaks. With the setting ``ledger_version_max``, a program acts as if it knew no later
+(node/leader/version_raiser.py). If no node has joined the ledger yet, a starting node raises it at once to the
+newest version that it speaks. With the setting ``ledger_version_max``, a program acts as if it knew no later
 version than that. This keeps a way back to the former release.
+
+With Kafka, version 8 also waits until no remote worker of release 0.3 or older is registered. From that version on,
+all workers must look in Kafka for what a crashed attempt has submitted. Those do not, so the submits could be lost
+or made twice (node/views/cluster/old_workers.py).
 
 What version 1 answers, and the bytes and digests of its state, never change, because new programs replay old
 *journals* (Raft's log on disk). The same holds for every version that was released.
@@ -90,7 +93,8 @@ programs that know only version 2 would count other majorities (raft/messages.py
 
 4  People and programs with an access key of their own (raft/ledger/access.py).
 5  A leader may end the registration (*session*) of a silent node (raft/ledger/sessions.py).
-6  The nodes that wait for limits have one order for all queues and handlers (raft/ledger/limits.py).
+6  The nodes that wait for limits stand in one order, by the priority and age of their tasks. With an order for each
+   queue and handler, two nodes could wait for each other for ever (raft/ledger/limit_queue.py).
    The ledger remembers how attempts were lost (dedup/pasts.py), and forgets no task that waits for a retry.
    Dead letters can be given up for good (*closed*).
    Tasks need *permits* under the limits or the order of one customer or the like (raft/ledger/values.py).
@@ -100,23 +104,32 @@ programs that know only version 2 would count other majorities (raft/messages.py
 7  Dead, cancelled and closed tasks do not count for the ledger's size limit (``FAILED_APART_SINCE``).
    The nodes choose for how long idempotency keys are remembered (raft/ledger/key_keeping.py).
    A running task outlasts a pause of its node or remote worker (raft/ledger/absences.py).
-   A schedule fires only if the leader knows the due time that was decided last (raft/ledger/schedules.py).
-   If a customer's tasks take turns, as ordered ones do, only the first with a permit may run (``IN_TURNS_SINCE``).
+   A schedule fires only if the leader knows its last due time that has fired or was left out. So a leader that was
+   frozen cannot count times as missed which its successor has fired (raft/ledger/schedules.py).
+   With ``ordered`` or ``unique="unfinished"``, several tasks of a customer may have permits, as after a recovery.
+   Only the one that got its permit first may run, as was already so with ``debounce`` (``IN_TURNS_SINCE``).
    No task is merged into one that was cancelled while it ran, or whose handler has submitted the new one.
    A permit can get new limits after a deploy (raft/ledger/values.py).
    A person's retry that arrives late does not undo a cancel that came after it was sent (``SEEN_ENDS_SINCE``).
    A claim can name other tasks that must be executed first (raft/ledger/claims.py).
-8  A lost node's report counts also after its task's doubt was resolved (raft/ledger/late_reports.py).
+8  A lost node may report that a task went on, after its doubt was resolved as "not executed". The task then becomes
+   executed, or the ledger notes that it may have taken effect twice, or both (raft/ledger/late_reports.py).
    A task that runs in place of newer ones does not expire before they would, and a late debounced task is merged
    into a newer one that the ledger knows of (``SUBMITS_SINCE``).
-   Permits that wait for a worker are counted for each queue (``ValueTable.unclaimed``).
-   A recovery from a backup can name the tasks that may have run in place of others (raft/ledger/lost_leads.py).
-   A recovery can put the runs of workflows in doubt (raft/ledger/run_doubts.py).
-   Nodes tell each other of ordered tasks that a client may have put into the wrong partition.
-   A late retry also undoes no cancel that came before the ledger's clock moved on, which version 7 could miss.
-   A task that is appended to the task log again undoes no reschedule (both in raft/ledger/steering.py).
+   Permits that wait for their first claim are counted for each queue. Nodes bound each count, so a paused queue
+   does not use up the room of another (``ValueTable.unclaimed``).
+   A recovery from a backup can tell the ledger which tasks may run in place of a merged one. Tasks that wait for
+   the merged one then wait for these, too (raft/ledger/lost_leads.py).
+   After a recovery, nodes can put the steps of older workflow runs in doubt, one by one, because the backup may
+   lack steps that have run (raft/ledger/run_doubts.py).
+   The ledger notes until when a rule that orders tasks may have some in the wrong partition, as when a client did
+   not know the rule. Until then nodes search all partitions for them (node/coordinator/waiting/stray_notes.py).
+   A late retry names the ledger's time that its sender had seen, but that clock moves in steps. Version 7 could
+   miss a later cancel with the same time; now that cancel stands, too (raft/ledger/steering.py).
+   A task that is appended to the task log again undoes no reschedule (raft/ledger/steering.py).
    The ledger knows which of the application's versions is the newer (raft/ledger/code_versions.py).
-   It remembers the queues that each handler has had (raft/ledger/handler_queues.py).
+   It remembers the queues that each handler has had. A keyed task's id depends on its queue, so nodes need these to
+   recognise an idempotency key that was used before the handler moved (raft/ledger/handler_queues.py).
    Schedules follow a wall clock that has jumped (raft/ledger/leaps.py).
    An id is bound to the arguments and options of its first submit (dedup/first_submits.py).
    If the nodes have no disks, and keep the ledger in a database, its clock catches up after a time in which none of

@@ -42,7 +42,8 @@ def answer_of_store(
             for places, due_ms, was_ms in moves:
                 store.move(places, due_ms, was_ms)
             return m.DelayedMoved(ticket)
-        # Append due tasks to their queues, and drop their rows. Those that remain could not be decoded.
+        # Append due tasks to their queues, and drop their rows. Those that remain could not be decoded then, but
+        # may be readable when they are fetched here, for example if their encryption key has come in between.
         case m.EnqueueDue(rows):
             appended = store.enqueue(rows)
             partitions = frozenset(place.partition for place in appended)
@@ -57,9 +58,10 @@ def answer_of_store(
         case m.LoadLines():
             return load_lines(store, effect)
         # Were these ids submitted before, so that they have rows at any place? Also name all rows from the first
-        # task's offset to the last's (``store.standing``), whichever tasks they hold (see ``_standing``). The store
-        # keeps one task for each place, so at those offsets it may have to append ours again to store them. The
-        # coordinator must not skip such a copy as a repeated submit.
+        # task's offset to the last's, even those of other tasks, which a former Kafka topic may have left. If the
+        # store is later to keep our task at such an offset, it appends it to the log again to get a free one. So
+        # the coordinator forgets that it has read the tasks at the rows' offsets, and does not skip that copy as a
+        # repeated submit (node/coordinator/waiting/second_copies.py).
         case m.LookUp(ticket, read, by_id=True):
             whole = LogPosition(read[0].partition, read[0].base, read[-1].end - read[0].base)
             stored = store.having_rows([task_id for tasks in read for task_id in tasks.batch.ids])
