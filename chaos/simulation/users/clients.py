@@ -155,6 +155,16 @@ class Clients:
                 raise Unreached(str(error), ended=True) from error
             raise
 
+    async def steer(self, act: Callable[[LocalNodeApi], Awaitable[Any]], within_s: float = REQUEST_S) -> Any:
+        """Like ``ask``, for a change of a task. It waits for a recovery, as its route does (``needs_handlers``)."""
+
+        async def after_recovery(face: LocalNodeApi) -> Any:
+            if face._node.is_restored:
+                await face.until_handlers_are_known()
+            return await act(face)
+
+        return await self.ask(after_recovery, within_s)
+
     async def allocate(self, count: int) -> Ids:
         """Returns new range ids; none if the node does not answer."""
         try:
@@ -328,7 +338,7 @@ class Clients:
 
     async def cancel(self, task_id: TaskId, running: bool = False) -> None:
         try:
-            await self.ask(lambda face: cancel(face, task_id, "client", timeout_ms=1500, running=running))
+            await self.steer(lambda face: cancel(face, task_id, "client", timeout_ms=1500, running=running))
         except (Unreached, ApiError) as error:
             if isinstance(error, Unreached) or error.status == 504:
                 self.world.judge.expected_starts.cut_short.add(task_id)
@@ -354,7 +364,7 @@ class Clients:
             # Do not use retry(), which first checks whether the task is dead. Here we want to test that the ledger
             # itself refuses a wrong request.
             now_ms = self.loop.clock.wall_ms()
-            await self.ask(lambda face: revive(face, task_id, "client", now_ms, timeout_ms=1500))
+            await self.steer(lambda face: revive(face, task_id, "client", now_ms, timeout_ms=1500))
         except Unreached, ApiError:  # it was cancelled before it was stored, or is too old
             return
         self.world.judge.note("client", "RETRIED", task_id)

@@ -141,7 +141,7 @@ class Postponer(SimulatedUser):
         number = self.expected.asked(task_id, due_ms)
         judge.note("client", "RESCHEDULE", task_id, f"{number}: to {due_ms}")
         try:
-            await self.clients.ask(
+            await self.clients.steer(
                 lambda face: reschedule(face, task_id, due_ms), self.random.choice((SHORT_S, LONG_S, LONG_S))
             )
         except Unreached as error:
