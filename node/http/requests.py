@@ -107,8 +107,9 @@ class Route(NamedTuple):
     has_results: bool = False
     """Results are taken even if an object in them says two things, because their tasks have had their effects."""
     needs_handlers: bool = False
-    """What it changes depends on the application's handlers. A node that is starting knows none, and would for
-    example cancel a task without telling ``on_cancelled``."""
+    """It waits until the node has joined its cluster, and so knows the application's handlers. Before that, it
+    would for example cancel a task without telling ``on_cancelled``. And a node joins only after a recovery, which
+    could miss that a changed task has run since the backup."""
 
 
 class HandlerSignature:

@@ -16,7 +16,7 @@ from oncekeeper.log.delay_port import RUN, Deferral
 from oncekeeper.log.port import ParkedTask, UnknownAppend, Unsent
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.message.wire import encode_task
-from oncekeeper.node.api import PartitionStatus
+from oncekeeper.node.api import PartitionStatus, Unavailable
 from oncekeeper.node.operations import ask_check
 from oncekeeper.node.telemetry.activity import TaskActivity
 from oncekeeper.raft.ledger.commands import (
@@ -244,6 +244,28 @@ async def test_suspects_are_listed_with_pages_and_ruled_in_bulk(node: FakeNode, 
     story = (await call.get("/v1/tasks/1/why")).body["story"]
     assert any(sentence.startswith("ana, a person, settled the doubt") for sentence in story)
     assert (await call.post("/v1/suspects/rule", ruling)).status == 409
+
+
+@pytest.mark.parametrize("act", ["cancel", "retry", "close"])
+@pytest.mark.parametrize("is_bulk", [False, True])
+async def test_no_task_is_changed_before_the_node_has_joined_and_so_has_recovered(
+    node: FakeNode, call: Caller, monkeypatch: pytest.MonkeyPatch, act: str, is_bulk: bool
+) -> None:
+    """A recovery would take the copy that a retry parks for a dead letter, although the task may have run since."""
+    await call.post("/v1/tasks", TASK)
+    node.settle(node.join(), one(1), Result.DEAD)
+
+    async def not_yet() -> None:
+        raise Unavailable("this node has not joined its cluster yet")
+
+    monkeypatch.setattr(node, "until_handlers_are_known", not_yet)
+    body = {"reason": "why not"} if act == "close" else {}
+    answer = await (
+        call.post(f"/v1/tasks/{act}", body | {"ids": ["1"]})
+        if is_bulk
+        else call.post(f"/v1/tasks/1/{act}", body)
+    )
+    assert (answer.status, node.ledger.describe(1).state, node.log.find_parked(one(1))) == (503, "dead", [])
 
 
 @pytest.mark.parametrize("outbox", [OutboxLook(numbers=((4, 5),)), OutboxLook(is_unknown=True)])
