@@ -1,7 +1,7 @@
 """Decides which ready tasks this node offers to the others, and when they must hear of it (no I/O).
 
 An *offer* names a *kind* of tasks (a queue and a handler) that is *crowded*: this node finds no room for them, at
-its own or at remote workers (scheduling/slot_finder.py names the tasks that never count). Another node may then ask
+its own or at remote workers (``SlotFinder`` names the tasks that never count). Another node may then ask
 for a *loan* of some. A *lane* is one pool of this node's workers, with the tasks that wait for it, and the cluster
 has one *session* for each live node. Offers travel in the node's heartbeats. An offer that is new, or has become
 more urgent by over OLDER_MS, causes a heartbeat at once. An offer that has ended waits for the next regular
