@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import Awaitable, Callable
 
 from oncekeeper.sql.outbox_look import OutboxLook
@@ -18,14 +17,15 @@ PAUSE_S = 0.25  # between two looks
 async def has_outbox_passed(look: OutboxLooker, wait_s: float) -> bool:
     """Whether the rows that are in the outbox now leave it within ``wait_s``. False if nobody can tell, and
     True if the application has no outbox."""
-    until_s = time.monotonic() + wait_s
+    now_s = asyncio.get_running_loop().time
+    until_s = now_s() + wait_s
 
     async def look_again() -> OutboxLook | None:
         await asyncio.sleep(min(PAUSE_S, wait_s))
-        return await look(min(LOOK_S_MAX, max(LOOK_S_MIN, until_s - time.monotonic())))
+        return await look(min(LOOK_S_MAX, max(LOOK_S_MIN, until_s - now_s())))
 
     first = await look(LOOK_S_MAX)
-    while first is not None and first.is_unknown and time.monotonic() < until_s:
+    while first is not None and first.is_unknown and now_s() < until_s:
         first = await look_again()  # the worker that answers may be starting anew
     if first is None or first.is_unknown:
         return first is None
@@ -33,6 +33,6 @@ async def has_outbox_passed(look: OutboxLooker, wait_s: float) -> bool:
     while not has_passed:
         found = await look_again()
         has_passed = found is not None and not found.is_unknown and found.has_passed(first)
-        if time.monotonic() >= until_s:
+        if now_s() >= until_s:
             break
     return has_passed
