@@ -49,7 +49,7 @@ class _LentAt(NamedTuple):
 
 class Lender:
     def __init__(self, state: CoordinatorState, intake: Intake) -> None:
-        self._state = state
+        self._state = state  # what all parts of the coordinator share, such as the time and the partitions
         self._ledger = state.ledger  # this node's replica, which may lag
         self._lanes = state.lanes  # the ready tasks, in one *lane* for each pool of workers
         self._intake = intake
@@ -69,9 +69,10 @@ class Lender:
     # --- lending ------------------------------------------------------------------------------------------------
 
     def lend(self, wish: Wish) -> Loan:
-        """Answers a wish. The loan has no tasks if this node has registered anew in the ledger (``session``) since
-        it offered the tasks, if the queue is paused, or if the two nodes differ in the handler's parameters, its
-        rule for each customer, or the format of tasks (``code``)."""
+        """Answers a wish. ``session`` numbers this node's registration in the ledger, and is 0 while it has no
+        valid one. The loan has no tasks then, or if the node has registered anew since it offered the tasks. It
+        also has none if the queue is paused, if this node lacks the handler, or if the two nodes differ in the
+        handler's parameters, its rule for each customer, or the format of tasks (``code``)."""
         state = self._state
         info = self._lanes.handlers.get(wish.handler)
         is_ours = wish.session == state.session != 0 and wish.queue not in state.paused
@@ -115,12 +116,13 @@ class Lender:
             self._intake.back(piece)
 
     def _may_lend(self, piece: TaskSlice) -> bool:
-        """A task may be so old that the ledger has forgotten whether it ran. Then it must be put in doubt, and not
-        run. A borrower could not see that, so such tasks are not lent."""
+        """A task may be so old that the ledger has forgotten whether it ran. Then its owner does not start it, but
+        puts it *in doubt*: it waits until a person or the handler's option ``on_doubt`` decides whether it runs. A
+        borrower could not see that the task is so old, so such tasks are not lent."""
         if self._state.partitions.may_have_run(piece):
             return False
-        # A delayed task may be rescheduled while it is lent. An older ledger does not know the new time, and only
-        # the task's owner is told, so the borrower would run it early.
+        # A delayed task may be rescheduled while it is lent. Before ledger version STEERING_SINCE, only the table
+        # of waiting tasks has the new time. A borrower does not read that table, so it would run the task early.
         return not piece.is_delayed or self._ledger.version >= STEERING_SINCE
 
     # --- following ----------------------------------------------------------------------------------------------
@@ -142,8 +144,9 @@ class Lender:
         state = self._state
         # The borrower has LOAN_MS to ask for the claim, and the ledger needs some time to answer.
         is_early = state.now_ms < lent.ms + LOAN_MS + ANSWER_TIME_FACTOR * state.gate.answer_ms
-        # If a remote worker that this node reaches has the claim, the last branch gives the task to the intake.
-        # This node then asks that worker for its report, because the borrower may be gone.
+        # With HELD, ``span.detail`` names the node or remote worker that has the claim. If that is a remote worker
+        # that this node reaches, the last branch gives the task to the intake. The intake then has this node ask
+        # that worker for its report, because the borrower may be gone.
         if span.outcome is Outcome.HELD and span.detail not in state.fleet.workers:
             piece.enter(SliceState.HELD)
             self._follow(piece, lent)
@@ -153,7 +156,9 @@ class Lender:
             self._intake.sort_now((piece,))
         else:
             # A task that has run loses its place in the order of the waiting tasks, as it does when it runs here.
-            # One that nobody has claimed keeps it, unless it waits for a retry after a failure before the loan.
+            # A NEW one keeps its place, unless it is a retry that is due, even from a failure before the loan.
+            # ``retries`` returns pairs of (how many tasks, whether their last attempt has failed). A piece has only
+            # one place, so all its tasks lose it if one of them is a retry.
             if span.outcome is not Outcome.NEW or any(each for _, each in self._ledger.retries(piece.ids)):
                 piece.sort_key = None
             self._take_back(piece, lent)

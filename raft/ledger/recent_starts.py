@@ -1,11 +1,14 @@
 """The starts that count for the rates of values (``per``): a sliding window log, as in raft/ledger/limits.py.
 
 A handler may limit its starts in a window of time for each *value*: the arguments that its option ``per`` names,
-such as one customer. A value's *key* is a hash of it. The *ledger* is the replicated record of tasks, and a *fence*
-is the index of the Raft entry in which it granted a start. Its clock (*ledger time*) moves in steps. There may be
-millions of values, so nothing here is kept for each value except a count. The starts of one step of the ledger's
-clock are a *group*, with one string of keys. A step looks only at the oldest and the newest groups, and a snapshot
-only copies the strings.
+such as one customer. A value's *key* is a hash of the value and the handler's name, so each handler has its own
+count for a customer. With the option ``ordered``, the name of the order replaces that of the handler. So handlers
+that share an order also share the count, and must declare the same rate.
+
+The *ledger* is the replicated record of tasks, and a *fence* is the index of the Raft entry in which it granted a
+start. Its clock (*ledger time*) moves in steps. There may be millions of values, so nothing here is kept for each
+value except a count. The starts of one step of the ledger's clock are a *group*, with one string of keys. A step
+looks only at the oldest and the newest groups, and a snapshot only copies the strings.
 """
 
 from __future__ import annotations
@@ -49,7 +52,8 @@ class RecentStarts:
         self._groups: dict[int, deque[StartGroup]] = {}
         """The groups by the length of their window, the oldest first."""
         self._counts: Counter[bytes] = Counter()
-        """How many starts count for each value, by its key."""
+        """How many starts count for each key, which stands for one value of one handler or order. If a deploy has
+        changed the rate's window, the starts under the former window count here, too, until they are over."""
         self.total = 0
         """How many starts count in all. To bound the memory, further tasks with such a rate must wait while this
         has reached STARTS_MAX (value_table.py)."""

@@ -9,13 +9,16 @@ cluster's replicated record of tasks) has shown the walk that it is executed:
 The *log*, which stores the submitted tasks, has *lists* of each task's children. By the time a task ends, all of
 them are listed, or are rows of the *outbox* (a table in the user's database, from which they will be submitted). So
 the caller first sees the end in the ledger, then waits for the outbox, and then reads the lists. A task without a
-list has no children, unless the log shows that its list is missing (``unlisted``). "Executed" is final, so a walk
-need not look at such a task again. A walk is only in memory, so after a restart it begins anew.
+list has no children, with one exception. Old releases wrote no lists, but may have recorded in the log that the
+task has submitted others. Then the list is *missing* (``unlisted``). "Executed" is final, so a walk need not look
+at an executed task again. A walk is only in memory, so after a restart it begins anew.
 
 With ``unique`` or ``debounce``, a task may be *merged* into another one, its *lead*, which runs in its place. The
 merged task then also has the children of its lead. At first only the ledger records which task is the lead, and
 later the log does, so a walk asks the ledger first. The lead itself is no part of the flow: if it fails, so does
-the merged task. If a recovery from a backup has lost that record, each possible lead is a part of the flow.
+the merged task. If a recovery from a backup has lost that record, each *possible lead* is a part of the flow. These
+are the tasks of the same handler and value of ``per`` (such as one customer) that had not ended at the recovery, or
+whose own flow had not.
 
 A *failed* task is *dead* (given up after its last attempt) or cancelled. It stays open, because a person may retry
 it. With ``if_fails="run"`` its lists are read, too: before it failed, it may have submitted tasks that did not wait
@@ -94,7 +97,8 @@ class FlowWalk:
         """``_parents``, and all tasks that were found from them so far. A task may submit the idempotency key of
         its own ancestor, which makes a cycle. So each task is added only once."""
         self._inner = _IdSet(NO_IDS)
-        """The tasks in ``_seen`` that wait for this flow themselves, or for a task that does."""
+        """The tasks in ``_seen`` that wait for this flow themselves, or for a task that does. The walk decides that
+        when it finds a task, from the lists that it has read by then."""
         self._open: list[Ids] = []
         """A stack of the open tasks, except inner ones and those in ``_failed``."""
         self._inner_open: list[Ids] = []
@@ -104,7 +108,9 @@ class FlowWalk:
         self._failed: list[Ids] = []
         """The other tasks that were dead or cancelled at the last look."""
         self._unlisted: TaskId | None = None
-        """As in FlowState. Once there is such a task, this never becomes None again."""
+        """As in FlowState. Once there is such a task, this never becomes None again, even if its list can be read
+        later. Only a new walk can end that wait. The node drops a walk that has seen all its tasks executed, so the
+        next round then begins a new one (node/coordinator/waiting/flows.py)."""
         self._tasks = 0
         """How many tasks are in ``_seen``."""
         self._executed = 0
@@ -189,7 +195,10 @@ class FlowWalk:
 
 
 class FlowTasks:
-    """Gives out each task of some flows once, whatever its state is. The caller adds their children."""
+    """Gives out each task of some flows once, whatever its state is. The caller adds their children.
+
+    The leader uses it to renew the records of a flow before they expire (node/leader/memory_renewer.py). A recovery
+    uses it to search flows for lost merges and unfinished tasks (node/recovery/lost_merges.py)."""
 
     def __init__(self, parents: Ids) -> None:
         self._seen = _IdSet(parents)
@@ -256,7 +265,11 @@ def before_in(ledger: LedgerReads, state: FlowState, if_fails: str, dependents: 
 
 def _hindrances(state: FlowState, dependents: Ids) -> tuple[TaskId | None, Ids]:
     """Returns a task that has not ended, and the failed ones, as far as they count for these dependents. Inner
-    tasks count only once all others have ended or failed, and only if one of the dependents is no inner task."""
+    tasks count only once all others have ended or failed, and only if one of the dependents is no inner task.
+
+    The dependents come from one batch, so usually all of them are inner tasks, or none is. But a task of the flow
+    may submit the idempotency keys of only some of them again, which makes only those inner. All dependents then
+    get the answer for outside ones, so the inner ones wait for themselves."""
     if state.unended is None and _IdSet(_union((state.inner, state.inner_failed))).others(dependents):
         return last_of(state.inner), _union((state.failed, state.inner_failed))
     return state.unended, state.failed

@@ -100,7 +100,9 @@ class LentTasks(msgspec.Struct, frozen=True):
     """With ``key_places``: the parts of ``batch.after`` (the tasks that these wait for) that its encoding drops.
     An id is a number or 16 bytes, and the encoding puts all ranges of numbers first. ``key_places`` restores the
     order in which the tasks were named: for each 16-byte id, how many ranges came before it; empty if all ranges
-    came first. ``parents`` are those awaited tasks for which all that they submit, to any depth, is awaited too."""
+    came first. The borrower needs that order, because the handler gets the awaited tasks' results in it.
+
+    ``parents`` are those awaited tasks for which all that they submit, to any depth, is awaited too."""
 
     @classmethod
     def of(cls, piece: TaskSlice, waited_ms: int) -> LentTasks:

@@ -9,14 +9,19 @@ reads the message again must not run the task by the time in it, even if that ha
 not the clock, decides whether a task spends its delay in the store (``always_goes_to_store``), and each node that
 reads such a message hands it on. If the store has a row for it already, that row keeps its time.
 
-A task that is due within HAND_ON_MS of its submit waits in memory, unless it must keep an *order* with other tasks
-(``per`` with ``ordered`` or ``debounce``, as among one customer's tasks), or its message has no submit time. When
-its time has come, the node asks the store whether somebody has rescheduled it (row_look_ups.py). A *debounce* is a
-wait in which a newer task may replace the waiting one.
+A task that is due within HAND_ON_MS of its submit usually waits in memory. When its time has come, the node asks
+the store whether somebody has rescheduled it (row_look_ups.py).
 
-In one case the handler decides, and not the message (node/coordinator/intake.py). With ``when_due="enqueue"``, a
-task is appended to its queue again when it is due. If its handler keeps an order, such a task goes to the store
-however short its delay is, even if its message does not name that order.
+A delayed task always goes to the store if its message has no submit time, or if it must keep an *order* (``per``
+with ``ordered`` or ``debounce``, as among one customer's tasks). Later tasks of that order may pass it only while
+it is not due, and the node learns that from the store. A *debounce* is a wait in which a newer task may replace the
+waiting one.
+
+In one case the handler decides, and not the message (node/coordinator/intake.py). A submit may have the option
+``when_due="enqueue"``. The store then appends a copy of the task to its queue when it is due. A task that has
+waited in memory runs without a copy. If a submitter did not know of the handler's order, the nodes must search the
+log for the tasks of that order, and this search lists only the copy. Without it, the task could overtake an earlier
+one. So if its handler keeps an order, such a task always goes to the store, even if its message names no order.
 """
 
 from __future__ import annotations
@@ -34,20 +39,26 @@ RETRY_HAND_ON_MS = 60_000
 The ledger (the cluster's replicated record of tasks) decides by its own clock whether a retry may run. The store
 knows only the wall clock, so if that was an hour fast when the retry was written, the retry runs an hour late. A
 retry with a shorter delay avoids this: it waits in memory, by the machine's monotonic clock. The price is that the
-position cannot pass it meanwhile, and that a reschedule is refused, except in the retry's last seconds.
+position cannot pass it meanwhile. And a reschedule is usually refused, because it changes only a row, which cannot
+end a wait in memory (node/operations/reschedule.py has the exceptions).
 """
 DUE_LOOK_MS = 10_000
 """A task that waits in memory for its due time, or for a debounce or limit of ``per``, is looked at again after at
-most so long, because the wall clock may be set meanwhile. The same holds for a task that stays in memory although a
-reschedule has made the ledger refuse it for more than RETRY_HAND_ON_MS, because a reschedule may also end that wait
-early."""
+most so long, because the wall clock may be set meanwhile.
+
+A task that the ledger refuses for more than RETRY_HAND_ON_MS usually goes to the store. But it may stay in memory
+if only a reschedule causes that wait (``_is_for_store`` in node/coordinator/intake.py). A row could then delay a
+task that is due, or let later tasks of its order overtake it. The node looks at such a task after DUE_LOOK_MS, too,
+because another reschedule may end its wait early."""
 EARLY_LOOK_MS = 50
 """If the ledger says that it is too early for a task, such as a retry, the node's next look at it is rounded up to
-a multiple of this. So it handles many together. A task whose debounce is over also waits so long if newer tasks are
-about to replace it.
+a multiple of this. So it handles many together.
 
 The ledger decides by its own clock whether a retry is due, and that clock moves in steps of up to about a second.
-Without the rounding, a node would look at a retry again and again until the next step, even each millisecond."""
+Without the rounding, a node would look at a retry again and again until the next step, even each millisecond.
+
+When a task's debounce is over, the node may know of further tasks of that customer, which the ledger has not seen
+yet. The task then waits EARLY_LOOK_MS, so that they can still replace it, unless ``debounce_max`` is over, too."""
 
 
 def always_goes_to_store(batch: TaskBatch) -> bool:
@@ -60,16 +71,22 @@ def always_goes_to_store(batch: TaskBatch) -> bool:
 def due_by_message(piece: TaskSlice) -> int:
     """Returns the due time in the message (wall clock), or 0 if the message does not decide when the piece may run.
 
-    For a piece from the store, only its row says when it is due. A task that was appended to its queue when
-    it was due has waited already. The messages of both may still name a due time from before a reschedule.
+    For a piece from the store, only its row says when it is due. A copy that was appended to its queue when it was
+    due has waited already. That copy has a mark, for which ``is_delayed`` returns False. The messages of both may
+    still name a due time from before a reschedule.
     """
     return piece.batch.due_ms if piece.row is None and is_delayed(piece.batch) else 0
 
 
 def expires_from_ms(piece: TaskSlice) -> int:
     """Returns from when the handler's ``expires``, the longest wait before a task is cancelled, counts for these
-    tasks (wall clock); 0 if their message has no time. That is the submit or the due time, whichever is later. If
-    the message has a due time, a later time in the row counts."""
+    tasks (wall clock); 0 if their message has no time. That is the submit or the due time, whichever is later.
+
+    A person may have rescheduled a delayed task. So if the message has a due time, a later time in the row counts.
+    A row does not say why it has its time, so a long wait for a retry, debounce or limit also restarts the count
+    for such a task. For a task that was submitted without a delay, no wait restarts it. A row that waits for
+    something else, such as a paused queue, has no time, so then only the message counts.
+    """
     since_ms = max(piece.batch.submitted_ms, piece.batch.due_ms)
     if piece.batch.due_ms and piece.row is not None and piece.row.reason is WaitsFor.TIME:
         return max(since_ms, piece.row.due_ms)  # from a reschedule, or from a long retry, debounce or limit
@@ -83,5 +100,5 @@ def is_far(delay_ms: int) -> bool:
 
 def is_far_retry(delay_ms: int) -> bool:
     """Like ``is_far``, for the wait of a retry, for a debounce or limit of ``per``, or for the time that the ledger
-    refuses a task after a reschedule."""
+    refuses a task after a reschedule. In that last case the task may still stay in memory (see DUE_LOOK_MS)."""
     return delay_ms > RETRY_HAND_ON_MS
