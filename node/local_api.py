@@ -46,6 +46,7 @@ from oncekeeper.raft.members import Members, MembersChange, encode_change
 from oncekeeper.raft.messages import MEMBERS
 from oncekeeper.raft.proposals import ProposalRefused, Unknown
 from oncekeeper.raft.replica import Replica
+from oncekeeper.sql.outbox_look import OutboxLook
 from oncekeeper.worker.messages import HandlerInfo
 
 if TYPE_CHECKING:
@@ -90,7 +91,6 @@ class LocalNodeApi:
         self.lacks_worker = node.runners.lacks_worker
         self.remote_progress = node.runners.remote.progress
         self.check = node.runners.check
-        self.look_at_outbox = node.runners.look_at_outbox
         self.ask_peer = node.parts.ask_peer
         self.printed = node.outputs.of
         shared = SharedSubmits(self._validate, self._store)
@@ -148,6 +148,9 @@ class LocalNodeApi:
     @property
     def handlers_to_tell(self) -> Mapping[str, HandlerInfo]:
         return self._node.runners.handlers_to_tell
+
+    async def look_at_outbox(self, timeout_s: float) -> OutboxLook | None:
+        return await self._node.runners.look_at_outbox(timeout_s)
 
     async def until_handlers_are_known(self) -> None:
         clock = self._node.clock

@@ -43,7 +43,7 @@ class LeaseTasks:
 
     lease_ns = 0
     outbox: OutboxQuestions[None] = field(
-        factory=lambda: OutboxQuestions(lambda: None, lambda _: None), init=False
+        factory=lambda: OutboxQuestions(lambda: None, lambda _: None, lambda: False), init=False
     )
     tasks: dict[HeldTask, None] = field(factory=dict, init=False)
     _records: list[tuple[int, Record]] = field(factory=list, init=False)  # with their fences

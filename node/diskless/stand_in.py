@@ -60,6 +60,7 @@ from oncekeeper.raft.stored.postgresql import PostgresRows
 from oncekeeper.raft.stored.replica import SEALED
 from oncekeeper.raft.stored.rows import ListUnusable
 from oncekeeper.raft.stored.store import RowLost, RowTrimmed, StoreAway
+from oncekeeper.sql.outbox_look import OutboxLook
 from oncekeeper.worker.messages import HandlerInfo
 
 VIEWS: Final = (
@@ -159,6 +160,12 @@ class _StandInApi(LocalNodeApi):
     async def until_handlers_are_known(self) -> None:
         if not self.stored_handlers:
             raise Unavailable("its handlers are not known until a container of this release has run")
+
+    async def look_at_outbox(self, timeout_s: float) -> OutboxLook | None:
+        """Only a worker can read the outbox, and programs may have filled it since the last container stopped."""
+        if any(info.has_outbox for info in self.stored_handlers.values()):
+            return OutboxLook(trouble="no container runs", is_unknown=True)
+        return None
 
     async def lost_times(self) -> list[LostCommits]:
         replica = self._node.replica

@@ -33,7 +33,7 @@ LOST_AGAIN = "lost again"
 NO_SUSPECT = "no suspect"
 BEHIND_OUTBOX = (
     "behind the outbox: its handler has submitted ordered tasks, and earlier ones may still be in the outbox. Ask "
-    "again when those rows are moved. If they stay, `oncekeeper logs` says why"
+    "again when a worker has moved those rows. If they stay, `oncekeeper logs` says why"
 )
 OUTBOX_S = 6.0
 """How long a resolution waits for the rows of the outbox to be moved. A client gives up after ten seconds."""

@@ -10,12 +10,16 @@ from oncekeeper.sql.outbox_look import OutboxLook
 
 class OutboxQuestions[W]:
     """``ready`` returns a worker that moves rows, or None if none takes work now. ``send`` asks it.
+    ``is_declared`` says whether the application's handlers tell of an outbox. Those of release 0.3.0 never do.
 
     ``W`` is a worker process, or the lease of a remote worker."""
 
-    def __init__(self, ready: Callable[[], W | None], send: Callable[[W], None]) -> None:
+    def __init__(
+        self, ready: Callable[[], W | None], send: Callable[[W], None], is_declared: Callable[[], bool]
+    ) -> None:
         self._ready = ready
         self._send = send
+        self._is_declared = is_declared
         self._asked: tuple[W, asyncio.Future[OutboxLook | None]] | None = None
         """The worker that got the last question, and the future of its answer."""
         self._has_none: W | None = None  # a worker whose application has no outbox
@@ -25,7 +29,7 @@ class OutboxQuestions[W]:
         """Returns what the outbox had at some moment after this call began; None if the application has none."""
         worker = self._ready()
         if worker is None:
-            return self._unknown("no worker is ready") if self._has_outbox else None
+            return self._unknown("no worker is ready") if self._has_outbox or self._is_declared() else None
         if worker == self._has_none:
             return None
         try:
@@ -36,7 +40,7 @@ class OutboxQuestions[W]:
                     await asyncio.shield(earlier)
                 return await asyncio.shield(self._open(worker) or self._ask(worker))
         except TimeoutError:
-            if self._has_outbox is False:
+            if self._has_outbox is False and not self._is_declared():
                 return None
             return self._unknown("its database, or the worker that asks it, does not answer")
 

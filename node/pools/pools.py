@@ -107,7 +107,11 @@ class WorkerPools:
         """Whether ``stop`` was called. Further work is reported as not started."""
         self.questions = Questions(self.submit)
         """What the node itself asks its workers: validations and checks."""
-        self.outbox = OutboxQuestions(self._outbox_process, lambda process: process.send(LookAtOutbox()))
+        self.outbox = OutboxQuestions(
+            self._outbox_process,
+            lambda process: process.send(LookAtOutbox()),
+            lambda: any(info.has_outbox for info in self.handlers.values()),
+        )
         """Asks a worker what waits in the application's outbox."""
         self._run_times = RunTimes()
         """Finds handlers whose time limit does not fit."""

@@ -81,7 +81,9 @@ class RemoteWorkers:
             config.node_id, peers, gateway, connect, clock_ms, self._changed, self._heard, lambda: self._load
         )
         self.questions = Questions(self.submit_anywhere)
-        self.outbox = OutboxQuestions(self._outbox_worker, self._ask_outbox)
+        self.outbox = OutboxQuestions(
+            self._outbox_worker, self._ask_outbox, lambda: bool(catalog.outbox_keepers())
+        )
         self._outbox_number = -1  # of the last question
         self.workers: dict[int, RemoteWorker] = {}
         """Those that this node reaches, and whose leases its ledger has."""
