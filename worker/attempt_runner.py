@@ -208,7 +208,7 @@ class AttemptRunner:
             return value
         if self._writer is None or (held := self._to_hold(task, attempt, value, mark)) is None:
             with _Storing(task, partial(self._leftover, task, attempt.owned, value)):
-                return await in_storing_thread(task, self._returned, task, attempt, value, mark)
+                return await self._returned_async(task, attempt, value, mark)
         await awaited_results.store(self._writer, held)
         if held.error is not None:
             raise not_stored(held.error)
@@ -273,6 +273,25 @@ class AttemptRunner:
         owned = take_owned(attempt)
         if forked:  # a child that the handler has forked may return, too
             return value
+        value = self._keep_result(task, owned, value)
+        if (items := _lacking_items(task)) is not None:
+            items.wait(task)
+        return _store_rest(task, owned, value, mark)
+
+    async def _returned_async(
+        self, task: CurrentTask, attempt: RunningAttempt, value: Any, mark: TaskResult | None
+    ) -> Any:
+        """Does what ``_returned`` does. It waits for a step's items without a storing thread, because there are
+        only a few of those, and other tasks need them for their results."""
+        if (items := _lacking_items(task)) is None:
+            return await in_storing_thread(task, self._returned, task, attempt, value, mark)
+        owned = take_owned(attempt)
+        value = await in_storing_thread(task, self._keep_result, task, owned, value)
+        await items.wait_async(task)
+        return await in_storing_thread(task, _store_rest, task, owned, value, mark)
+
+    def _keep_result(self, task: CurrentTask, owned: OwnedTasks | None, value: Any) -> Any:
+        """Stores the result. Returns ``value``, with a note if the log has refused it."""
         if owned is not None and owned.is_in_doubt:
             with storing_submits():
                 owned.update_notes()
@@ -281,20 +300,7 @@ class AttemptRunner:
             refusal = self._handler.keep(task, value.value if type(value) is Noted else value)
         except Exception as error:
             raise not_stored(error) from error
-        if refusal:
-            value = _with_note(value, refusal)
-        if (items := _lacking_items(task)) is not None:
-            items.wait(task)
-            value = _with_note(value, items.loss) if items.loss else value
-        if owned is not None:
-            _store(task, owned)
-        if mark is not None and hosts[-1].results.keep_mark(task, mark):
-            _marked(task)
-        if owned is None or not owned.undone:
-            return value
-        note = f"rollbacks dropped {named(owned.undone)} that it had submitted"
-        _log.info("%s", note)
-        return _with_note(value, note)
+        return _with_note(value, refusal) if refusal else value
 
     def _raised(
         self, task: CurrentTask, attempt: RunningAttempt, error: BaseException, ask: Callable[[], bool | None]
@@ -441,6 +447,21 @@ def _after_error(task: CurrentTask, error: BaseException) -> AbstractContextMana
         return nullcontext()
     owned: OwnedTasks | None = attempt_of(task).owned
     return _Storing(task, _no_leftover, only_stores=owned is not None and owned.took_effect)
+
+
+def _store_rest(task: CurrentTask, owned: OwnedTasks | None, value: Any, mark: TaskResult | None) -> Any:
+    """Stores what follows a task's result and items: its submits and its mark. Returns ``value`` with all notes."""
+    if (items := _lacking_items(task)) is not None and items.loss:
+        value = _with_note(value, items.loss)
+    if owned is not None:
+        _store(task, owned)
+    if mark is not None and hosts[-1].results.keep_mark(task, mark):
+        _marked(task)
+    if owned is None or not owned.undone:
+        return value
+    note = f"rollbacks dropped {named(owned.undone)} that it had submitted"
+    _log.info("%s", note)
+    return _with_note(value, note)
 
 
 def _store(task: CurrentTask, owned: OwnedTasks) -> None:

@@ -3,6 +3,7 @@
 import asyncio
 import copy
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
 
 import pytest
@@ -21,14 +22,18 @@ from oncekeeper import (
     current_task,
     workflows,
 )
+from oncekeeper.chaos.harness.waiting import eventually_async
 from oncekeeper.chaos.testing.world import WorldAsNode, at_once
-from oncekeeper.context import CurrentTask
+from oncekeeper.context import CurrentTask, enter
 from oncekeeper.log.run_port import HistoryRecord
 from oncekeeper.node.operations import store_items
 from oncekeeper.node.views.runs import streams
 from oncekeeper.runs import item_sender
 from oncekeeper.runs.chunks import SentItems, StreamPosition, first_missing
 from oncekeeper.runs.item_sender import ItemSender, StepItems
+from oncekeeper.worker import storing_threads
+from oncekeeper.worker.handlers import calls_of
+from oncekeeper.worker.setup import as_a_worker
 from oncekeeper.workflows import emit
 
 
@@ -361,3 +366,43 @@ def test_a_step_goes_on_without_its_items_if_no_node_takes_them(monkeypatch, cap
     items.close()
     items.wait(task)
     assert f"the stream of step say (0) ends after 0 items: {error}" in caplog.text
+
+
+def test_async_steps_that_wait_for_their_items_hold_up_no_result(monkeypatch):
+    monkeypatch.setattr(storing_threads, "_pool", [ThreadPoolExecutor(2)])
+    app = App("shop")
+    is_back = threading.Event()
+    kept = set()
+
+    @app.task(on_doubt="check", keep_result=True)
+    async def say(is_silent: bool) -> int:
+        if not is_silent:
+            emit("said")
+        return 1
+
+    @say.check
+    def has_said():
+        return False
+
+    def send(sent):
+        is_back.wait()
+        return [StreamPosition(0, 0)] * len(sent)
+
+    async def run(number, body):
+        calls = calls_of(say.handler)
+        enter(task := CurrentTask(number, "shop.say", 1, run_key=str(number)))
+        return await calls.run(task, calls.decode(body))
+
+    async def work():
+        steps = [asyncio.create_task(run(number, b'{"is_silent": false}')) for number in (1, 2)]
+        try:
+            await eventually_async("their results come before their items", lambda: kept == {1, 2})
+            assert await asyncio.wait_for(run(3, b'{"is_silent": true}'), 10) == 1
+            assert [each.done() for each in steps] == [False, False]
+        finally:
+            is_back.set()
+        assert await asyncio.gather(*steps) == [1, 1]
+
+    with as_a_worker(SimpleNamespace(keep=lambda task, _: kept.add(task.id))) as host:
+        host.item_sender = ItemSender(send)
+        asyncio.run(work())
