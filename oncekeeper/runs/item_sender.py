@@ -39,6 +39,9 @@ UNSENT_BYTES_MAX: Final = 8 << 20
 STALL_S: Final = 1.0
 """If a step waits for so long without an answer, the cluster is slow or away. The wait then no longer counts toward
 the step's time limit."""
+EXCUSED_S: Final = OUTAGE_S
+"""In ``emit``, that holds only for stalls that begin within so long of the attempt's first one. A slow cluster stalls
+at each request, so a step that emits without end would never reach its time limit."""
 STALLED_BYTES_MAX: Final = 64 << 20
 """On an event loop, ``emit`` then stops waiting, because it would block other tasks until their time is up. If
 more than this is unsent, the stream ends there."""
@@ -72,6 +75,8 @@ class StepItems:
         """It takes no further items."""
         self.loss = ""
         """Says where and why its stream ends, if items were dropped."""
+        self._first_stall_s = math.inf
+        """When the first wait of ``emit`` began that has lasted for STALL_S."""
         self._host = host
         self._pid = os.getpid()
 
@@ -87,12 +92,15 @@ class StepItems:
 
     def _slow_down(self, task: CurrentTask, sender: ItemSender) -> None:
         while self.unsent and self.unsent_bytes > UNSENT_BYTES_MAX // 2:
-            if time.monotonic() - self.waits_since_s > STALL_S:
+            since_s = self.waits_since_s
+            if time.monotonic() - since_s > STALL_S:
                 if blocks_loop():
                     if self.unsent_bytes > STALLED_BYTES_MAX:
                         sender.cut_off(self)
                     return
-                task.extend(task.ttr_ms / 1000)
+                self._first_stall_s = min(self._first_stall_s, since_s)
+                if since_s < self._first_stall_s + EXCUSED_S:
+                    task.extend(task.ttr_ms / 1000)
             sender.wait_a_moment(self, UNSENT_BYTES_MAX // 2)
 
     def end_after(self, count: int, why: str) -> None:

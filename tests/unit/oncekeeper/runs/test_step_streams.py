@@ -5,6 +5,7 @@ import copy
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 from msgspec import Raw
@@ -19,6 +20,7 @@ from oncekeeper import (
     OncekeeperError,
     Refused,
     Retry,
+    TimeIsUp,
     current_task,
     workflows,
 )
@@ -406,3 +408,48 @@ def test_async_steps_that_wait_for_their_items_hold_up_no_result(monkeypatch):
     with as_a_worker(SimpleNamespace(keep=lambda task, _: kept.add(task.id))) as host:
         host.item_sender = ItemSender(send)
         asyncio.run(work())
+
+
+class SlowCluster:
+    """A step with a time limit of 30 s, and its sender. The clock moves only while the step waits, and the cluster
+    then answers every ``answer_s`` seconds."""
+
+    def __init__(self, monkeypatch, answer_s):
+        self.answer_s = answer_s
+        self.now_s = 0
+        self.answered_s = 0
+        self.limit_s = 30
+        self.stored = 0
+        monkeypatch.setattr(item_sender, "UNSENT_BYTES_MAX", 10)
+        monkeypatch.setattr(item_sender, "time", SimpleNamespace(monotonic=lambda: self.now_s))
+        monkeypatch.setattr(item_sender, "lasting_thread", mock.Mock())
+        monkeypatch.setattr(ItemSender, "wait_a_moment", lambda sender, *_: self.pass_a_second(sender))
+        monkeypatch.setattr(CurrentTask, "extend", lambda _, duration_s: self.extend(duration_s))
+        self.task = CurrentTask(1, "say", 1, ttr_ms=30_000, run_key="1")
+        self.items = StepItems(self.task, SimpleNamespace(item_sender=ItemSender(self.send)))
+
+    def send(self, sent):
+        self.stored += sum(len(part.values) for part in sent)
+        return [StreamPosition(0, 0)] * len(sent)
+
+    def extend(self, duration_s):
+        self.limit_s = max(self.limit_s, self.now_s + duration_s)
+
+    def pass_a_second(self, sender):
+        self.now_s += 1
+        if self.now_s > self.limit_s:
+            raise TimeIsUp
+        if self.now_s >= self.answered_s + self.answer_s:
+            self.answered_s = self.now_s
+            sender._send_some()
+
+    def emit(self, count):
+        for _ in range(count):
+            self.items.emit(self.task, b"1")
+
+
+def test_a_step_that_emits_without_end_reaches_its_time_limit_on_a_slow_cluster(monkeypatch):
+    cluster = SlowCluster(monkeypatch, answer_s=3)
+    with pytest.raises(TimeIsUp):
+        cluster.emit(20_000)
+    assert 600 < cluster.now_s < 640
