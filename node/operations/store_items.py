@@ -137,7 +137,7 @@ class _ChunkWriter:
             sent = self.sent[at]
             values = sent.values[self._stored[at] - sent.first :]
             if values and at not in self.refused:
-                parts.append(ChunkPart(step, sent.fence, self._stored[at], values))
+                parts.append(ChunkPart(step, sent.fence, self._stored[at], values, sent.is_cut))
         if not parts:
             return None
         text = encode(Chunk(chunks.CHUNK_FORMAT, self.pages, parts))

@@ -2,7 +2,7 @@
 
 ``emit`` only appends to a list. One thread of the worker process sends what all steps have emitted since its last
 request, so an item costs no commit of its own. A step ends only when its items are stored. So they come before
-whatever the workflow does next.
+whatever the workflow does next. As a result does, they wait for the end of an outage, however long that takes.
 """
 
 from __future__ import annotations
@@ -40,14 +40,12 @@ STALL_S: Final = 1.0
 """If a step waits for so long without an answer, the cluster is slow or away. The wait then no longer counts toward
 the step's time limit."""
 EXCUSED_S: Final = OUTAGE_S
-"""In ``emit``, that holds only for stalls that begin within so long of the attempt's first one. A slow cluster stalls
-at each request, so a step that emits without end would never reach its time limit."""
+"""In ``emit``, that holds only for stalls that begin within so long of the attempt's first one. A slow cluster
+stalls at each request, so a step that emits without end would never reach its time limit."""
 STALLED_BYTES_MAX: Final = 64 << 20
 """On an event loop, ``emit`` then stops waiting, because it would block other tasks until their time is up. If
-more than this is unsent, the stream ends there."""
-PATIENCE_S: Final = OUTAGE_S
-"""If a step waits, and none of its items can be stored for so long, its stream ends there, and the step goes on.
-A result waits as long for a log that is away."""
+more than this is unsent, the stream ends there, and its last item tells the readers so. Keep it far above
+REQUEST_BYTES and the size of an item: that last item must not be in a request yet."""
 _POSITION_S: Final = 5.0  # the node would have to read all chunks since an older position
 _AGAIN_S: Final = 0.2
 _LOOK_S: Final = 0.001  # the shortest pause of a coroutine that waits for its items
@@ -73,10 +71,14 @@ class StepItems:
         """While the step has ended or is slowed down: since when it has had no answer. Otherwise infinite."""
         self.is_closed = False
         """It takes no further items."""
+        self.is_cut = False
+        """Whether the last of ``unsent`` must tell the readers that later items were dropped."""
         self.loss = ""
         """Says where and why its stream ends, if items were dropped."""
         self._first_stall_s = math.inf
         """When the first wait of ``emit`` began that has lasted for STALL_S."""
+        self._extended_s = -math.inf
+        """When the wait at the step's end has last extended the time limit."""
         self._host = host
         self._pid = os.getpid()
 
@@ -115,17 +117,23 @@ class StepItems:
         return has_unsent and sender_of(self._host).hurry(self)
 
     def wait(self, task: CurrentTask) -> None:
-        """Waits until all items are stored, or given up."""
-        task.extend(2 * PATIENCE_S)
+        """Waits until all items are stored, or refused."""
         while self.unsent:
+            self._extend(task)
             sender_of(self._host).wait_a_moment(self, 0)
 
     async def wait_async(self, task: CurrentTask) -> None:
         """Does the same without a thread, because other tasks need those to store their results."""
-        task.extend(2 * PATIENCE_S)
         began_s = time.monotonic()
         while self.unsent:  # the sender's thread knows no event loop
+            self._extend(task)
             await asyncio.sleep(min(_AGAIN_S, _LOOK_S + (time.monotonic() - began_s) / 10))
+
+    def _extend(self, task: CurrentTask) -> None:
+        """Keeps the time limit away. It calls ``extend`` seldom, because that searches all running tasks."""
+        if time.monotonic() > self._extended_s + OUTAGE_S:
+            self._extended_s = time.monotonic()
+            task.extend(2 * OUTAGE_S)
 
 
 class ItemSender:
@@ -169,6 +177,7 @@ class ItemSender:
         """Takes no further items, but still sends those that it has."""
         with self._lock:
             if not items.is_closed:
+                items.is_cut = True
                 items.end_after(
                     items.stored + len(items.unsent), "too many are unsent, and a coroutine cannot wait"
                 )
@@ -225,8 +234,9 @@ class ItemSender:
                 values.append(msgspec.Raw(text))
                 size += len(text) + 1
             if values or items.position is None:
+                is_cut = items.is_cut and len(values) == len(items.unsent)
                 sent[items] = SentItems(
-                    items.key, items.queue, items.fence, items.position, items.stored, values
+                    items.key, items.queue, items.fence, items.position, items.stored, values, is_cut
                 )
         return sent
 
@@ -246,12 +256,11 @@ class ItemSender:
         items.waits_since_s = time.monotonic() if items.is_closed or is_slowed else math.inf
 
     def _failed(self, sent: dict[StepItems, SentItems], error: Exception) -> None:
-        is_final = isinstance(error, Refused) and error.status not in (408, 429)
-        with self._lock:
-            for items in [*self._waiting]:
-                if (is_final and items in sent) or time.monotonic() > items.waits_since_s + PATIENCE_S:
+        if isinstance(error, Refused) and error.status not in (408, 429):
+            with self._lock:
+                for items in sent:
                     self._drop(items, str(error))
-            self._changed.notify_all()
+                self._changed.notify_all()
         if self._has_thread:
             time.sleep(_AGAIN_S)
 

@@ -75,10 +75,12 @@ class StreamItem(_Item[T]):
     ``after``.
 
     If a step has emitted it, ``step`` is the id of that step, and ``is_first`` marks the first item of an attempt.
-    Then drop all earlier items of that step, because it runs again."""
+    Then drop all earlier items of that step, because it runs again. ``is_cut`` says that the attempt has dropped
+    the items after this one, as an async step does with over 64 MiB in an outage."""
 
     step: str = ""
     is_first: bool = False
+    is_cut: bool = False
 
 
 def check_name(name: object) -> str:
@@ -392,4 +394,5 @@ def _items_in(answer: dict[str, Any], convert: Callable[[Any], Any]) -> Iterator
         item = StreamItem(each["cursor"], convert(each["value"]))
         item.step = each.get("step", "")
         item.is_first = each.get("is_first", False)
+        item.is_cut = each.get("is_cut", False)
         yield item

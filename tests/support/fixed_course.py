@@ -12,7 +12,7 @@ REAL_TIMES = {
     function_thread: ["STUCK_S"],
     inline_calls: ["TURN_S", "FEW_CALLS_S"],
     inline_steps: ["SLOW_S", "REST_S"],
-    item_sender: ["PATIENCE_S", "STALL_S", "_POSITION_S"],
+    item_sender: ["STALL_S", "_POSITION_S"],
 }
 """The spans that a worker measures on the machine's clock. On a busy machine, any of them could run out."""
 

@@ -36,6 +36,9 @@ class ItemRow(msgspec.Struct, omit_defaults=True):
     is_first: Annotated[
         bool, Meta(description="it is the first of an attempt, so drop all earlier items of its `step`")
     ] = False
+    is_cut: Annotated[
+        bool, Meta(description="the later items of its attempt were dropped, because too many were unsent")
+    ] = False
 
 
 class StreamAnswer(msgspec.Struct):
@@ -73,7 +76,9 @@ class _Cursor(msgspec.Struct):
         every = [(part, at) for part in chunk.parts for at in range(len(part.values))]
         for part, at in every[self.passed :]:
             self.passed += 1
-            items.append(ItemRow(str(self), part.values[at], part.step, is_first=part.first + at == 0))
+            is_first = part.first + at == 0
+            is_cut = part.is_cut and at == len(part.values) - 1
+            items.append(ItemRow(str(self), part.values[at], part.step, is_first, is_cut))
         self.chunk += 1
         self.passed = 0
         return items

@@ -34,6 +34,7 @@ from oncekeeper.runs import item_sender
 from oncekeeper.runs.chunks import SentItems, StreamPosition, first_missing
 from oncekeeper.runs.item_sender import ItemSender, StepItems
 from oncekeeper.worker import storing_threads
+from oncekeeper.worker.attempts import hosts
 from oncekeeper.worker.handlers import calls_of
 from oncekeeper.worker.setup import as_a_worker
 from oncekeeper.workflows import emit
@@ -199,6 +200,61 @@ def test_a_step_that_has_lost_items_keeps_its_result_and_says_so(
     assert "its stream ends after 0 items" in " ".join(oncekeeper_cluster.why(step))
 
 
+def test_a_step_that_has_ended_keeps_its_items_through_an_outage_of_an_hour(app, monkeypatch):
+    clock = SimpleNamespace(now_s=0, monotonic=lambda: clock.now_s)
+    monkeypatch.setattr(item_sender, "time", clock)
+    store = hosts[-1].item_sender._send
+
+    def send(sent):
+        clock.now_s += 60
+        if clock.now_s < 3600:
+            raise ClusterUnreachable("the log is away")
+        return store(sent)
+
+    hosts[-1].item_sender = ItemSender(send, has_thread=False)
+
+    @app.task(on_doubt="rerun")
+    def say() -> None:
+        emit("a")
+        emit("b")
+
+    @app.workflow
+    def talk() -> None:
+        say()
+
+    assert told(talk.submit()) == [("a", True), ("b", False)]
+
+
+@pytest.mark.parametrize("count", [5, 20])
+def test_readers_are_told_where_a_coroutine_has_cut_its_stream(app, monkeypatch, count):
+    monkeypatch.setattr(item_sender, "REQUEST_BYTES", 4)
+    monkeypatch.setattr(item_sender, "UNSENT_BYTES_MAX", 2)
+    monkeypatch.setattr(item_sender, "STALLED_BYTES_MAX", 6)
+    monkeypatch.setattr(item_sender, "STALL_S", 0)
+    is_back = threading.Event()
+    store = hosts[-1].item_sender._send
+
+    def send(sent):
+        is_back.wait()
+        store(sent)  # its answer is lost, so the request comes again
+        return store(sent)
+
+    hosts[-1].item_sender = ItemSender(send)
+
+    @app.task(on_doubt="rerun")
+    async def say() -> None:
+        for number in range(count):
+            emit(number)
+        is_back.set()
+
+    @app.workflow
+    def talk() -> None:
+        say.submit().result()
+
+    read = [(item.value, item.is_cut) for item in talk.submit().stream()]
+    assert read == [(number, number == 6) for number in range(min(count, 7))]
+
+
 @pytest.mark.nightly
 def test_many_items_take_few_records_and_none_of_the_history(app, oncekeeper_cluster):
     @app.task(on_doubt="rerun")
@@ -336,29 +392,8 @@ def test_emit_outlasts_an_outage_and_blocks_no_event_loop(monkeypatch, is_on_loo
     assert (f"ends after {kept} items" in items.loss) == (kept < 100)
 
 
-def test_a_step_that_has_ended_outlasts_an_outage_of_minutes(monkeypatch):
-    clock = SimpleNamespace(now_s=0, monotonic=lambda: clock.now_s, sleep=lambda _: None)
-    monkeypatch.setattr(item_sender, "time", clock)
-    stored = []
-
-    def send(sent):
-        clock.now_s += 5
-        if clock.now_s < 9 * 60:
-            raise ClusterUnreachable("the log is away")
-        stored.extend(bytes(value) for part in sent for value in part.values)
-        return [StreamPosition(0, 0)] * len(sent)
-
-    host = SimpleNamespace(item_sender=ItemSender(send, has_thread=False))
-    task = CurrentTask(1, "say", 1, run_key="1")
-    items = StepItems(task, host)
-    items.emit(task, b"1")
-    items.close()
-    assert stored == [b"1"]
-
-
-@pytest.mark.parametrize("error", [ClusterUnreachable("no node answers"), Refused("no such route", 404)])
-def test_a_step_goes_on_without_its_items_if_no_node_takes_them(monkeypatch, caplog, error):
-    monkeypatch.setattr(item_sender, "PATIENCE_S", 0)
+def test_a_step_goes_on_without_its_items_if_a_node_refuses_them(caplog):
+    error = Refused("no such route", 404)
 
     def send(_):
         raise error
@@ -453,3 +488,13 @@ def test_a_step_that_emits_without_end_reaches_its_time_limit_on_a_slow_cluster(
     with pytest.raises(TimeIsUp):
         cluster.emit(20_000)
     assert 600 < cluster.now_s < 640
+
+
+@pytest.mark.parametrize("count", [5, 11], ids=["at its end", "in emit"])
+def test_a_step_that_waits_for_its_items_has_time_until_an_outage_is_over(monkeypatch, count):
+    cluster = SlowCluster(monkeypatch, answer_s=3600)
+    cluster.items.position = StreamPosition(0, 0)
+    cluster.emit(count)
+    if cluster.items.close():
+        cluster.items.wait(cluster.task)
+    assert (cluster.now_s, cluster.stored) == (3600, count)
