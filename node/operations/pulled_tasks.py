@@ -9,6 +9,7 @@ from oncekeeper.node.operations.proposals import propose_all, propose_one, spans
 from oncekeeper.node.operations.rule import rule
 from oncekeeper.node.pools.pulled import PULLED, PulledEnd
 from oncekeeper.node.views.search.suspects import messages_of
+from oncekeeper.node.views.task.lookup import recovery_entries
 from oncekeeper.raft.ledger.answers import Outcome
 from oncekeeper.raft.ledger.commands import Extend, Result, Settle, Settlement, Verdict
 
@@ -23,8 +24,8 @@ async def take_answers(node: NodeApi, answers: list[PulledEnd]) -> list[tuple[Ta
     # No program may decide about tasks that the nodes run themselves.
     outcomes = {task: f"{name} has no kind='pulled'" for task, name in names.items() if name not in pulled}
     resolutions: dict[tuple[str, bool], dict[TaskId, int]] = {}
-    for each in late:
-        if each.ended in _VERDICTS and each.task not in outcomes:
+    for each in await _decisive(node, late):
+        if each.task not in outcomes:
             # If the handler has a check, "failed" may be the answer of the check. That must not use up a retry.
             is_of_run = each.task in names and pulled[names[each.task]].on_doubt != "check"
             resolutions.setdefault((each.ended, is_of_run and each.ended == "failed"), {})[each.task] = (
@@ -37,6 +38,22 @@ async def take_answers(node: NodeApi, answers: list[PulledEnd]) -> list[tuple[Ta
             node, fences, _VERDICTS[ended], "answer", reason, gave_up=ended == "refused", failed=failed
         )
     return [(each.task, outcomes.get(each.task, "too late")) for each in late]
+
+
+async def _decisive(node: NodeApi, late: list[PulledEnd]) -> list[PulledEnd]:
+    """Returns the late answers that can end a doubt.
+
+    A recovery's doubts stand for all attempts that its ledger has forgotten. A program may repeat the failure of
+    one of them, whose retry has run. A fence is the index of an entry, so these doubts have the fences up to the
+    recovery's last entry."""
+    if not late:
+        return []
+    _, recovered_until = await node.with_log(recovery_entries)
+    return [
+        each
+        for each in late
+        if each.ended == "done" or (each.ended in _VERDICTS and each.fence > recovered_until)
+    ]
 
 
 async def _end_graces(node: NodeApi, fences: dict[TaskId, int]) -> None:

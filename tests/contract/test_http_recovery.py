@@ -1,0 +1,82 @@
+"""What requests may change during and after the recovery of a cluster. The ledger and the recovery are real."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from oncekeeper.dedup.ids import TaskId
+from oncekeeper.raft.ledger.commands import Result
+from oncekeeper.raft.ledger.versions import NEWEST
+from tests.support.http_node import Caller, FakeNode, handler, one
+from tests.unit.node.recovery.test_restored import RESTORED_MS, Restored
+
+
+@pytest.fixture
+def restored(node: FakeNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Restored:
+    """A copy that has not recovered yet. ``node`` has its ledger and its log."""
+    made = Restored(tmp_path, 1)
+    made.driver.raise_version(NEWEST)
+    node.ledger = made.driver.ledger
+    node.log = made.log
+    monkeypatch.setattr(node, "apply", lambda *commands: made.driver.apply(*commands).answers)
+    node.handlers = {"h": handler("h", kind="pulled", on_doubt="hold", queue="q")}
+    return made
+
+
+async def recover(restored: Restored) -> None:
+    await restored.recovery.run(RESTORED_MS + 5000)
+
+
+def pull(restored: Restored, task: TaskId) -> int:
+    """Claims the task in the copy, as for a program that pulls it. Returns the fence."""
+    (session,) = restored.driver.ledger.sessions
+    return restored.driver.claim(session, one(task))
+
+
+async def report(call: Caller, task: int, fence: int, ended: str) -> str | int:
+    """Returns the outcome of a late answer, or the status if the request was refused."""
+    answer = await call.post(
+        "/v1/pull/answers", {"answers": [{"task": str(task), "fence": fence, "ended": ended}]}
+    )
+    return answer.body["late"][0]["outcome"] if answer.status == 200 else answer.status
+
+
+@pytest.mark.parametrize(
+    ("ended", "outcome", "state"),
+    [("failed", "too late", "suspect"), ("refused", "too late", "suspect"), ("done", "ruled", "executed")],
+)
+async def test_of_an_attempt_before_a_restore_only_a_success_ends_the_doubt(
+    restored: Restored, call: Caller, ended: str, outcome: str, state: str
+) -> None:
+    """After a failure, the retry may have run in the lost time."""
+    fence = pull(restored, 2)
+    await recover(restored)
+    assert (await report(call, 2, fence, ended), restored.driver.ledger.describe(2).state) == (outcome, state)
+
+
+async def test_a_failure_of_the_lost_time_ends_no_doubt_that_has_got_the_same_fence(
+    restored: Restored, call: Caller
+) -> None:
+    """A fence is the index of an entry, so the recovery's claims use those of the lost time again."""
+    await recover(restored)
+    assert await report(call, 2, restored.driver.ledger.describe(2).fence, "failed") == "too late"
+
+
+async def test_a_late_failure_of_an_attempt_after_the_recovery_ends_its_doubt(
+    restored: Restored, node: FakeNode, call: Caller
+) -> None:
+    await recover(restored)
+    session = restored.driver.join("n1", incarnation=101)
+    fence = restored.driver.claim(session, one(9))
+    restored.driver.settle(session, fence, one(9), Result.DOUBT)
+    assert (await report(call, 9, fence, "failed"), node.ledger.describe(9).state) == ("ruled", "waiting")
+
+
+async def test_no_answer_is_taken_during_a_recovery(restored: Restored, node: FakeNode, call: Caller) -> None:
+    """The log does not tell yet which claims are from before it."""
+    fence = pull(restored, 2)
+    await restored.recovery._close_sessions()
+    node.is_starting = True
+    assert (await report(call, 2, fence, "failed"), node.ledger.describe(2).state) == (503, "suspect")
