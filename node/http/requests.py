@@ -109,7 +109,7 @@ class Route(NamedTuple):
     needs_handlers: bool = False
     """It waits until the node has joined its cluster, and so knows the application's handlers. Before that, it
     would for example cancel a task without telling ``on_cancelled``. And a node joins only after a recovery, which
-    could miss that a changed task has run since the backup."""
+    could miss that a changed task has run since the backup, or leave out the missed runs of a changed schedule."""
 
 
 class HandlerSignature:

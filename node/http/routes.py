@@ -152,8 +152,10 @@ ROUTES: tuple[Route, ...] = (
     Route("GET", "/v1/schedule-times", "schedule_times", schedules.get_times, "view"),
     Route("PUT", "/v1/schedules/{name}", "put_schedule", schedules.put_schedule, "operate", CHANGE,
           needs_handlers=True),
-    Route("DELETE", "/v1/schedules/{name}", "delete_schedule", schedules.delete_schedule, "operate", TASK),
-    Route("POST", "/v1/schedules/{name}/pause", "pause_schedule", schedules.pause_schedule, "operate", TASK),
+    Route("DELETE", "/v1/schedules/{name}", "delete_schedule", schedules.delete_schedule, "operate", TASK,
+          needs_handlers=True),
+    Route("POST", "/v1/schedules/{name}/pause", "pause_schedule", schedules.pause_schedule, "operate", TASK,
+          needs_handlers=True),
     Route("POST", "/v1/schedules/{name}/resume", "resume_schedule", schedules.resume_schedule, "operate", TASK),
     Route("POST", "/v1/schedules/{name}/fire", "fire_schedule", schedules.fire_schedule, "operate", TASK),
 )  # fmt: skip

@@ -6,11 +6,12 @@ from pathlib import Path
 
 import pytest
 
+from oncekeeper.dedup.firing_ids import firing_id
 from oncekeeper.dedup.ids import TaskId
-from oncekeeper.raft.ledger.commands import Result
+from oncekeeper.raft.ledger.commands import PutSchedule, Result, Timetable
 from oncekeeper.raft.ledger.versions import NEWEST
 from tests.support.http_node import Caller, FakeNode, handler, one
-from tests.unit.node.recovery.test_restored import RESTORED_MS, Restored
+from tests.unit.node.recovery.test_restored import COPIED_MS, RESTORED_MS, Restored
 
 
 @pytest.fixture
@@ -80,3 +81,16 @@ async def test_no_answer_is_taken_during_a_recovery(restored: Restored, node: Fa
     await restored.recovery._close_sessions()
     node.is_starting = True
     assert (await report(call, 2, fence, "failed"), node.ledger.describe(2).state) == (503, "suspect")
+
+
+@pytest.mark.parametrize(("method", "path"), [("POST", "tick/pause"), ("DELETE", "tick")])
+async def test_a_schedule_is_not_stopped_before_the_recovery_has_fired_its_missed_runs(
+    restored: Restored, node: FakeNode, call: Caller, method: str, path: str
+) -> None:
+    timetable = Timetable(when="*/5 * * * *", zone="UTC", queue="q", handler="h", body=b"{}", catch_up="all")
+    restored.driver.do(PutSchedule("tick", timetable, "hand", "me", COPIED_MS))
+    node.is_starting = True
+    answer = await call.ask(method, f"/v1/schedules/{path}")
+    await recover(restored)
+    missed = [firing_id("tick", at, 0) for at in range(COPIED_MS, RESTORED_MS, 1000) if at % 300_000 == 0]
+    assert (answer.status, [node.ledger.describe(task).state for task in missed]) == (503, ["suspect"] * 3)
