@@ -269,7 +269,8 @@ class NodeApi(LedgerAndLog, Protocol):
         or a resolution when they are back."""
 
     async def until_handlers_are_known(self) -> None:
-        """Waits a few seconds if this node is still starting. Raises Unavailable."""
+        """Waits a few seconds if this node is still starting. Raises Unavailable then, and also if another cluster
+        is being recovered on its log."""
 
     @property
     def pulled(self) -> PulledTasks:

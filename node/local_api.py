@@ -162,6 +162,10 @@ class LocalNodeApi:
                     f"nothing was changed, because this node has not joined its cluster yet: {why}"
                 )
             await asyncio.sleep(0.02)
+        # Another cluster is taking over the log. It would not learn of a change in our ledger, and would misread
+        # what the change does to the log: a task whose row a cancel has deleted would count as executed.
+        if self._node.guard.is_refused:
+            raise Unavailable(f"nothing was changed, because {self._node.notes['generation']}")
 
     @property
     def pulled(self) -> PulledTasks:

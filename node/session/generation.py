@@ -185,14 +185,14 @@ class GenerationGuard:
 
     is_admitted = False
     """Whether the ledger is known to belong to the log, so that the node may take part in the cluster."""
+    is_refused = False
+    """Whether the last comparison showed that this ledger must not be used now."""
     seen: LogState | None = field(default=None, init=False)
     """The last look at which the ledger belonged to the log."""
     _sure_until_ms = -inf
     """Until this time (``Clock.lease_ms``) the last comparison lets the node use the log."""
     _knows_until_ms = -inf
     """Until this ledger time the node may trust the reach that it saw at that comparison."""
-    _is_refused = False
-    """Whether the last comparison showed that this ledger must not be used now."""
     _newest_ms = 0
     """The latest submit of all tasks that this node has read. The horizon must be after it."""
     _took_ms = 0
@@ -218,7 +218,7 @@ class GenerationGuard:
     @property
     def lacks_log(self) -> bool:
         """Whether the node cannot be admitted, because it does not reach the log."""
-        return not self.is_admitted and not self._is_refused and "generation" in self._notes
+        return not self.is_admitted and not self.is_refused and "generation" in self._notes
 
     @property
     def keeps_reach(self) -> bool:
@@ -246,7 +246,7 @@ class GenerationGuard:
             has_heard = any(
                 before.get(number, beat) is not beat for number, beat in self._ledger.heard.items()
             )
-            self.is_admitted |= has_heard and not self._is_refused
+            self.is_admitted |= has_heard and not self.is_refused
 
     async def recovered_until(self) -> int:
         """Returns the ledger's last entry before its latest recovery; 0 if there was none."""
@@ -321,7 +321,7 @@ class GenerationGuard:
             return
         self.seen = seen
         self.is_admitted |= seen.record is not None
-        self._is_refused = False
+        self.is_refused = False
         self._sure_until_ms = asked_ms + LEASE_MS if self._is_shared else inf
         self._knows_until_ms = ledger_ms + LEASE_MS
         self._announce()
@@ -374,7 +374,7 @@ class GenerationGuard:
 
     def _refuse(self, why: str) -> None:
         self._sure_until_ms = -inf
-        self._is_refused = True
+        self.is_refused = True
         self._tell(why)
 
     def _tell(self, why: str) -> None:

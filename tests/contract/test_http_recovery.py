@@ -3,15 +3,21 @@
 from __future__ import annotations
 
 from pathlib import Path
+from unittest.mock import MagicMock
 
 import pytest
 
 from oncekeeper.dedup.firing_ids import firing_id
 from oncekeeper.dedup.ids import TaskId
+from oncekeeper.log.delay_port import RUN, Deferral
+from oncekeeper.log.generation import Generation
+from oncekeeper.log.locating import stored_positions
+from oncekeeper.node.local_api import LocalNodeApi
 from oncekeeper.raft.ledger.commands import PutSchedule, Result, Timetable
 from oncekeeper.raft.ledger.versions import NEWEST
 from tests.support.http_node import Caller, FakeNode, handler, one
-from tests.unit.node.recovery.test_restored import COPIED_MS, RESTORED_MS, Restored
+from tests.unit.node.recovery.test_restored import COPIED_MS, RESTORED_MS, Restored, batch
+from tests.unit.node.session.test_generation import Node as GuardedNode
 
 
 @pytest.fixture
@@ -94,3 +100,25 @@ async def test_a_schedule_is_not_stopped_before_the_recovery_has_fired_its_misse
     await recover(restored)
     missed = [firing_id("tick", at, 0) for at in range(COPIED_MS, RESTORED_MS, 1000) if at % 300_000 == 0]
     assert (answer.status, [node.ledger.describe(task).state for task in missed]) == (503, ["suspect"] * 3)
+
+
+async def test_an_old_cluster_deletes_no_delayed_task_from_a_log_that_another_one_recovers(
+    node: FakeNode, call: Caller, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The recovery would find the task's place passed and its row gone, and count it as executed."""
+    old = GuardedNode(node.log)
+    node.ledger = old.driver.ledger
+    await old.guard._compare()
+    api = LocalNodeApi(MagicMock(guard=old.guard, notes=old.guard._notes))
+    monkeypatch.setattr(node, "until_handlers_are_known", api.until_handlers_are_known)
+    for task in (1, 2):
+        delayed = batch(one(task), COPIED_MS, RESTORED_MS)
+        (at,) = node.log.append([delayed])
+        node.log.delays.defer([Deferral(at.partition, at.base, RESTORED_MS, RUN, delayed)])
+    before = await call.post("/v1/tasks/1/cancel")
+    node.log.put_generation(Generation(number=1, is_recovering=True, recovered_by="n4"))
+    await old.guard._compare()
+    beside = await call.post("/v1/tasks/2/cancel")
+    rows = [len(stored_positions(node.log, task)) for task in (1, 2)]
+    assert (before.status, beside.status, rows) == (200, 503, [0, 1])
+    assert "n4 recovers the cluster" in beside.body["error"]

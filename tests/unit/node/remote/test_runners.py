@@ -41,6 +41,7 @@ def test_an_application_whose_workers_are_away_is_told_and_a_handler_that_was_re
 async def test_a_request_waits_for_a_node_that_is_starting_but_not_for_ever():
     runners = runners_of(Ledger(1))
     node = MagicMock(runners=runners, notes={})
+    node.guard.is_refused = False
     node.clock.monotonic_ms.return_value = 0
     api = LocalNodeApi(node)
     too_early = asyncio.ensure_future(api.until_handlers_are_known())
