@@ -9,7 +9,8 @@ The copy does not know what happened after it was made, in the *lost time*. The 
    that the task never started.
 2. Tasks that were parked in the lost time are dead letters again, or wait for a person again. Ordered ones
    hold back their values again. If the ledger may have lost the merge of a task, its dependents wait for a person,
-   and later ones for each task that may stand for it (lost_merges.py).
+   and later ones for each task that may stand for it (lost_merges.py). A dead task that is no longer parked, and
+   waits in the log, also waits for a person.
 3. The ledger learns which tasks have ended in the lost time: those that the log's positions have passed, and that
    wait nowhere else. This is certain, because a node moves a position only after it has settled the tasks below it.
    If such a task has a second copy that waits, it is in doubt: it may have run at the first place.
@@ -84,6 +85,7 @@ _log = logging.getLogger("oncekeeper.node")
 PAGE = 1000  # how many stored, parked or doubtful tasks are read at once
 BY: Final = "restore"
 WAS_PARKED: Final = "it was a dead letter, or waited for a person, when the cluster was recovered"
+WAS_UNPARKED: Final = "its dead letter was gone at the recovery, so it may have been retried or closed"
 
 
 @dataclass(frozen=True, slots=True)
@@ -102,6 +104,8 @@ class TaskRecovery:
     """The tasks that the log has parked."""
     _found: ExecutedSet = field(default_factory=lambda: ExecutedSet(0))
     """The tasks that still wait somewhere in the log."""
+    _found_dead: RunMap[bool] = field(default_factory=RunMap)
+    """Those of them that the ledger had as dead when they were found."""
     _submitted_ms: RunMap[int] = field(default_factory=RunMap)
     """The submit times of the waiting tasks that may have started."""
 
@@ -127,14 +131,10 @@ class TaskRecovery:
         for partition, offset in committed.items():
             await self._doubt_partition(partition, offset, lost)
         await self._hold_dependents(merges, committed, now_ms)
+        await self._hold_unparked()
         # Not the parked ones: a person may have freed one by now, and no node would read it once it is in doubt.
         copies = self._among((begun for _, begun in passed), is_found=True)
-        await self.claims.doubt(
-            part
-            for ids in self._without_postponed(copies, lost)
-            for part, _, is_parked in cut(ids, self._parked.spans(ids))
-            if not is_parked
-        )
+        await self.claims.doubt(self._unparked(self._without_postponed(copies, lost)))
         ended = await self._end(self._among((ids for ids, _ in passed), is_found=False))
         await self._doubt_runs(lost, (submitted_ms for _, submitted_ms in self._submitted_ms.items()))
         await self.fire(lost.due_ms, partial(self._store_firings, lost))
@@ -292,6 +292,17 @@ class TaskRecovery:
             await self.claims.doubt([ids])
             await self.claims.hold(ids, BY, reason)
 
+    async def _hold_unparked(self) -> None:
+        """Lets dead tasks wait for a person if they wait in the log, and their dead letter is gone. If they stayed
+        dead, the nodes would pass them, and nobody would see them again.
+
+        Such a task was retried, and may have run. But it may also have been closed, or the log is older than its
+        death. So its ``on_doubt`` must not run it. The node that reads it parks it."""
+        for ids in in_batches(self._unparked(ids for ids, _ in self._found_dead.items())):
+            await self.proposer.propose((Revive(ids, BY),))
+            await self.claims.doubt([ids])
+            await self.claims.hold(ids, HELD_WITHOUT_MESSAGE, WAS_UNPARKED)
+
     # --- tasks that have ended ----------------------------------------------------------------------------------
 
     async def _passed(
@@ -394,6 +405,14 @@ class TaskRecovery:
     def _find(self, found: Iterable[Ids]) -> None:
         for ids in found:
             self._found.add(ids, 0)
+            outcomes = [(span.count, span.outcome) for span in self.ledger.classify(ids)]
+            for part, _, outcome in cut(ids, outcomes):
+                if outcome is Outcome.DEAD:
+                    self._found_dead.set(part, True)
+
+    def _unparked(self, some: Iterable[Ids]) -> Iterator[Ids]:
+        for ids in some:
+            yield from (part for part, _, is_parked in cut(ids, self._parked.spans(ids)) if not is_parked)
 
     def _among(self, some: Iterable[Ids], *, is_found: bool) -> Iterator[Ids]:
         """Yields those of the tasks that still wait somewhere in the log, or the others."""

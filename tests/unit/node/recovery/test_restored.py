@@ -19,6 +19,7 @@ from msgspec.structs import replace as changed
 from oncekeeper.cli.clusters import restored as say_restored
 from oncekeeper.dedup.firing_ids import firing_id
 from oncekeeper.dedup.ids import Ids, TaskId, keyed_id
+from oncekeeper.dedup.suspects import is_parked
 from oncekeeper.log.delay_port import RUN, Deferral, when_resumed
 from oncekeeper.log.embedded.file import log_path
 from oncekeeper.log.embedded.log import open_log
@@ -251,6 +252,25 @@ def test_the_ledger_learns_from_a_log_that_was_not_lost(tmp_path: Path) -> None:
     restored = NewerLog(tmp_path)
     restored.recover()
     assert restored.found() == LEARNT
+
+
+@pytest.mark.parametrize("due_ms", [0, RESTORED_MS - 1000, RESTORED_MS + 60_000, when_resumed("q")])
+def test_a_dead_letter_that_waits_in_the_log_again_waits_for_a_person(tmp_path: Path, due_ms: int) -> None:
+    """It was retried in the lost time. ``due_ms``: the time of its new copy's row; 0: it has none. The other
+    dead letter is still parked, and its key was submitted again."""
+    restored = NewerLog(tmp_path)
+    log = restored.log
+    retried = batch(restored.ids("dead"), COPIED_MS)
+    (at,) = log.append([retried])
+    if due_ms:
+        log.delays.defer([Deferral(0, at.base, due_ms, RUN, retried)])
+        log.commit({0: at.base + 1})
+    log.append([batch(restored.ids("parked"), COPIED_MS)])
+    restored.recover()
+    found = restored.found()
+    assert (found["dead"], found["parked"]) == ("held", "dead")
+    held_by = restored.driver.ledger.describe(restored.keys["dead"]).held_by
+    assert not is_parked(held_by), "a node must park it when it reads it, or its message would be lost"
 
 
 class LogWithLives(MemoryLog):
