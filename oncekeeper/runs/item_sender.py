@@ -144,6 +144,9 @@ class ItemSender:
         self._send = send
         self._has_thread = has_thread
         self._is_failing = False  # whether the last request has failed
+        self._steps_max = SENT_STEPS_MAX
+        """How many steps may share the next request. It fails as a whole, so this is halved until the step that
+        causes that is alone. Otherwise that step would cut or hold up the streams of all others."""
         self._lock = threading.Lock()
         """``with`` takes it directly. A TimeIsUp could leave it locked in the Python code of a Condition."""
         self._changed = threading.Condition(self._lock)
@@ -213,6 +216,7 @@ class ItemSender:
             self._failed(sent, error)
             return
         self._is_failing = False
+        self._steps_max = min(SENT_STEPS_MAX, 2 * self._steps_max)
         with self._lock:
             for (items, part), position in zip(sent.items(), positions, strict=True):
                 self._answered(items, len(part.values), position)
@@ -222,7 +226,7 @@ class ItemSender:
         sent: dict[StepItems, SentItems] = {}
         size = 0
         for items in self._waiting:
-            if len(sent) == SENT_STEPS_MAX or size >= REQUEST_BYTES:
+            if len(sent) == self._steps_max or size >= REQUEST_BYTES:
                 break
             if time.monotonic() > items.position_until_s:
                 items.position = None
@@ -256,12 +260,17 @@ class ItemSender:
         items.waits_since_s = time.monotonic() if items.is_closed or is_slowed else math.inf
 
     def _failed(self, sent: dict[StepItems, SentItems], error: Exception) -> None:
-        if isinstance(error, Refused) and error.status not in (408, 429):
+        is_refused = isinstance(error, Refused) and error.status not in (408, 429)
+        self._steps_max = max(1, len(sent) // 2)
+        if len(sent) == 1:
+            (items,) = sent
             with self._lock:
-                for items in sent:
+                if is_refused:
                     self._drop(items, str(error))
-                self._changed.notify_all()
-        if self._has_thread:
+                    self._changed.notify_all()
+                else:  # the other steps get their turns first
+                    self._waiting[items] = self._waiting.pop(items)
+        if self._has_thread and not is_refused:
             time.sleep(_AGAIN_S)
 
     def _drop(self, items: StepItems, why: str) -> None:

@@ -405,6 +405,28 @@ def test_a_step_goes_on_without_its_items_if_a_node_refuses_them(caplog):
     assert f"the stream of step say (0) ends after 0 items: {error}" in caplog.text
 
 
+@pytest.mark.parametrize("faulty", range(5))
+@pytest.mark.parametrize("error", [Refused("not yours", 403), ClusterUnreachable("its chunk is damaged")])
+def test_a_step_whose_items_fail_costs_no_other_step_its_items(monkeypatch, faulty, error):
+    monkeypatch.setattr(item_sender, "lasting_thread", mock.Mock())
+    monkeypatch.setattr(item_sender, "_AGAIN_S", 0)
+    stored = []
+
+    def send(sent):
+        if any(part.key == str(faulty) for part in sent):
+            raise error
+        stored.extend(int(part.key) for part in sent if part.values)
+        return [StreamPosition(0, 0)] * len(sent)
+
+    steps = steps_of(send, 5)
+    for task, items in steps:
+        items.emit(task, b"1")
+    for _ in range(40):
+        items._host.item_sender._send_some()
+    assert sorted(stored) == [number for number in range(5) if number != faulty]
+    assert [task.id for task, items in steps if items.loss] == [faulty] * isinstance(error, Refused)
+
+
 def test_async_steps_that_wait_for_their_items_hold_up_no_result(monkeypatch):
     monkeypatch.setattr(storing_threads, "_pool", [ThreadPoolExecutor(2)])
     app = App("shop")
