@@ -127,6 +127,8 @@ class TaskHost:
         self.on_code_ended: Callable[[CurrentTask, Any], None] = lambda task, storing: None
         """Call it when a task can have no further effect, and may have to wait for the task log. It gets the
         task's ``PendingWrites`` (worker/ended_tasks.py), or None if an adapter still works inside the handler."""
+        self.on_items_trouble: Callable[[TaskId, int, str], None] = lambda step, fence, trouble: None
+        """Tells the node why the items that a step waits for are not stored. An empty text takes that back."""
         self.may_wait: Callable[[float], bool] = lambda waited_s: False
         """Whether a handler that has waited so long for the task log may go on waiting."""
         self.suspend: Callable[[CurrentTask], bool] = lambda task: False

@@ -48,8 +48,8 @@ class Spec(msgspec.Struct, frozen=True):
         False  # it belongs to a remote worker, so it reaches the task log only through the nodes
     )
     knows_handler_ended: bool = False
-    """Whether the node can read that frame. During an upgrade, a node of release 0.3.0 starts workers from the new
-    files, and would kill one that sends it."""
+    """Whether the node can read that frame, and ItemsTrouble. During an upgrade, a node of release 0.3.0 starts
+    workers from the new files, and would kill one that sends them."""
     journal: str = ""
     fd: int = -1  # the worker's end of the socket pair
 
@@ -140,6 +140,14 @@ class HandlerEnded(msgspec.Struct, frozen=True, array_like=True, tag="handler en
     leftover: Leftover | None = None
 
 
+class ItemsTrouble(msgspec.Struct, frozen=True, array_like=True, tag="items trouble"):
+    """A step waits for its items, and no time limit ends that (oncekeeper/runs/item_sender.py)."""
+
+    id: TaskId
+    fence: int
+    trouble: str  # the last error; empty: the step has got an answer since
+
+
 class LookAtOutbox(msgspec.Struct, frozen=True, array_like=True, tag="look at outbox"):
     """Only workers in Python get it."""
 
@@ -149,7 +157,7 @@ class OutboxSeen(msgspec.Struct, frozen=True, array_like=True, tag="outbox seen"
 
 
 Down = Job | CancelTask | Stop | LookAtOutbox | UseThreads
-Told = ReportFrame | Progressed | HandlerEnded | OutboxSeen
+Told = ReportFrame | Progressed | HandlerEnded | ItemsTrouble | OutboxSeen
 Up = WorkerHello | Told
 
 _encoder = msgspec.msgpack.Encoder()

@@ -21,6 +21,7 @@ import msgspec
 
 from oncekeeper.app import App
 from oncekeeper.context import CurrentTask, TaskProgress
+from oncekeeper.dedup.ids import TaskId
 from oncekeeper.sql.outbox_look import OutboxLook
 from oncekeeper.worker.attempts import hosts
 from oncekeeper.worker.coroutines import HandlerTask
@@ -31,6 +32,7 @@ from oncekeeper.worker.frames import (
     CancelTask,
     Down,
     Frames,
+    ItemsTrouble,
     Job,
     OutboxSeen,
     Progressed,
@@ -85,6 +87,11 @@ class Assistant:
                 self._send(Progressed(task.fence, task.id_text, progress))
 
 
+def _tell_items_trouble(send: Callable[[Up], None], step: TaskId, fence: int, trouble: str) -> None:
+    with contextlib.suppress(OSError):  # the node is gone
+        send(ItemsTrouble(step, fence, trouble))
+
+
 class CpuWorker:
     """The CPU worker's side of the socket."""
 
@@ -104,6 +111,7 @@ class CpuWorker:
         hosts[-1].steward = Assistant(runner.extend, self.send)
         if spec.knows_handler_ended:
             hosts[-1].on_code_ended = EndedTasks(self.send).add
+            hosts[-1].on_items_trouble = partial(_tell_items_trouble, self.send)
         frames = Frames()
         while data := self._sock.recv(RECEIVE_BYTES):
             for payload in frames.feed(data):
@@ -226,6 +234,7 @@ def serve_io(
     )
     if spec.knows_handler_ended:
         hosts[-1].on_code_ended = EndedTasks(worker.send_message).add
+        hosts[-1].on_items_trouble = partial(_tell_items_trouble, worker.send_message)
     # Somebody who allows only a few threads may have only so many connections, or code that must run alone.
     has_threads = app.threads is None and spec.threads > INLINE_THREADS
     hosts[-1].inline = InlineSteps(hosts[-1], app, handlers, context, worker.runner.run_out, has_threads)

@@ -248,6 +248,15 @@ class Frozen(msgspec.Struct, frozen=True):
     worker: str = ""  # the remote worker that has the process
 
 
+class AwaitedItems(msgspec.Struct, frozen=True):
+    """A step that waits for its items, which cannot be stored. No time limit ends that."""
+
+    handler: str
+    task: TaskId
+    since_ns: int  # a new value means that it has got an answer in between
+    trouble: str  # the last error
+
+
 class AtWork(msgspec.Struct, frozen=True):
     """What the workers are doing, for the warnings about stuck tasks."""
 
@@ -259,6 +268,7 @@ class AtWork(msgspec.Struct, frozen=True):
     lengthy: tuple[Lengthy, ...] = ()
     often_stopped: tuple[OftenStopped, ...] = ()
     frozen: tuple[Frozen, ...] = ()
+    awaited_items: tuple[AwaitedItems, ...] = ()
 
 
 class PoolStats(msgspec.Struct, frozen=True):

@@ -8,7 +8,9 @@ far each task is, in its *state byte*. A task's *position* is its index in its W
 from __future__ import annotations
 
 from oncekeeper.context import TaskProgress
-from oncekeeper.worker.frames import HandlerEnded, Leftover
+from oncekeeper.host.systems import boot_ns
+from oncekeeper.node.pools.events import AwaitedItems
+from oncekeeper.worker.frames import HandlerEnded, ItemsTrouble, Leftover
 from oncekeeper.worker.messages import Ended, HandlerInfo, Mode, Part, Work
 from oncekeeper.worker.work_journal import Journal, Record, State
 
@@ -22,7 +24,8 @@ class Handed:
     """A Work that was handed over, until its record is freed."""
 
     __slots__ = (
-        "info", "journal", "progress", "record", "stopped", "storing", "timed_out", "told", "untold", "work",
+        "awaited_items", "info", "journal", "progress", "record", "stopped", "storing", "timed_out", "told",
+        "untold", "work",
     )  # fmt: skip
 
     def __init__(self, work: Work, info: HandlerInfo, record: Record, journal: Journal) -> None:
@@ -39,6 +42,8 @@ class Handed:
         self.timed_out: set[int] = set()  # positions of tasks that have exceeded their time limit
         self.storing: dict[int, Leftover | None] = {}
         """By position: the unreported tasks whose handlers have ended, and which wait for the task log."""
+        self.awaited_items: dict[int, AwaitedItems] = {}
+        """By position: the unreported steps that wait for items which cannot be stored."""
 
     @property
     def is_on_loop(self) -> bool:
@@ -67,6 +72,16 @@ class Handed:
             if told.only_stores:
                 self.storing[position] = told.leftover
 
+    def items_trouble(self, told: ItemsTrouble) -> None:
+        """Ignores a step that is not one of these, or was reported meanwhile."""
+        if self.work.fence != told.fence or told.id not in self.work.ids:
+            return
+        position = list(self.work.ids).index(told.id)
+        before = self.awaited_items.pop(position, None)
+        if told.trouble and self.told[position] == UNTOLD:
+            since_ns = boot_ns() if before is None else before.since_ns
+            self.awaited_items[position] = AwaitedItems(self.work.handler, told.id, since_ns, told.trouble)
+
     def leftovers(self) -> dict[int, Leftover]:
         """Returns by position what the tasks that have not finished have left to store."""
         states = self.record.states
@@ -88,8 +103,9 @@ class Handed:
             self.journal.unbind(self.record)
         elif part.ended is not Ended.DONE:  # its state byte may be that of a task that runs, or may start
             self.journal.exempt(self.record, at, part.count)
-        for position in range(at, end) if self.storing else ():
+        for position in range(at, end) if self.storing or self.awaited_items else ():
             self.storing.pop(position, None)
+            self.awaited_items.pop(position, None)
         return True
 
     def has_unfinished(self) -> bool:

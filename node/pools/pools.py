@@ -22,6 +22,7 @@ from oncekeeper.host.systems import BOOT_CLOCK, rss_bytes
 from oncekeeper.node.pools.adopted_tasks import AdoptedTasks
 from oncekeeper.node.pools.events import (
     AtWork,
+    AwaitedItems,
     HandlersChanged,
     PoolEvent,
     PoolSettings,
@@ -285,8 +286,10 @@ class WorkerPools:
         in_time = self.pulled.fetched_handlers()
         busy_kinds = set()
         overdue: dict[str, list[TaskId]] = {}
+        awaited: list[AwaitedItems] = []
         for slot in self._supervisor.all:
             for handed in slot.handed.values() if slot.kind != PULLED else ():
+                awaited += handed.awaited_items.values()
                 hung = [at for at in sorted(handed.timed_out) if handed.told[at] == UNTOLD]
                 if hung:
                     ids = list(handed.work.ids)
@@ -299,7 +302,7 @@ class WorkerPools:
         lengthy = tuple(self._run_times.lengthy(self._supervisor.all, now_ns))
         stopped = tuple(self._run_times.often_stopped(now_ns))
         frozen = tuple(filter(None, map(Slot.frozen, self._supervisor.all)))
-        return AtWork(frozenset(in_time.union(*behind)), overdue, lengthy, stopped, frozen)
+        return AtWork(frozenset(in_time.union(*behind)), overdue, lengthy, stopped, frozen, tuple(awaited))
 
     @property
     def may_take_effect(self) -> bool:

@@ -32,6 +32,7 @@ from oncekeeper.node.pools.supervisor import WorkerSupervisor
 from oncekeeper.node.pools.work_dispatcher import WorkDispatcher
 from oncekeeper.worker.frames import (
     HandlerEnded,
+    ItemsTrouble,
     Leftover,
     OutboxSeen,
     Progressed,
@@ -100,6 +101,10 @@ class ReportReceiver:
         if isinstance(message, HandlerEnded):
             for each in slot.handed.values():
                 each.handler_ended(message)
+            return
+        if isinstance(message, ItemsTrouble):
+            for each in slot.handed.values():
+                each.items_trouble(message)
             return
         if message.room and slot.ready and slot.kind != APART:
             slot.room = min(message.room, slot.threads_most)

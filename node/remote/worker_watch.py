@@ -71,6 +71,7 @@ class WorkerWatch:
         overdue = {handler: list(ids) for handler, ids in own.overdue.items()}
         lengthy = list(own.lengthy)
         frozen = list(own.frozen)
+        awaited = list(own.awaited_items)
         for number, told in self._told.items():
             if (lease := self._ledger.leases.get(number)) is None:
                 continue
@@ -78,6 +79,11 @@ class WorkerWatch:
             for task_id in (each for ids in told.overdue.values() for each in ids if each in ours):
                 overdue.setdefault(ours[task_id], []).append(task_id)
             lengthy += (replace(each, handler=ours[each.task]) for each in told.lengthy if each.task in ours)
+            awaited += (
+                replace(each, handler=ours[each.task], trouble=cut(each.trouble, TEXT_MAX))
+                for each in told.awaited_items
+                if each.task in ours
+            )
             for each in told.frozen:
                 if tasks := each.tasks.intersection(ours):
                     # The cause may be a task of another node.
@@ -90,6 +96,7 @@ class WorkerWatch:
             tuple(lengthy),
             (*own.often_stopped, *self._run_times.often_stopped(self._clock_ms() * 1_000_000)),
             tuple(frozen),
+            tuple(awaited),
         )
 
     def _ask(self) -> None:

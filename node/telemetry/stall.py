@@ -92,6 +92,10 @@ CAUSES: Final = {
         "Tasks have exceeded their time limit, and do not end",
         "They count against concurrency limits until their worker has ended." + _NOT_IN_PREFORK,
     ),
+    "items": Advice(
+        "Steps wait until their items are stored",
+        "They go on when their worker can reach a node over HTTP, and that node can write to the task log.",
+    ),
     "lengthy": Advice(
         "Tasks without a time limit run far longer than usual",
         "If one hangs, stop it with `oncekeeper task cancel ID --running`, and give its handler a `time_limit`."

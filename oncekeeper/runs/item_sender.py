@@ -3,6 +3,7 @@
 ``emit`` only appends to a list. One thread of the worker process sends what all steps have emitted since its last
 request, so an item costs no commit of its own. A step ends only when its items are stored. So they come before
 whatever the workflow does next. As a result does, they wait for the end of an outage, however long that takes.
+The node is told of that wait, so that `oncekeeper attention` and `oncekeeper why` can show it.
 """
 
 from __future__ import annotations
@@ -24,9 +25,11 @@ from oncekeeper.client import Client
 from oncekeeper.context import CurrentTask, TaskHost
 from oncekeeper.errors import InvalidHandler, Refused
 from oncekeeper.host.background import lasting_thread
+from oncekeeper.raised.reading import one_line
 from oncekeeper.runs.chunks import PATH, SENT_STEPS_MAX, SentItems, StreamPosition
 from oncekeeper.submits.owned_writes import OUTAGE_S
 from oncekeeper.submits.patience import blocks_loop
+from oncekeeper.text.cutting import cut
 
 Send = Callable[[Sequence[SentItems]], Sequence[StreamPosition | None]]
 
@@ -46,6 +49,7 @@ STALLED_BYTES_MAX: Final = 64 << 20
 """On an event loop, ``emit`` then stops waiting, because it would block other tasks until their time is up. If
 more than this is unsent, the stream ends there, and its last item tells the readers so. Keep it far above
 REQUEST_BYTES and the size of an item: that last item must not be in a request yet."""
+_TROUBLE_CHARS_MAX: Final = 200
 _POSITION_S: Final = 5.0  # the node would have to read all chunks since an older position
 _AGAIN_S: Final = 0.2
 _LOOK_S: Final = 0.001  # the shortest pause of a coroutine that waits for its items
@@ -79,6 +83,9 @@ class StepItems:
         """When the first wait of ``emit`` began that has lasted for STALL_S."""
         self._extended_s = -math.inf
         """When the wait at the step's end has last extended the time limit."""
+        self._trouble = ""
+        """What the node was last told of why the step waits."""
+        self._id = task.id
         self._host = host
         self._pid = os.getpid()
 
@@ -109,6 +116,12 @@ class StepItems:
         _log.warning("the stream of %s ends after %d items: %s", self.name, count, why)
         self.loss = f"its stream ends after {count} items: {why}"
         self.is_closed = True
+
+    def tell(self, trouble: str) -> None:
+        """Only the thread that sends may call it, and without the lock."""
+        if trouble != self._trouble:
+            self._trouble = trouble
+            self._host.on_items_trouble(self._id, self.fence, trouble)
 
     def close(self) -> bool:
         """Call it when the handler has ended. Returns whether there is a reason to call ``wait``."""
@@ -217,6 +230,8 @@ class ItemSender:
             return
         self._is_failing = False
         self._steps_max = min(SENT_STEPS_MAX, 2 * self._steps_max)
+        for items in sent:
+            items.tell("")
         with self._lock:
             for (items, part), position in zip(sent.items(), positions, strict=True):
                 self._answered(items, len(part.values), position)
@@ -264,13 +279,21 @@ class ItemSender:
         self._steps_max = max(1, len(sent) // 2)
         if len(sent) == 1:
             (items,) = sent
+            if is_refused:
+                items.tell("")
             with self._lock:
                 if is_refused:
                     self._drop(items, str(error))
                     self._changed.notify_all()
                 else:  # the other steps get their turns first
                     self._waiting[items] = self._waiting.pop(items)
-        if self._has_thread and not is_refused:
+        if is_refused:
+            return
+        with self._lock:
+            held_up = [each for each in self._waiting if each.waits_since_s < math.inf]
+        for items in held_up:
+            items.tell(cut(one_line(error), _TROUBLE_CHARS_MAX))
+        if self._has_thread:
             time.sleep(_AGAIN_S)
 
     def _drop(self, items: StepItems, why: str) -> None:

@@ -213,12 +213,17 @@ async def test_a_step_that_waits_for_its_items_outlasts_its_process_unless_it_ma
             it.submit(f"away.{name}", [body(n=n)], start=n, grace_ms=1, run_keys=(f"{STEP_KEY}k1/b/{n}/1",))
             for n, name in enumerate(("speak", "speak-async", "speak-again"), 1)
         ]
+        await eventually_async(
+            "the node knows why they wait",
+            lambda: {each.task for each in it.pools.at_work().awaited_items if each.trouble} == {1, 2, 3},
+        )
         await begin_outage(it, began=4, ended=2)
         assert [each.ended for each in await it.ends(numbers.pop(), 1)] == [Ended.CRASHED]
         end_outage(it)
         ends = [(await it.ends(number, 1))[0] for number in numbers]
         assert [(each.ended, each.results) for each in ends] == [(Ended.DONE, (b"%d" % n,)) for n in (1, 2)]
         assert all("its stream may lack its last items" in each.error for each in ends)
+        assert it.pools.at_work().awaited_items == ()
     assert (sorted(lines("effects")), stored()) == (["1", "2", "3"], ({1: b"1", 2: b"2"}, []))
 
 

@@ -6,7 +6,7 @@ that a person has ordered.** These good reasons to wait are:
 
     a time              a delay, a retry, the window of a rate, the time that evidence may take
     a task that runs    it has the worker, the slot under a limit, or the claim; its time limit will stop it, or it
-                        is reported itself if it has none (node/pools/run_times.py)
+                        is reported itself if it has none (node/pools/run_times.py), or waits for its items
     a person's order    the queue is paused, or no node serves it; people are told of both separately
 
 So a backlog is not stuck, however long it is. Tasks without any remote worker are stuck, too, but only after
@@ -492,6 +492,10 @@ def _of_run_times(at_work: AtWork) -> Iterator[_Group]:
             )
         # The progress is the sample, because a task that reports more of it does not hang.
         yield _Group(("lengthy", task), each.progress, Stall("lengthy", 1, (each.handler,), (), task, detail))
+    for step in at_work.awaited_items:
+        task = id_text(step.task)
+        stall = Stall("items", 1, (step.handler,), (), task, f"The last error was: {step.trouble}")
+        yield _Group(("items", task), step.since_ns, stall)
     for often in at_work.often_stopped:
         limit = ttr_text(often.ttr_ms)
         detail = f"In the last hour, a node stopped {often.handler} {often.times:,} times at {limit}"

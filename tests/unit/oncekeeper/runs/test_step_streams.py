@@ -324,7 +324,7 @@ def test_the_end_of_a_row_is_found_with_few_queries(low):
 
 
 def steps_of(send, count):
-    host = SimpleNamespace(item_sender=ItemSender(send))
+    host = SimpleNamespace(item_sender=ItemSender(send), on_items_trouble=mock.Mock())
     tasks = [CurrentTask(number, "say", 1, run_key=str(number)) for number in range(count)]
     return [(task, StepItems(task, host)) for task in tasks]
 
@@ -425,6 +425,28 @@ def test_a_step_whose_items_fail_costs_no_other_step_its_items(monkeypatch, faul
         items._host.item_sender._send_some()
     assert sorted(stored) == [number for number in range(5) if number != faulty]
     assert [task.id for task, items in steps if items.loss] == [faulty] * isinstance(error, Refused)
+
+
+@pytest.mark.parametrize("end", [None, Refused("not yours", 403)])
+def test_the_node_is_told_why_a_step_waits_and_when_that_is_over(monkeypatch, end):
+    monkeypatch.setattr(item_sender, "lasting_thread", mock.Mock())
+    monkeypatch.setattr(item_sender, "_AGAIN_S", 0)
+    errors = [
+        OSError("it does not wait yet"),
+        OSError("away"),
+        OSError("away"),
+        end or [StreamPosition(0, 0)],
+    ]
+    ((task, items),) = steps_of(mock.Mock(side_effect=errors), 1)
+    host = items._host
+    items.emit(task, b"1")
+    for _ in errors:
+        host.item_sender._send_some()
+        items.close()
+    assert [call.args for call in host.on_items_trouble.mock_calls] == [
+        (task.id, task.fence, "OSError: away"),
+        (task.id, task.fence, ""),
+    ]
 
 
 def test_async_steps_that_wait_for_their_items_hold_up_no_result(monkeypatch):

@@ -24,7 +24,7 @@ from oncekeeper.node.coordinator.base.partitions import Partitions
 from oncekeeper.node.coordinator.scheduling.limit_gate import LimitGate
 from oncekeeper.node.coordinator.waiting import value_cache
 from oncekeeper.node.coordinator.waiting.delays import RELOAD_MS
-from oncekeeper.node.pools.events import AtWork, Frozen, Lengthy
+from oncekeeper.node.pools.events import AtWork, AwaitedItems, Frozen, Lengthy
 from oncekeeper.node.telemetry.node_counts import NodeCounts
 from oncekeeper.node.telemetry.stall import Stall, by_cause
 from oncekeeper.node.views.attention import blocked, stalls
@@ -341,6 +341,21 @@ def test_a_task_that_runs_far_longer_than_usual_is_shown_unless_it_reports_progr
     assert one.after() == []
     one.at_work = lambda: at_work(7)
     assert one.after() == [("lengthy", 1)]
+
+
+def test_steps_that_wait_for_their_items_are_shown_unless_they_get_answers(one: Watched) -> None:
+    steps = list(one.world.submit("pay", 2))
+    answers = itertools.count()
+
+    def at_work(since_ns: int) -> AtWork:
+        awaited = tuple(AwaitedItems("pay", step, since_ns, "no node answers") for step in steps)
+        return AtWork(frozenset({"pay"}), awaited_items=awaited)
+
+    one.at_work = lambda: at_work(next(answers))
+    assert one.after() == []
+    one.at_work = lambda: at_work(-1)
+    assert one.after() == [("items", 2)]
+    assert [one.watch.stall_of(step).detail for step in steps] == ["The last error was: no node answers"] * 2
 
 
 def test_tasks_in_a_process_that_stands_still_are_shown_unless_it_goes_on(one: Watched) -> None:

@@ -8,7 +8,7 @@ import pytest
 from oncekeeper.dedup.ids import Ids
 from oncekeeper.node.api import ReachedWorker
 from oncekeeper.node.links import packed
-from oncekeeper.node.pools.events import AtWork, Frozen, Lengthy
+from oncekeeper.node.pools.events import AtWork, AwaitedItems, Frozen, Lengthy
 from oncekeeper.node.remote.sent_works import SentWorks
 from oncekeeper.node.remote.worker_watch import ROUND_MS, WorkerWatch
 from oncekeeper.node.views.cluster.metrics import gather
@@ -96,6 +96,7 @@ def test_only_a_worker_with_old_tasks_is_asked_and_only_our_tasks_count(node):
             Frozen(5, "idle", 1, frozenset({1}), ()),
             Frozen(6, "idle", 1, frozenset({93}), ()),
         ),
+        awaited_items=(AwaitedItems("a lie", 2, 1, "away"), AwaitedItems("pay", 94, 1, "away")),
     )
     watch.heard(busy, ToldAtWork(packed(told)))
     assert watch.added_to(AtWork()) == AtWork(
@@ -107,6 +108,7 @@ def test_only_a_worker_with_old_tasks_is_asked_and_only_our_tasks_count(node):
             Frozen(4, "held", 1, frozenset({2}), (("send", 92),), "busy/0"),
             Frozen(5, "idle", 1, frozenset({1}), (), "busy/0"),
         ),
+        (AwaitedItems("pay", 2, 1, "away"),),
     )
     sent.remove(busy, 1)
     assert watch.added_to(AtWork()) == AtWork()
