@@ -7,7 +7,7 @@ ledger, and a *fence* is the number of a claim, which the report of its end must
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 
 from oncekeeper.dedup.ids import Ids
@@ -31,8 +31,8 @@ from oncekeeper.raft.ledger.limits import ANY_REVISION
 
 SESSION_MS = 60_000  # the timeout of the sessions in which the recovery claims tasks
 CLAIM_IDS = 16_000
-"""The most ids of one command. A Raft entry may have them in three commands: the claim, and two before it. A larger
-entry would be refused every time. ``doubt`` divides its ids; callers of the other methods must stay within it."""
+"""The most ids of one command. A Raft entry may have them in four commands, as in ``hold``. A larger entry would
+be refused every time. ``doubt`` divides its ids; callers of the other methods must stay within it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,10 +57,19 @@ class RecoveryClaims:
         session, fence = await self._claim(ids, *before)
         await self.proposer.propose((Settle(session, (Settlement(fence, ids, result),)), Leave(session)))
 
-    async def _claim(self, ids: Ids, *before: Command) -> tuple[int, int]:
+    async def hold(self, ids: Ids, by: str, reason: str, *before: Command) -> None:
+        """Puts the tasks in doubt, and lets them wait for a person. ``before``: as in ``close``. All is one entry,
+        because after a crash in between, the next recovery could take them for ordinary tasks."""
+        held = Rule(ids, Verdict.HELD, by, reason)
+        await self._claim(ids, *before, then=lambda session: (Leave(session), held))
+
+    async def _claim(
+        self, ids: Ids, *before: Command, then: Callable[[int], tuple[Command, ...]] = lambda _: ()
+    ) -> tuple[int, int]:
         """Returns the session and the fence. Also claims tasks that wait for a retry, or for the time of a
         reschedule. ``Hold(ids, 0)`` ends those waits for this claim. The ledger keeps a reschedule's time apart, so
-        a task that turns out not to have run still waits for it."""
+        a task that turns out not to have run still waits for it. ``then`` takes the session, and returns commands
+        to apply right after the claim."""
         config = self.config
         join = Join(config.node_id, self.incarnation, SESSION_MS, False, str(config.http), self.ledger.speaks)
         (joined,) = (await self.proposer.propose((join,))).answers
@@ -68,19 +77,16 @@ class RecoveryClaims:
             raise TypeError(f"a Join was answered by {joined!r}")
         claim = Claim(joined.session, ids, revision=ANY_REVISION)
         make_due = Hold(ids, 0)
-        answer = (await self.proposer.propose((*before, make_due, claim))).answers[-1]
+        effects = await self.proposer.propose((*before, make_due, claim, *then(joined.session)))
+        answer = effects.answers[len(before) + 1]
         if not isinstance(answer, Answered):
             raise TypeError(f"a Claim was answered by {answer!r}")
         if any(span.outcome is Outcome.LAPSED for span in answer.spans):
             # LAPSED: our session is over already. A node on another machine has begun to recover, too, and the
             # begin of a recovery ends all sessions.
-            return await self._claim(ids, *before)
+            return await self._claim(ids, *before, then=then)
         granted = (span.fence for span in answer.spans if span.outcome is Outcome.GRANTED)
         return joined.session, next(granted, 0)
-
-    async def hold(self, ids: Ids, by: str, reason: str) -> None:
-        """Lets tasks in doubt wait for a person."""
-        await self.proposer.propose((Rule(ids, Verdict.HELD, by, reason),))
 
 
 def in_batches(found: Iterable[Ids]) -> Iterator[Ids]:

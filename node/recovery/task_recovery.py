@@ -115,7 +115,6 @@ class TaskRecovery:
         # copy of the log may have only the notes. Any other log has deleted the notes of all that it has stored.
         if lost.reach is None:  # the log may be a copy
             async for ids, reason in noted_children(self.ledger, self.log):
-                await self.claims.doubt([ids])
                 for part in in_batches([ids]):
                     await self.claims.hold(part, HELD_WITHOUT_MESSAGE, reason)
         committed = await self.log.run(lambda log: log.committed())
@@ -288,9 +287,7 @@ class TaskRecovery:
             await self.claims.close(ids_of(dead), Result.DEAD)
         if held:
             ids = ids_of(held)
-            await self.proposer.propose((Revive(ids, BY),))
-            await self.claims.doubt([ids])
-            await self.claims.hold(ids, BY, reason)
+            await self.claims.hold(ids, BY, reason, Revive(ids, BY))
 
     async def _hold_unparked(self) -> None:
         """Lets dead tasks wait for a person if they wait in the log, and their dead letter is gone. If they stayed
@@ -299,9 +296,7 @@ class TaskRecovery:
         Such a task was retried, and may have run. But it may also have been closed, or the log is older than its
         death. So its ``on_doubt`` must not run it. The node that reads it parks it."""
         for ids in in_batches(self._unparked(ids for ids, _ in self._found_dead.items())):
-            await self.proposer.propose((Revive(ids, BY),))
-            await self.claims.doubt([ids])
-            await self.claims.hold(ids, HELD_WITHOUT_MESSAGE, WAS_UNPARKED)
+            await self.claims.hold(ids, HELD_WITHOUT_MESSAGE, WAS_UNPARKED, Revive(ids, BY))
 
     # --- tasks that have ended ----------------------------------------------------------------------------------
 

@@ -36,6 +36,7 @@ from oncekeeper.node.leader.schedule_firer import ScheduleFirer
 from oncekeeper.node.recovery import recovery as recovering
 from oncekeeper.node.recovery import task_recovery
 from oncekeeper.node.recovery.recovery import IDS_A_SECOND, LEAPS, Recovery
+from oncekeeper.node.recovery.recovery_claims import in_batches
 from oncekeeper.node.session.generation import progress_of
 from oncekeeper.node.system import real_parts
 from oncekeeper.raft.ledger.answers import Allocated, Joined
@@ -50,6 +51,7 @@ from oncekeeper.raft.ledger.commands import (
     PutSchedule,
     RaiseVersion,
     Result,
+    Revive,
     Settle,
     Settlement,
     StartIds,
@@ -401,10 +403,14 @@ def test_a_history_that_is_away_or_knows_more_than_the_log_closes_no_suspect(tmp
     )
 
 
-def test_a_crash_at_any_step_of_the_recovery_frees_no_task(tmp_path: Path) -> None:
+@pytest.mark.parametrize("is_retry_open", [False, True])
+def test_a_crash_at_any_step_of_the_recovery_frees_no_task(tmp_path: Path, is_retry_open: bool) -> None:
+    learnt = LEARNT | {"dead": "held"} if is_retry_open else LEARNT
     steps = 0
     while True:
         restored = NewerLog(tmp_path)
+        if is_retry_open:
+            restored.log.append([batch(restored.ids("dead"), COPIED_MS)])
         left = [steps]
 
         async def propose(commands: tuple[Command, ...]) -> Effects:
@@ -421,7 +427,7 @@ def test_a_crash_at_any_step_of_the_recovery_frees_no_task(tmp_path: Path) -> No
             restored.recover()
         # After a crash, more tasks may wait for a person.
         found = restored.found()
-        assert {name: state for name, state in found.items() if state not in (LEARNT[name], "held")} == {}
+        assert {name: state for name, state in found.items() if state not in (learnt[name], "held")} == {}
         if left[0] >= 0:
             break
         steps += 1
@@ -470,7 +476,10 @@ def test_so_many_tasks_that_no_single_claim_can_name_them_are_in_doubt(tmp_path:
         else Ids(((100 + row * 2048, 2048),))
         for row in range(rows)
     ]
-    asyncio.run(restored.recovery._task_recovery().claims.doubt(found))
+    claims = restored.recovery._task_recovery().claims
+    asyncio.run(claims.doubt(found))
+    most = next(in_batches(found))
+    asyncio.run(claims.hold(most, "restore", "a reason", Revive(most)))
     restored.driver.ledger.check_invariants()
     assert max(sizes) < PAYLOAD_BYTES_MAX
     assert restored.driver.ledger.counts().suspect == rows * 2048
