@@ -14,6 +14,7 @@ The copy does not know what happened after it was made, in the *lost time*. The 
 3. The ledger learns which tasks have ended in the lost time: those that the log's positions have passed, and that
    wait nowhere else. This is certain, because a node moves a position only after it has settled the tasks below it.
    If such a task has a second copy that waits, it is in doubt: it may have run at the first place.
+   They count as executed, except for dead tasks that were never appended again: their letters were closed.
    Tasks in doubt have ended, too, if the history in PostgreSQL has an attempt that finished after their submit.
 4. Schedules fire for the times that they have missed. These tasks are in doubt, because they may have been fired
    in the lost time, too. If the log may be a copy, so are the steps that older runs of workflows start from now
@@ -79,13 +80,16 @@ from oncekeeper.raft.ledger.commands import (
 from oncekeeper.raft.ledger.ledger import Ledger
 from oncekeeper.raft.ledger.run_doubts import RUN_DOUBTS_SINCE
 from oncekeeper.raft.ledger.value_table import SUBMITS_SINCE, VALUES_SINCE
+from oncekeeper.raft.ledger.versions import NEW_COMMANDS
 
 _log = logging.getLogger("oncekeeper.node")
 
 PAGE = 1000  # how many stored, parked or doubtful tasks are read at once
+SUBMIT_MS_MAX = 60_000  # a message that was stored later than this after its submit may be that of a retry
 BY: Final = "restore"
 WAS_PARKED: Final = "it was a dead letter, or waited for a person, when the cluster was recovered"
 WAS_UNPARKED: Final = "its dead letter was gone at the recovery, so it may have been retried or closed"
+WAS_CLOSED: Final = "its dead letter was gone at the recovery, and it had not been retried"
 
 
 @dataclass(frozen=True, slots=True)
@@ -119,10 +123,11 @@ class TaskRecovery:
                     await self.claims.hold(part, HELD_WITHOUT_MESSAGE, reason)
         committed = await self.log.run(lambda log: log.committed())
         merges = LostMerges(self.ledger, self.log, self._found)
+        unretried: RunMap[bool] = RunMap()
         passed = [
             each
             for number, end in committed.items()
-            for each in await self._passed(number, end, lost, merges)
+            for each in await self._passed(number, end, lost, merges, unretried)
         ]
         # Read the ends of the partitions last, because tasks move there from the stores.
         await self._doubt_delayed(tuple(committed), lost)
@@ -134,6 +139,7 @@ class TaskRecovery:
         # Not the parked ones: a person may have freed one by now, and no node would read it once it is in doubt.
         copies = self._among((begun for _, begun in passed), is_found=True)
         await self.claims.doubt(self._unparked(self._without_postponed(copies, lost)))
+        await self._close_letters(ids for ids, is_unretried in unretried.items() if is_unretried)
         ended = await self._end(self._among((ids for ids, _ in passed), is_found=False))
         await self._doubt_runs(lost, (submitted_ms for _, submitted_ms in self._submitted_ms.items()))
         await self.fire(lost.due_ms, partial(self._store_firings, lost))
@@ -301,11 +307,12 @@ class TaskRecovery:
     # --- tasks that have ended ----------------------------------------------------------------------------------
 
     async def _passed(
-        self, partition: int, end: int, lost: UnrecordedTime, merges: LostMerges
+        self, partition: int, end: int, lost: UnrecordedTime, merges: LostMerges, unretried: RunMap[bool]
     ) -> list[tuple[Ids, Ids]]:
         """Returns the tasks below the committed position that wait for no time, and that have not ended in the
         ledger. They have ended, or were stored elsewhere. Each pair has some of these ids, and those among them
-        that may have started. Also puts the tasks in doubt that wait only for the time of a rule."""
+        that may have started. Also puts the tasks in doubt that wait only for the time of a rule, and notes
+        the dead ones in ``unretried``."""
         found: list[tuple[Ids, Ids]] = []
         async for entries in partition_pages(self.log, partition, 0, end):
             for item, row in entries:
@@ -320,6 +327,8 @@ class TaskRecovery:
                     if outcome not in ENDED:
                         found.append((part, part.part(0, max(0, min(count, begun - at)))))
                         merges.note_passed(item.batch.part(at, count))
+                    if outcome is Outcome.DEAD:
+                        _note_place(unretried, part, item)
                     at += count
             if lost.reach is None:  # else the log is no copy, and a task's row is moved before it starts
                 later = (item for item, row in entries if row and lost.due_ms < row.due_ms < WHEN_RESUMED_MS)
@@ -334,6 +343,13 @@ class TaskRecovery:
         if rule is None or not rule.merges:  # the nodes' code may have one
             ids = ids_of(permit.id for permit in self.ledger.values.of(ids) if permit.rule.merges)
         return ids_of(task for task in ids if self.ledger.describe(task).why != "retry")
+
+    async def _close_letters(self, unretried: Iterable[Ids]) -> None:
+        """Closes those of these dead tasks whose letter is gone. If they counted as executed, their dependents
+        would run."""
+        if self.ledger.version >= NEW_COMMANDS[Close]:
+            for ids in in_batches(self._among(unretried, is_found=False)):
+                await self.proposer.propose((Close(ids, BY, WAS_CLOSED),))
 
     async def _end(self, found: Iterable[Ids]) -> int:
         count = 0
@@ -413,6 +429,14 @@ class TaskRecovery:
         """Yields those of the tasks that still wait somewhere in the log, or the others."""
         for ids in some:
             yield from (part for part, _, waits in cut(ids, self._found.spans(ids)) if waits == is_found)
+
+
+def _note_place(unretried: RunMap[bool], dead: Ids, item: Fetched) -> None:
+    """Notes for each task whether its only place so far is that of its submit. A retry adds a place, and the log
+    may have deleted the first one by now."""
+    is_of_submit = 0 < item.stored_ms <= item.batch.submitted_ms + SUBMIT_MS_MAX
+    for part, _, before in list(cut(dead, unretried.spans(dead))):
+        unretried.set(part, is_of_submit and before is None)
 
 
 def _park(tasks: Sequence[ParkedTask], log: TaskLog) -> None:

@@ -44,6 +44,8 @@ from oncekeeper.raft.ledger.codec import encode_proposal
 from oncekeeper.raft.ledger.commands import (
     Advance,
     AllocateIds,
+    Cancel,
+    Close,
     Command,
     Join,
     Proposal,
@@ -273,6 +275,53 @@ def test_a_dead_letter_that_waits_in_the_log_again_waits_for_a_person(tmp_path: 
     assert (found["dead"], found["parked"]) == ("held", "dead")
     held_by = restored.driver.ledger.describe(restored.keys["dead"]).held_by
     assert not is_parked(held_by), "a node must park it when it reads it, or its message would be lost"
+
+
+def with_dead_letter(folder: Path, stored_ms: list[int]) -> Restored:
+    """KEY is dead in the ledger, and is not parked. The log has one place of it for each of these times."""
+    restored = Restored(folder, 2)
+    driver = restored.driver
+    for version in range(3, NEWEST + 1):
+        driver.do(RaiseVersion(version, tuple(driver.ledger.sessions)))
+    (session,) = driver.ledger.sessions
+    ids = Ids((), (KEY,))
+    driver.settle(session, driver.claim(session, ids), ids, Result.DEAD)
+    restored.log = MemoryLog(1, lambda: now_ms)
+    for now_ms in stored_ms:  # noqa: B007 (the log's clock reads it)
+        restored.log.append([batch(ids, COPIED_MS)])
+    return restored
+
+
+@pytest.mark.parametrize(
+    ("stored_ms", "state"),
+    [([COPIED_MS + 5], "cancelled"), ([COPIED_MS + 5] * 2, "executed"), ([RESTORED_MS], "executed")],
+    ids=["closed", "retried", "retried after its first place was deleted"],
+)
+def test_a_dead_task_whose_letter_is_gone_is_executed_only_if_it_was_appended_again(
+    tmp_path: Path, stored_ms: list[int], state: str
+) -> None:
+    restored = with_dead_letter(tmp_path, stored_ms)
+    restored.log.commit({0: len(stored_ms)})
+    restored.recover()
+    known = restored.driver.ledger.describe(KEY)
+    assert (known.state, known.is_closed) == (state, state == "cancelled")
+
+
+@pytest.mark.parametrize("passed", [0, 1, 2])
+@pytest.mark.parametrize("is_parked", [False, True])
+@pytest.mark.parametrize("is_closed", [False, True])
+def test_what_the_ledger_has_as_closed_or_cancelled_stays_so(
+    tmp_path: Path, passed: int, is_parked: bool, is_closed: bool
+) -> None:
+    restored = with_dead_letter(tmp_path, [COPIED_MS] * 2)
+    ids = Ids((), (KEY,))
+    restored.driver.apply(*([Close(ids, "ann")] if is_closed else [Revive(ids, "ann"), Cancel(ids, "ann")]))
+    restored.log.commit({0: passed})
+    if is_parked:
+        restored.log.park([ParkedTask("dead", KEY, b"{}", "", 1)])
+    before = restored.driver.ledger.describe(KEY)
+    restored.recover()
+    assert (before.state, restored.driver.ledger.describe(KEY)) == ("cancelled", before)
 
 
 class LogWithLives(MemoryLog):
