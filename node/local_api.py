@@ -8,6 +8,7 @@ import os
 import socket
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
+from functools import partial
 from importlib.metadata import version
 from typing import TYPE_CHECKING, Any, Final, Protocol, cast, runtime_checkable
 
@@ -35,6 +36,7 @@ from oncekeeper.node.operations.proposals import PROPOSE_MS
 from oncekeeper.node.operations.shared_submits import SharedSubmits
 from oncekeeper.node.pools.events import HandlerStats, WorkerStartError
 from oncekeeper.node.pools.pulled import PulledTasks
+from oncekeeper.node.session.generation import LogTakenOver
 from oncekeeper.node.session.owner_watch import OwnerWatch
 from oncekeeper.node.telemetry.activity import STUCK, NodeStep, TaskActivity
 from oncekeeper.node.telemetry.lost_commits import LostCommits
@@ -211,7 +213,11 @@ class LocalNodeApi:
     async def with_log[T](self, work: Callable[[TaskLog], T]) -> T:
         if self._node.fitness.is_log_silent:  # people and Prometheus need an answer most of all now
             raise LogUnusable("it does not answer")
-        return await self._node.log.query(work)
+        try:
+            return await self._node.log.query(partial(self._node.guard.run_if_ours, work))
+        except LogTakenOver as error:
+            # Only here, because the log's thread would take LogUnusable for an outage, and fail other calls.
+            raise LogUnusable(str(error)) from error
 
     async def read_log[T](self, work: Callable[[TaskLog], T]) -> T:
         if self._node.fitness.is_log_silent:  # the caller can ask another node

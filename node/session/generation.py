@@ -97,6 +97,13 @@ class LogIsNew(Exception):
         )
 
 
+class LogTakenOver(Exception):
+    """A recovery has begun on the log since this node last compared its ledger with it."""
+
+    def __init__(self) -> None:
+        super().__init__("a recovery has begun on it, so it may belong to other nodes now")
+
+
 class LogState(NamedTuple):
     """What a look at the log has found."""
 
@@ -229,6 +236,17 @@ class GenerationGuard:
         """Whether the node may start tasks that the reach of ``record`` covers."""
         until_ms = min(self._knows_until_ms, self.record.progress.now_ms + LEASE_MS)
         return self.is_sure and self._ledger.now_ms < until_ms
+
+    def run_if_ours[T](self, work: Callable[[TaskLog], T], log: TaskLog) -> T:
+        """Does the work of a request, or raises LogTakenOver. Call it in the log's thread, because the lease may
+        end while the work waits for that thread.
+
+        A request cannot wait for a new lease, which a node without a majority may never get. So it looks at the
+        record itself. A recovery that begins after that look waits for LEASE_MS, as after a comparison."""
+        is_unsure = self.is_admitted and not self.is_sure
+        if is_unsure and (log.generation() or Generation()).stage != self.record.stage:
+            raise LogTakenOver
+        return work(log)
 
     async def until_refreshed(self) -> None:
         """Returns when ``record`` may have changed."""

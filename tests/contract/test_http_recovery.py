@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from pathlib import Path
 from unittest.mock import MagicMock
 
@@ -12,7 +13,9 @@ from oncekeeper.dedup.ids import TaskId
 from oncekeeper.log.delay_port import RUN, Deferral
 from oncekeeper.log.generation import Generation
 from oncekeeper.log.locating import stored_positions
+from oncekeeper.log.port import TaskLog
 from oncekeeper.node.local_api import LocalNodeApi
+from oncekeeper.node.session.generation import LEASE_MS
 from oncekeeper.raft.ledger.commands import PutSchedule, Result, Timetable
 from oncekeeper.raft.ledger.versions import NEWEST
 from tests.support.http_node import Caller, FakeNode, handler, one
@@ -122,3 +125,39 @@ async def test_an_old_cluster_deletes_no_delayed_task_from_a_log_that_another_on
     rows = [len(stored_positions(node.log, task)) for task in (1, 2)]
     assert (before.status, beside.status, rows) == (200, 503, [0, 1])
     assert "n4 recovers the cluster" in beside.body["error"]
+
+
+@pytest.mark.parametrize(
+    ("meanwhile", "status", "rows"),
+    [
+        (None, 200, 0),
+        (Generation(number=1, is_recovering=True), 504, 1),
+        (Generation(number=1), 504, 1),
+    ],
+)
+async def test_a_node_that_was_cut_off_deletes_a_delayed_task_only_if_no_recovery_has_begun(
+    node: FakeNode,
+    call: Caller,
+    monkeypatch: pytest.MonkeyPatch,
+    meanwhile: Generation | None,
+    status: int,
+    rows: int,
+) -> None:
+    """The node's lease ends while the request waits for the log, and it has not compared again."""
+    old = GuardedNode(node.log)
+    node.ledger = old.driver.ledger
+    await old.guard._compare()
+
+    async def query[T](work: Callable[[TaskLog], T]) -> T:
+        old.lease_ms += LEASE_MS
+        if meanwhile is not None:
+            node.log.put_generation(meanwhile)
+        return work(node.log)
+
+    parts = MagicMock(guard=old.guard, log=MagicMock(query=query), fitness=MagicMock(is_log_silent=False))
+    monkeypatch.setattr(node, "with_log", LocalNodeApi(parts).with_log)
+    delayed = batch(one(1), COPIED_MS, RESTORED_MS)
+    (at,) = node.log.append([delayed])
+    node.log.delays.defer([Deferral(at.partition, at.base, RESTORED_MS, RUN, delayed)])
+    answer = await call.post("/v1/tasks/1/cancel")
+    assert (answer.status, len(stored_positions(node.log, 1))) == (status, rows)
