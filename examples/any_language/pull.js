@@ -33,7 +33,8 @@ async function serve(node) {
   for (;;) {
     try {
       const { tasks } = await post(`${node}/v1/pull`, { handlers: ["letters.send"], tasks_max: 100, request });
-      if (tasks.length) await post(`${node}/v1/pull/answers`, { answers: tasks.map(answer) });
+      const answers = tasks.map((task) => ({ ...answer(task), request }));
+      if (answers.length) await post(`${node}/v1/pull/answers`, { answers });
       request = crypto.randomUUID();
     } catch (error) {
       console.error(error.message); // then ask again under the same name, and get the same tasks

@@ -97,6 +97,7 @@ def _row(task: PulledTask) -> PulledRow:
 class EndedRow(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
     task: str
     fence: int
+    request: Annotated[UUID | None, Meta(description="that of the pull which has returned the task")] = None
     ended: Literal["done", "failed", "refused", "doubt"]
     result: msgspec.Raw = msgspec.field(default_factory=msgspec.Raw)
     error: Annotated[str, Meta(description=f"the first {ERROR_CHARS} characters are kept")] = ""
@@ -122,8 +123,8 @@ async def post_answers(node: NodeApi, body: AnswersBody) -> AnswersAnswer:
     `done`: it took effect. `failed`: it had no effect, and is tried again, after `again_ms` if that is not 0.
     `refused`: it had no effect, and another try would not help. `doubt`: nobody knows. In the mode `check` these
     answers say whether the task took effect before. `late` has the tasks whose time was over, or that another
-    node gave out. If such a task is in doubt, `done` and `failed` still decide it: its `outcome` is `ruled`.
-    Asking again is safe.
+    node or `request` gave out. If such a task is in doubt, `done` still decides it: its `outcome` is `ruled`. So
+    does `failed`, unless the task is older than a recovery. Asking again is safe.
     """
     late = await take_answers(node, [_answer(row, at) for at, row in enumerate(body.answers)])
     return AnswersAnswer([LateRow(id_text(task_id), outcome) for task_id, outcome in late])
@@ -131,12 +132,15 @@ async def post_answers(node: NodeApi, body: AnswersBody) -> AnswersAnswer:
 
 def _answer(row: EndedRow, at: int) -> PulledEnd:
     task_id = read_id(row.task, f"answers[{at}].task")
+    request = str(row.request) if row.request else ""
     text = bytes(row.result)
     result = None if text in (b"", b"null") else msgspec.json.format(text, indent=-1)
     if result is not None and (note := _unfit(result)):
         # The task has taken effect, so drop only its result, as we do for any other handler.
-        return PulledEnd(row.fence, task_id, row.ended, None, note)
-    return PulledEnd(row.fence, task_id, row.ended, result, cut(row.error, ERROR_CHARS), row.again_ms)
+        return PulledEnd(row.fence, task_id, row.ended, None, note, request=request)
+    return PulledEnd(
+        row.fence, task_id, row.ended, result, cut(row.error, ERROR_CHARS), row.again_ms, request
+    )
 
 
 def _unfit(result: bytes) -> str:

@@ -119,7 +119,7 @@ ROUTES: tuple[Route, ...] = (
     Route("POST", "/v1/loans", "loans", loans.post_loans, ""),
     Route("POST", "/v1/pull", "pull", pull.post_pull, "pull", (503,)),
     Route("POST", "/v1/pull/answers", "pull_answers", pull.post_answers, "pull", (503, 504), (), BODY_BYTES_MAX,
-          has_results=True, needs_handlers=True),
+          has_results=True),
     Route("POST", "/v1/pull/extend", "pull_extend", pull.post_extend, "pull"),
     Route("POST", remote_calls.PATH, "log", worker_log.post_log, "worker", (409, 413, 503, 504),
           accepts=get_args(remote_calls.LogCall)),

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from oncekeeper.dedup.ids import TaskId, ids_of
 from oncekeeper.dedup.pasts import PASTS_SINCE
+from oncekeeper.log.generation import Generation
+from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.api import NodeApi
 from oncekeeper.node.operations.proposals import propose_all, propose_one, spans_of
 from oncekeeper.node.operations.rule import rule
 from oncekeeper.node.pools.pulled import PULLED, PulledEnd
 from oncekeeper.node.views.search.suspects import messages_of
-from oncekeeper.node.views.task.lookup import recovery_entries
 from oncekeeper.raft.ledger.answers import Outcome
 from oncekeeper.raft.ledger.commands import Extend, Result, Settle, Settlement, Verdict
 
@@ -19,13 +20,18 @@ _VERDICTS = {"done": Verdict.EXECUTED, "failed": Verdict.NOT_EXECUTED, "refused"
 async def take_answers(node: NodeApi, answers: list[PulledEnd]) -> list[tuple[TaskId, str]]:
     """Returns the tasks whose answers came late, and what became of each."""
     late = node.pulled.answer(answers)
-    names = await _handlers_of(node, [each.task for each in late])
+    if not late:
+        return []
+    await node.until_handlers_are_known()  # the log tells of a recovery only at its end
+    record = await node.with_log(lambda log: log.generation()) or Generation()
+    messages = await _messages(node, [each.task for each in late])
+    names = {task: message.handler for task, message in messages.items()}
     pulled = {name: info for name, info in node.handlers.items() if info.kind == PULLED}
     # No program may decide about tasks that the nodes run themselves.
     outcomes = {task: f"{name} has no kind='pulled'" for task, name in names.items() if name not in pulled}
     resolutions: dict[tuple[str, bool], dict[TaskId, int]] = {}
-    for each in await _decisive(node, late):
-        if each.task not in outcomes:
+    for each in late:
+        if each.task not in outcomes and _is_decisive(each, messages.get(each.task), record):
             # If the handler has a check, "failed" may be the answer of the check. That must not use up a retry.
             is_of_run = each.task in names and pulled[names[each.task]].on_doubt != "check"
             resolutions.setdefault((each.ended, is_of_run and each.ended == "failed"), {})[each.task] = (
@@ -40,20 +46,15 @@ async def take_answers(node: NodeApi, answers: list[PulledEnd]) -> list[tuple[Ta
     return [(each.task, outcomes.get(each.task, "too late")) for each in late]
 
 
-async def _decisive(node: NodeApi, late: list[PulledEnd]) -> list[PulledEnd]:
-    """Returns the late answers that can end a doubt.
+def _is_decisive(end: PulledEnd, message: TaskBatch | None, record: Generation) -> bool:
+    """Whether a late answer can end a doubt.
 
-    A recovery's doubts stand for all attempts that its ledger has forgotten. A program may repeat the failure of
-    one of them, whose retry has run. A fence is the index of an entry, so these doubts have the fences up to the
-    recovery's last entry."""
-    if not late:
-        return []
-    _, recovered_until = await node.with_log(recovery_entries)
-    return [
-        each
-        for each in late
-        if each.ended == "done" or (each.ended in _VERDICTS and each.fence > recovered_until)
-    ]
+    After a recovery, a program may repeat the failure of an attempt that the ledger has forgotten, and whose retry
+    has run. A fence is the index of an entry, so the recovery's own doubts have the fences up to its last entry.
+    But any later attempt of a task from before the recovery may have got a forgotten fence, too."""
+    is_older = message is not None and message.submitted_ms < record.recovered_ms
+    may_be_outdated = is_older or end.fence <= record.recovery_entries[1]
+    return end.ended == "done" or (end.ended in _VERDICTS and not may_be_outdated)
 
 
 async def _end_graces(node: NodeApi, fences: dict[TaskId, int]) -> None:
@@ -69,12 +70,10 @@ async def _end_graces(node: NodeApi, fences: dict[TaskId, int]) -> None:
         )
 
 
-async def _handlers_of(node: NodeApi, tasks: list[TaskId]) -> dict[TaskId, str]:
-    """Returns the handler of each task whose message the log has."""
-    if not tasks:
-        return {}
+async def _messages(node: NodeApi, tasks: list[TaskId]) -> dict[TaskId, TaskBatch]:
+    """Returns the messages that the log has of these tasks."""
     found = await node.with_log(lambda log: messages_of(log, tasks))
-    return {task_id: batch.handler for task_id, (batch, _) in found.items() if batch is not None}
+    return {task_id: batch for task_id, (batch, _) in found.items() if batch is not None}
 
 
 async def extend(node: NodeApi, task_id: TaskId, fence: int, ttr_ms: int) -> bool:

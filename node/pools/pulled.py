@@ -12,8 +12,10 @@ is left, so that no other program gets the task meanwhile.
 The answer with the tasks may be lost on its way. So each request has a name, which the program chooses: if it asks
 again under the same name, it gets the same tasks.
 
-A program's answer names only the fence and the task. But two checks may have both in common: the node may have read
-the task twice, or a person may ask for a check, too. So the second is given out only when the first has ended.
+A check has the fence of the attempt that it asks about. So an answer should also name the request that has fetched
+its task, or the repeated answer for that attempt would pass for the check's. Older programs name only the fence and
+the task. But two checks may have both in common: the node may have read the task twice, or a person may ask for a
+check, too. So the second is given out only when the first has ended.
 """
 
 from __future__ import annotations
@@ -87,7 +89,7 @@ class PulledEnd(msgspec.Struct, frozen=True):
     """How a task ended, as the program says.
 
     The same values of ``ended`` answer a check, which asks whether a lost task took effect. So a late answer from
-    the program that had the lost task also answers the check."""
+    the program that had the lost task also answers the check, unless it names its ``request``."""
 
     fence: int
     """With ``task``: names the attempt."""
@@ -98,6 +100,8 @@ class PulledEnd(msgspec.Struct, frozen=True):
     error: str = ""
     again_ms: int = 0
     """After a failure: how long the retry shall wait; 0: as the handler declares."""
+    request: str = ""
+    """The name of the request that has fetched the task; "" if the program does not say."""
 
 
 NO_ERROR = "the program that pulled the task gave no reason"
@@ -204,7 +208,7 @@ class PulledTasks:
         ends = []
         for each in answers:
             task = self._out.get((each.fence, each.task))
-            if task is None:
+            if task is None or each.request not in ("", task.request):
                 late.append(each)
             else:
                 ended = ENDS[each.ended][task.work.mode]

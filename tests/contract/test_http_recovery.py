@@ -9,16 +9,19 @@ from unittest.mock import MagicMock
 import pytest
 
 from oncekeeper.dedup.firing_ids import firing_id
-from oncekeeper.dedup.ids import TaskId
+from oncekeeper.dedup.ids import TaskId, id_text, keyed_id
 from oncekeeper.log.delay_port import RUN, Deferral
 from oncekeeper.log.generation import Generation
 from oncekeeper.log.locating import stored_positions
 from oncekeeper.log.port import TaskLog
 from oncekeeper.node.local_api import LocalNodeApi
 from oncekeeper.node.session.generation import LEASE_MS
-from oncekeeper.raft.ledger.commands import PutSchedule, Result, Timetable
+from oncekeeper.raft.ledger.commands import PutSchedule, Result, Rule, Timetable, Verdict
 from oncekeeper.raft.ledger.versions import NEWEST
+from oncekeeper.worker.messages import Ended, Mode
+from tests.contract import test_pull
 from tests.support.http_node import Caller, FakeNode, handler, one
+from tests.support.worker_pool import body
 from tests.unit.node.recovery.test_restored import COPIED_MS, RESTORED_MS, Restored, batch
 from tests.unit.node.session.test_generation import Node as GuardedNode
 
@@ -45,10 +48,10 @@ def pull(restored: Restored, task: TaskId) -> int:
     return restored.driver.claim(session, one(task))
 
 
-async def report(call: Caller, task: int, fence: int, ended: str) -> str | int:
+async def report(call: Caller, task: TaskId, fence: int, ended: str) -> str | int:
     """Returns the outcome of a late answer, or the status if the request was refused."""
     answer = await call.post(
-        "/v1/pull/answers", {"answers": [{"task": str(task), "fence": fence, "ended": ended}]}
+        "/v1/pull/answers", {"answers": [{"task": id_text(task), "fence": fence, "ended": ended}]}
     )
     return answer.body["late"][0]["outcome"] if answer.status == 200 else answer.status
 
@@ -74,14 +77,19 @@ async def test_a_failure_of_the_lost_time_ends_no_doubt_that_has_got_the_same_fe
     assert await report(call, 2, restored.driver.ledger.describe(2).fence, "failed") == "too late"
 
 
-async def test_a_late_failure_of_an_attempt_after_the_recovery_ends_its_doubt(
+async def test_a_late_failure_of_a_task_from_after_the_recovery_ends_its_doubt(
     restored: Restored, node: FakeNode, call: Caller
 ) -> None:
     await recover(restored)
+    task = keyed_id("q", "new")
+    restored.log.append([batch(one(task), RESTORED_MS + 6000)])
     session = restored.driver.join("n1", incarnation=101)
-    fence = restored.driver.claim(session, one(9))
-    restored.driver.settle(session, fence, one(9), Result.DOUBT)
-    assert (await report(call, 9, fence, "failed"), node.ledger.describe(9).state) == ("ruled", "waiting")
+    fence = restored.driver.claim(session, one(task))
+    restored.driver.settle(session, fence, one(task), Result.DOUBT)
+    assert (await report(call, task, fence, "failed"), node.ledger.describe(task).state) == (
+        "ruled",
+        "waiting",
+    )
 
 
 async def test_no_answer_is_taken_during_a_recovery(restored: Restored, node: FakeNode, call: Caller) -> None:
@@ -161,3 +169,48 @@ async def test_a_node_that_was_cut_off_deletes_a_delayed_task_only_if_no_recover
     node.log.delays.defer([Deferral(at.partition, at.base, RESTORED_MS, RUN, delayed)])
     answer = await call.post("/v1/tasks/1/cancel")
     assert (answer.status, len(stored_positions(node.log, 1))) == (status, rows)
+
+
+async def test_a_failure_of_the_lost_time_ends_no_doubt_of_a_later_attempt_with_its_fence(
+    restored: Restored, node: FakeNode, call: Caller
+) -> None:
+    """The claims after the recovery use the fences of the lost time again, too."""
+    await recover(restored)
+    restored.driver.do(Rule(one(2), Verdict.NOT_EXECUTED, "me", ""))
+    session = restored.driver.join("n1", incarnation=101)
+    fence = restored.driver.claim(session, one(2))
+    restored.driver.settle(session, fence, one(2), Result.DOUBT)
+    assert (await report(call, 2, fence, "failed"), node.ledger.describe(2).state) == ("too late", "suspect")
+
+
+async def test_a_failure_from_before_a_restore_does_not_pass_for_the_answer_of_a_check(
+    restored: Restored, node: FakeNode, call: Caller, tmp_path: Path
+) -> None:
+    """The retry has run in the lost time, and the check finds its effect."""
+    fence = pull(restored, 2)
+    await recover(restored)
+    async with test_pull.pulling(node, tmp_path) as it:
+        node.handlers = {**node.handlers, "h": handler("h", kind="pulled", on_doubt="check", queue="q")}
+        number = it.submit(test_pull.SEND, [body(to="b")], mode=Mode.CHECK, start=2, fence=fence)
+        await test_pull.pull(call, "the check")
+        lates = []
+        for request, ended in ("the run", "failed"), ("the check", "done"):
+            answer = {"task": "2", "fence": fence, "ended": ended, "request": test_pull.named(request)}
+            lates.append((await call.post("/v1/pull/answers", {"answers": [answer]})).body["late"])
+        assert lates == [[{"task": "2", "outcome": "too late"}], []]
+        assert [part.ended for part in await it.ends(number, 1)] == [Ended.TRUE]
+        assert node.ledger.describe(2).state == "suspect"
+
+
+async def test_an_answer_in_time_is_taken_even_if_the_node_refuses_changes(
+    node: FakeNode, call: Caller, tmp_path: Path
+) -> None:
+    """Otherwise a task that has ended would be in doubt when its time is over."""
+    async with test_pull.pulling(node, tmp_path) as it:
+        waiting = await test_pull.asking(node, call, "the run")
+        number = it.submit(test_pull.SEND, [body(to="a")])
+        (task,) = await waiting
+        node.is_starting = True
+        answer = {"task": "1", "fence": task["fence"], "ended": "done"}
+        assert (await call.post("/v1/pull/answers", {"answers": [answer]})).body == {"late": []}
+        assert [part.ended for part in await it.ends(number, 1)] == [Ended.DONE]

@@ -173,7 +173,7 @@ async def _own_facts(node: NodeApi, task_id: TaskId, scan: bool, *, searches_lin
         runs_apart=node.ledger.pasts(ids_of([task_id]))[0][1].runs_apart,
         queue_unserved=bool(queue) and queue in unserved_queues(node, {queue}),
         lacks_worker=node.lacks_worker(queue, handler) if handler else "",
-        recovery=await node.with_log(recovery_entries) if was_in_doubt else (0, 0),
+        recovery=await node.with_log(_recovery) if was_in_doubt else (0, 0),
         now_ms=wall_ms(),
         claimed_ms=claimed_ms,
         progress=progress,
@@ -262,7 +262,7 @@ def _perhaps_in_outbox(node: NodeApi, task_id: TaskId) -> str:
     return ""
 
 
-def recovery_entries(log: TaskLog) -> tuple[int, int]:
+def _recovery(log: TaskLog) -> tuple[int, int]:
     """Returns the ledger's last entry before its latest recovery, and the last entry of that recovery."""
     record = log.generation()
     return (0, 0) if record is None else record.recovery_entries
