@@ -63,7 +63,7 @@ def without_worker(why: str, has_outbox: bool, folder: Path) -> LocalNodeApi:
     if parts.config.app:
         pools.handlers = {info.name: info}
     runners.begin()
-    return LocalNodeApi(MagicMock(runners=runners))
+    return LocalNodeApi(MagicMock(runners=runners, guard=MagicMock(is_refused=False)))
 
 
 @pytest.mark.parametrize("why", ["it is restarting", "it is not connected", "no container runs"])
