@@ -330,16 +330,28 @@ def wait_idle(
         expired = timeout_s is not None and time.monotonic() - began >= timeout_s
         try:
             answer = api.get("/v1/status")
-            heard = time.monotonic()
             on_status(answer)
             # A task in doubt that needs no person may soon run again.
             is_idle = answer["idle"] and answer["tasks"]["suspect"] == answer["held"]
             if expired or is_idle:
                 return is_idle, answer["tasks"]
+            if _lacks_only_outbox_reader(answer):
+                raise CliError(
+                    "no container runs that could read the outbox, which may have tasks", UNREACHABLE
+                )
+            heard = time.monotonic()
         except CliError as error:
             if error.code != UNREACHABLE or expired or time.monotonic() - heard > SILENCE_S_MAX:
                 raise
         time.sleep(POLL_S)
+
+
+def _lacks_only_outbox_reader(answer: dict[str, Any]) -> bool:
+    """Whether waiting may never end: only a container can read the outbox, and no task calls for one."""
+    has_tasks = (
+        any(answer["tasks"][state] for state in UNFINISHED) or answer["tasks"]["suspect"] > answer["held"]
+    )
+    return bool(answer.get("no_container")) and answer["outbox"] is None and not has_tasks
 
 
 @contextmanager

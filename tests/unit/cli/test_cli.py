@@ -399,6 +399,19 @@ def test_waiting_goes_on_while_a_task_in_doubt_needs_no_person(asking):
         assert (code, document["idle"], len(node.asked)) == (0, True, 3)
 
 
+@pytest.mark.parametrize(("waiting", "no_container", "expected"), [(0, True, 3), (1, True, 0), (0, False, 0)])
+def test_waiting_gives_up_if_only_an_outbox_is_left_and_no_container_reads_it(
+    asking, monkeypatch, waiting, no_container, expected
+):
+    """No task would make an autoscaler start a container, so the command would wait for ever."""
+    monkeypatch.setattr("oncekeeper.cli.status.SILENCE_S_MAX", 0.05)
+    unread = status_of(waiting=waiting) | {"idle": False, "outbox": None, "no_container": no_container}
+    said = iter([unread, unread, unread, status_of()])
+    with serving({"GET /v1/status": lambda asked: (200, next(said))}) as node:
+        code, document, _ = asking("wait", "--idle", nodes=[node])
+    assert (code, "no container runs" in document.get("error", "")) == (expected, expected == 3)
+
+
 def test_waiting_in_vain_is_a_failure(asking):
     with serving({"GET /v1/status": (200, status_of(waiting=2))}) as node:
         code, document, _ = asking("wait", "--idle", "--timeout", "0", nodes=[node])
