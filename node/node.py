@@ -167,7 +167,7 @@ class Node(Wiring):
         if has_outbox:
             # Workers serve the outbox from their first lease on. This one is over already, so no task starts.
             self.pools.set_lease(self.clock.lease_ms() * 1_000_000)
-            await until_rows_are_moved(self.runners.look_at_outbox)
+            await until_rows_are_moved(self.pools.outbox.look)
         # The work journals do not name this incarnation. So nobody testifies that the tasks that are put in doubt
         # under it never started.
         alone = self.parts.incarnations.next()

@@ -81,20 +81,21 @@ class Catalog:
             return ()
         return tuple(sorted({order for code in self._used() for order in self._orders_of.get(code, ())}))
 
+    def outbox_leases(self) -> dict[str, list[int]]:
+        """Returns the live leases of each application that has an outbox and a worker, the oldest first."""
+        found: dict[str, list[int]] = {}
+        for number, lease in sorted(self._ledger.leases.items()):
+            for app in sorted(self._outboxes.get(lease.code, ())):
+                found.setdefault(app, []).append(number)
+        return found
+
     def unwatched_outboxes(self) -> list[str]:
         """Returns the applications that have an outbox, and no worker that could move its rows."""
-        watched = {
-            app for lease in self._ledger.leases.values() for app in self._outboxes.get(lease.code, ())
-        }
-        return sorted(self._all_outboxes - watched)
+        return sorted(self._all_outboxes - self.outbox_leases().keys())
 
     def outbox_keepers(self) -> tuple[tuple[str, ...], ...]:
         """Returns the queues of the oldest worker of each application that has an outbox."""
-        keepers: dict[str, tuple[str, ...]] = {}
-        for _, lease in sorted(self._ledger.leases.items()):
-            for app in sorted(self._outboxes.get(lease.code, ())):
-                keepers.setdefault(app, lease.queues)
-        return tuple(keepers.values())
+        return tuple(self._ledger.leases[some[0]].queues for some in self.outbox_leases().values())
 
     def slots(self, code: bytes, queues: Collection[str], rooms: Mapping[str, int]) -> dict[str, int]:
         """Returns the rooms of a worker in those lanes that the handlers of its queues have."""

@@ -25,10 +25,10 @@ from oncekeeper.node.coordinator.base.fleet_messages import NodeLoad, RemoteWork
 from oncekeeper.node.coordinator.base.slices import Seat
 from oncekeeper.node.links import Link
 from oncekeeper.node.pools.events import HandlerStats
-from oncekeeper.node.pools.outbox_questions import OutboxQuestions
 from oncekeeper.node.pools.questions import Questions
 from oncekeeper.node.remote.catalog import Catalog
 from oncekeeper.node.remote.gateway import Gateway
+from oncekeeper.node.remote.remote_outboxes import RemoteOutboxes
 from oncekeeper.node.remote.routes import Routes
 from oncekeeper.node.remote.sent_works import Sent, SentWorks
 from oncekeeper.node.remote.worker_watch import WorkerWatch
@@ -81,12 +81,11 @@ class RemoteWorkers:
             config.node_id, peers, gateway, connect, clock_ms, self._changed, self._heard, lambda: self._load
         )
         self.questions = Questions(self.submit_anywhere)
-        self.outbox = OutboxQuestions(
-            self._outbox_worker, self._ask_outbox, lambda: bool(catalog.outbox_keepers())
-        )
-        self._outbox_number = -1  # of the last question
         self.workers: dict[int, RemoteWorker] = {}
         """Those that this node reaches, and whose leases its ledger has."""
+        self.outboxes = RemoteOutboxes(
+            catalog, self.workers, self._ask_outbox, self._is_outbox_declared, self.reaches_all
+        )
         self.sent = SentWorks()
         self.watch = WorkerWatch(ledger, self.sent, self.routes.send, clock_ms)
         self._session = 0
@@ -150,8 +149,10 @@ class RemoteWorkers:
             else:
                 self.workers[number] = worker
             self._tell(m.WorkerReached(number, worker))
+        if lease is None:
+            self.outboxes.forget(number)
         if may_have_lost:
-            self.outbox.ask_again(number)
+            self.outboxes.ask_again(number)
         for sent in self.sent.of(number) if lease is None or may_have_lost else ():
             if sent.work.mode is not Mode.RUN or (lease is None and not self._is_open(sent.work)):
                 self._give_up(number, sent, 0)
@@ -278,8 +279,8 @@ class RemoteWorkers:
             case r.Followed(session, number) if session == self._session:
                 if (sent := self.sent.remove(lease, number)) is not None:
                     self._give_up(lease, sent, FOLLOWED_POLL_MS)
-            case r.ToldOutbox(number, refresh) if number == self._outbox_number:
-                self.outbox.answered(lease, refresh)
+            case r.ToldOutbox():
+                self.outboxes.heard(lease, message)
             case r.ToldAtWork():
                 self.watch.heard(lease, message)
             case r.Output(line):
@@ -298,13 +299,13 @@ class RemoteWorkers:
 
     # --- what people ask ----------------------------------------------------------------------------------------
 
-    def _outbox_worker(self) -> int | None:
-        """Returns the lease of the newest worker that takes work. It probably has the newest code."""
-        return max((lease for lease, worker in self.workers.items() if worker.rooms), default=None)
+    def _is_outbox_declared(self) -> bool:
+        # Nodes with an application move the rows themselves after the last remote worker has gone.
+        is_unwatched = self._config.coordinate_only and self._catalog.unwatched_outboxes()
+        return bool(is_unwatched or self._catalog.outbox_leases())
 
-    def _ask_outbox(self, lease: int) -> None:
-        self._outbox_number = next(self._turns)
-        self.routes.send(lease, r.AskOutbox(self._outbox_number))
+    def _ask_outbox(self, lease: int, ask: r.AskOutbox) -> None:
+        self.routes.send(lease, ask)
 
     def stop_task(self, task_id: TaskId) -> None:
         """If this is lost, the worker learns of it with the next renewal of its lease."""

@@ -24,7 +24,7 @@ from oncekeeper.node.remote.remote_workers import RemoteWorkers
 from oncekeeper.raft.ledger.commands import Command, Verdict
 from oncekeeper.raft.ledger.events import Effects, Resolved
 from oncekeeper.raft.ledger.ledger import Ledger
-from oncekeeper.sql.outbox_look import OutboxLook, unwatched
+from oncekeeper.sql.outbox_look import OutboxLook, joined_looks, unwatched
 from oncekeeper.text.cutting import quoted
 from oncekeeper.worker.messages import PAIRED, HandlerInfo, Mode, Part, Work
 from oncekeeper.worker.output import PrintedLine
@@ -215,20 +215,37 @@ class Runners:
         return await (self._pools if self._is_own(work.handler) else self.remote).questions.ask(work)
 
     async def look_at_outbox(self, timeout_s: float) -> OutboxLook | None:
-        if not self._config.app:
-            if self._config.coordinate_only and (apps := self._catalog.unwatched_outboxes()):
-                return unwatched(apps)
-            look = await self.remote.outbox.look(timeout_s)
-            if self._config.coordinate_only and (keepers := self._catalog.outbox_keepers()):
-                return replace(look or OutboxLook(), keepers=keepers)
-            return look
-        return await self._pools.outbox.look(timeout_s) if self._pools.handlers else None
+        """Returns what waits in the outboxes of this node's application and of the remote workers'."""
+        if self._config.coordinate_only and (apps := self._catalog.unwatched_outboxes()):
+            return unwatched(apps)
+        look = await self._look_at_outboxes(timeout_s, is_sure=False)
+        if self._config.coordinate_only and (keepers := self._catalog.outbox_keepers()):
+            return replace(look or OutboxLook(), keepers=keepers)
+        return look
 
     async def sure_look_at_outbox(self, timeout_s: float) -> OutboxLook | None:
         """Like ``look_at_outbox``, but returns None only if a worker has said that there is no outbox."""
-        if self._config.app and self._pools.is_foreign:
-            return None
-        return await (self._pools if self._config.app else self.remote).outbox.sure_look(timeout_s)
+        return await self._look_at_outboxes(timeout_s, is_sure=True)
+
+    async def _look_at_outboxes(self, timeout_s: float, is_sure: bool) -> OutboxLook | None:
+        outboxes = self.remote.outboxes
+        apps = outboxes.declared()
+        if not self._config.app:
+            if apps:
+                return joined_looks(await outboxes.looks(apps, timeout_s))
+            return await (outboxes.of_newest.sure_look if is_sure else outboxes.of_newest.look)(timeout_s)
+        own = {info.app for info in self._pools.handlers.values() if info.has_outbox} if apps else set()
+        if not (others := {app: leases for app, leases in apps.items() if app not in own}):
+            return await self._look_at_own_outbox(timeout_s, is_sure)
+        here, elsewhere = await asyncio.gather(
+            self._look_at_own_outbox(timeout_s, is_sure), outboxes.looks(others, timeout_s)
+        )
+        return joined_looks(elsewhere | {min(own, default=""): here})
+
+    async def _look_at_own_outbox(self, timeout_s: float, is_sure: bool) -> OutboxLook | None:
+        if is_sure:
+            return None if self._pools.is_foreign else await self._pools.outbox.sure_look(timeout_s)
+        return await self._pools.outbox.look(timeout_s) if self._pools.handlers else None
 
     def stop_task(self, task_id: TaskId) -> None:
         self._pools.stop_task(task_id)

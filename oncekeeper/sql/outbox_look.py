@@ -4,7 +4,7 @@ It is apart from the outbox, because nodes do not import SQLAlchemy."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence, Set
+from collections.abc import Mapping, Sequence, Set
 
 import msgspec
 
@@ -40,10 +40,12 @@ class OutboxLook(msgspec.Struct, frozen=True):
     keepers: tuple[tuple[str, ...], ...] = ()
     """If only remote workers can read the tables: the queues of each one that must stay for that; empty: all
     queues. Only a node says so."""
+    apps: tuple[str, ...] = ()
+    """If it joins several looks: their applications, in the order of ``numbers``. Only a node says so."""
 
     def has_passed(self, earlier: OutboxLook) -> bool:
         """Whether all rows that waited at an earlier look are gone."""
-        if len(self.numbers) != len(earlier.numbers):  # the application has changed
+        if self.apps != earlier.apps or len(self.numbers) != len(earlier.numbers):  # these are other tables
             return not any(self.numbers)
         pairs = zip(earlier.numbers, self.numbers, strict=True)
         return all(then is None or now is None or now[0] > then[1] for then, now in pairs)
@@ -60,6 +62,23 @@ class OutboxLook(msgspec.Struct, frozen=True):
     @property
     def is_empty(self) -> bool:
         return not self.rows and not self.is_unknown
+
+
+def joined_looks(of_apps: Mapping[str, OutboxLook | None]) -> OutboxLook | None:
+    """Returns one look for the outboxes of these applications; None if none of them has an outbox."""
+    looks = {app: look for app in sorted(of_apps) if (look := of_apps[app]) is not None}
+    if len(looks) < 2:
+        return next(iter(looks.values()), None)
+    # In a shared table, each application also sees the rows of the others.
+    seen = [rows for look in looks.values() for rows in look.rows if rows.is_ours or rows.app not in looks]
+    unknown = [look for look in looks.values() if look.is_unknown]
+    return OutboxLook(
+        tuple(dict.fromkeys(seen)),
+        trouble=max(look.trouble for look in unknown or looks.values()),
+        is_unknown=bool(unknown),
+        numbers=tuple(each for look in looks.values() for each in look.numbers),
+        apps=tuple(looks),
+    )
 
 
 def unwatched(apps: Sequence[str]) -> OutboxLook:
