@@ -26,7 +26,8 @@ for its success.
 
 A task in a flow may itself wait for that flow, directly or through other tasks. Such tasks are *inner* ones. When
 they wait for the flow, no inner task counts, or none of them could ever start. Dependents outside of the flow do
-wait for them.
+wait for them. The lists say what each child waits for. They are read in any order, so a task may turn out to be an
+inner one long after it was found. If a key was submitted several times, any of these submits can make it inner.
 
 A round stops early when it has found STEP_IDS tasks that have not ended, so a long backlog costs little. Only a
 *full* round is sure to look at all of them, and so to find every failure. Each round checks the known failed tasks
@@ -35,13 +36,14 @@ and the unfinished inner ones again, however many they are.
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Generator, Iterable, Iterator, Sequence
 from typing import NamedTuple
 
 from oncekeeper.dedup.claims import cut
 from oncekeeper.dedup.ids import NO_IDS, Ids, TaskId, ids_of, united
-from oncekeeper.dedup.runmap import RunMap
-from oncekeeper.log.children import Children
+from oncekeeper.dedup.runmap import RunMap, in_spans
+from oncekeeper.log.children import Children, Listed
 from oncekeeper.message.flows import parents_in
 from oncekeeper.raft.ledger.answers import Outcome
 from oncekeeper.raft.ledger.reads import LedgerReads
@@ -97,10 +99,12 @@ class FlowWalk:
         """``_parents``, and all tasks that were found from them so far. A task may submit the idempotency key of
         its own ancestor, which makes a cycle. So each task is added only once."""
         self._inner = _IdSet(NO_IDS)
-        """The tasks in ``_seen`` that wait for this flow themselves, or for a task that does. The walk decides that
-        when it finds a task, from the lists that it has read by then."""
+        """The tasks in ``_seen`` that wait for this flow themselves, or for a task that does."""
+        self._followers = _Followers()
+        """The other children that wait for tasks. They become inner ones if one of those tasks does."""
         self._open: list[Ids] = []
-        """A stack of the open tasks, except inner ones and those in ``_failed``."""
+        """A stack of the open tasks, except those in ``_failed``. A task that turns out to be an inner one stays
+        here until a round has looked at it."""
         self._inner_open: list[Ids] = []
         """The open inner tasks, except those in ``_inner_failed``."""
         self._inner_failed: list[Ids] = []
@@ -146,7 +150,8 @@ class FlowWalk:
                 unended += filter(None, (rest,))
                 wanted = ended
                 found += len(rest)
-            elif self._reads_failed and not unended and read < len(self._failed):
+            elif self._reads_failed and (is_full or not unended) and read < len(self._failed):
+                # A full round does not put this off: these lists may show that the unended tasks are inner ones.
                 ended = NO_IDS
                 wanted = self._failed[read]
                 read += 1
@@ -157,8 +162,21 @@ class FlowWalk:
             if leads := ledger.leads_of(wanted):
                 wanted = _union((wanted, ids_of(leads)))
             self._take_in((yield wanted), inner)
-        self._open += reversed(unended)
+        self._failed = self._without_inner(self._failed, self._inner_failed)
+        awaited = self._without_inner(unended, self._inner_open)
+        self._open += reversed(awaited)
+        if unended and not awaited and not is_full:
+            # The round has left out work because of tasks that have turned out not to count.
+            return (yield from self.round(ledger, is_full=True))
         return self._state(ledger)
+
+    def _without_inner(self, parts: list[Ids], inner: list[Ids]) -> list[Ids]:
+        """Adds the inner tasks among ``parts`` to ``inner``, and returns the others."""
+        others: list[Ids] = []
+        for ids in parts:
+            for part, _, is_inner in cut(ids, self._inner.spans(ids)):
+                (inner if is_inner else others).append(part)
+        return others
 
     def _state(self, ledger: LedgerReads) -> FlowState:
         plain = with_lost_leads(ledger, self._plain)
@@ -175,14 +193,20 @@ class FlowWalk:
 
     def _take_in(self, children: Children, inner: list[Ids]) -> None:
         self._unlisted = next(iter(children.unlisted), self._unlisted)
-        by_after: dict[Ids, list[Ids]] = {}
+        found: list[Ids] = []
         for each in children.listed:
-            by_after.setdefault(each.after, []).append(each.ids)
-        groups = [(after, _union(parts)) for after, parts in by_after.items()]
-        if first := [at for at, (after, _) in enumerate(groups) if self._makes_inner(after)]:
-            self._inner.add(ids := _union(groups[at][1] for at in _with_followers(first, groups)))
-            self._add(ids, inner)
-        self._add(_union(ids for _, ids in groups), self._open)  # this skips the inner ones: they are seen
+            if not each.after:
+                continue
+            if self._makes_inner(each.after):
+                found.append(each.ids)
+            else:
+                self._followers.add(each)
+        while new := self._inner.others(_union(found)):
+            self._inner.add(new)
+            self._add(new, inner)
+            found = self._followers.take(new)
+        # This skips the inner ones: they are seen.
+        self._add(_union(each.ids for each in children.listed), self._open)
 
     def _makes_inner(self, after: Ids) -> bool:
         return self._parents.has_any(parents_in(after)) or self._inner.has_any(after)
@@ -275,25 +299,6 @@ def _hindrances(state: FlowState, dependents: Ids) -> tuple[TaskId | None, Ids]:
     return state.unended, state.failed
 
 
-def _with_followers(first: list[int], groups: Sequence[tuple[Ids, Ids]]) -> list[int]:
-    """Returns the positions ``first``, and those of all groups that wait for one of these, directly or not.
-
-    A group is (what its tasks wait for, these tasks). The groups may be in any order."""
-    homes: RunMap[tuple[int, ...]] = RunMap()  # a key that was submitted twice may be in several groups
-    for at, (_, ids) in enumerate(groups):
-        for part, _, others in cut(ids, homes.spans(ids)):
-            homes.set(part, (*(others or ()), at))
-    followers: dict[int, list[int]] = {}
-    for at, (after, _) in enumerate(groups):
-        for _, awaited in homes.spans(after):
-            for each in awaited or ():
-                followers.setdefault(each, []).append(at)
-    found = list(first)
-    for at in found:
-        found += followers.pop(at, ())
-    return list(dict.fromkeys(found))
-
-
 def last_of(ids: Ids) -> TaskId | None:
     return ids.keys[-1] if ids.keys else sum(ids.runs[-1]) - 1 if ids.runs else None
 
@@ -333,6 +338,41 @@ def _union(parts: Iterable[Ids]) -> Ids:
     return united(Ids(runs, tuple(key for ids in some for key in ids.keys)))
 
 
+class _Followers:
+    """Finds children by the tasks that they wait for.
+
+    Each awaited task has a linked list of its followers. Tasks that are awaited together share the entries, so a
+    range of any length costs one entry, and adding a follower copies nothing."""
+
+    def __init__(self) -> None:
+        self._added: set[Listed] = set()
+        """The lists of a failed task are read again and again, and must not take more memory each time."""
+        self._newest: RunMap[int] = RunMap()
+        """For each awaited task: the number of its newest entry."""
+        self._entries: dict[int, tuple[Ids, int | None]] = {}
+        """By their numbers: some followers, and the number of the entry before (None: there is none)."""
+        self._numbers = itertools.count()
+
+    def add(self, listed: Listed) -> None:
+        if listed in self._added:
+            return
+        self._added.add(listed)
+        after = united(listed.after)
+        for part, _, before in cut(after, self._newest.spans(after)):
+            number = next(self._numbers)
+            self._entries[number] = listed.ids, before
+            self._newest.set(part, number)
+
+    def take(self, awaited: Ids) -> list[Ids]:
+        """Returns the children that wait for one of these tasks. It gives out each entry only once."""
+        found: list[Ids] = []
+        for _, number in self._newest.spans(awaited):
+            while number is not None and number in self._entries:
+                ids, number = self._entries.pop(number)
+                found.append(ids)
+        return found
+
+
 class _IdSet:
     """A set of task ids. An id is a number or 16 bytes (a *key*). A range of numbers (a *run*: first, count) takes
     one entry."""
@@ -357,6 +397,11 @@ class _IdSet:
                 if not is_in:
                     yield at, count
                 at += count
+
+    def spans(self, ids: Ids) -> list[tuple[int, bool]]:
+        """Divides ``ids``, in their order, into (how many in a row, whether they are in this set)."""
+        runs = [(count, bool(is_in)) for count, is_in in self._runs.spans(Ids(ids.runs))]
+        return runs + in_spans(key in self._keys for key in ids.keys)
 
     def has_any(self, ids: Ids) -> bool:
         return len(self.others(ids)) < len(ids)

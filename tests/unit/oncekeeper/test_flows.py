@@ -157,6 +157,35 @@ def test_dependents_inside_of_their_flow_wait_for_the_rest_and_others_wait_for_t
     assert shop.run() == ["leaf", "inner", "inner", "after inner", "outer"]
 
 
+@pytest.mark.parametrize("is_dead", [False, True])
+def test_a_task_may_wait_for_a_final_step_that_is_submitted_deeper_in_the_flow(
+    shop: Shop, is_dead: bool
+) -> None:
+    @shop.app.task
+    def root() -> None:
+        deep.submit(current_task().id, 1)
+        follow.options(delay="1m").submit()
+
+    @shop.app.task
+    def deep(root_id: int, depth: int) -> None:
+        if depth:
+            deep.submit(root_id, depth - 1)
+            return
+        flow = shop.app.handle(root_id).with_children
+        final.append(shop.end(flow, "final", if_fails="run", submit_now=True, delay="1h").id)
+        shop.step.options(submit_now=True, delay="2h").submit("slow")
+        if is_dead:
+            raise ValueError("after its submits")
+
+    @shop.app.task
+    def follow() -> None:
+        shop.end(shop.app.handle(final[0]), "after final")
+
+    final = list[str]()
+    root.submit()
+    assert shop.run() == ["slow", "final", "after final"]
+
+
 @pytest.mark.parametrize("is_late", [False, True])
 @pytest.mark.parametrize("is_nested", [False, True])
 @pytest.mark.parametrize("rule", [{"unique": "waiting"}, {"unique": "unfinished"}, {"debounce": "1s"}])
