@@ -325,7 +325,7 @@ class Intake:
             # cannot enter its line, because only a row in the store could tell that it is due.
             yield piece
             return
-        for some in piece.unjoined():
+        for some in itertools.chain.from_iterable(map(self._dependents.alike, piece.unjoined())):
             # A dependent first waits for other tasks, unless it has a permit already.
             if some.batch.after and not any(self._ledger.values.of(some.ids)):
                 if self._dependents.holds(some, self._state.now_ms):

@@ -91,8 +91,9 @@ class LineUp:
         # other. Permits that a recovery from a backup gave without that check do not count here.
         lined_up = self._ledger.values.have_lined_up(piece.ids, bool(piece.batch.per))
         for part, has_permit in divided(piece, lined_up):
-            if has_permit or not self._waits_for_tasks(part):
-                self._add_for_value(part)
+            for some in self._dependents.alike(part):
+                if has_permit or not self._waits_for_tasks(some):
+                    self._add_for_value(some)
 
     def _add_for_value(self, piece: TaskSlice) -> None:
         if (rule := self._lanes.rule_of(piece)) is None:

@@ -38,6 +38,8 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Generator, Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from functools import cached_property
 from typing import NamedTuple
 
 from oncekeeper.dedup.claims import cut
@@ -63,7 +65,8 @@ class Flow(NamedTuple):
     """What the dependents do if one of the tasks fails: "wait" (or ""), "cancel" or "run"."""
 
 
-class FlowState(NamedTuple):
+@dataclass(frozen=True)
+class FlowState:
     """What a round has found."""
 
     unended: TaskId | None = None
@@ -82,6 +85,11 @@ class FlowState(NamedTuple):
     when this reaches ``tasks``."""
     tasks: int = 0
     """How many tasks of the flow are known so far. Both counts cover ``Flow.after``, too."""
+
+    @cached_property
+    def all_inner(self) -> _IdSet:
+        """``inner`` and ``inner_failed``. The set is made only once, because each dependent is looked up in it."""
+        return _IdSet(_union((self.inner, self.inner_failed)))
 
 
 Round = Generator[Ids, Children, FlowState]
@@ -291,10 +299,10 @@ def _hindrances(state: FlowState, dependents: Ids) -> tuple[TaskId | None, Ids]:
     """Returns a task that has not ended, and the failed ones, as far as they count for these dependents. Inner
     tasks count only once all others have ended or failed, and only if one of the dependents is no inner task.
 
-    The dependents come from one batch, so usually all of them are inner tasks, or none is. But a task of the flow
-    may submit the idempotency keys of only some of them again, which makes only those inner. All dependents then
-    get the answer for outside ones, so the inner ones wait for themselves."""
-    if state.unended is None and _IdSet(_union((state.inner, state.inner_failed))).others(dependents):
+    A batch may have both kinds, if a task of the flow has submitted the idempotency keys of only some of its tasks
+    again. It gets the answer for outside ones, which starts no task early. But its inner tasks would wait for
+    themselves, so the coordinator divides it first (``Dependents.alike``)."""
+    if state.unended is None and state.all_inner.others(dependents):
         return last_of(state.inner), _union((state.failed, state.inner_failed))
     return state.unended, state.failed
 

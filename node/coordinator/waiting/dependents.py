@@ -59,6 +59,7 @@ from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.coordinator.base.flow_walk import FAILED, Before, key_of, with_lost_leads
 from oncekeeper.node.coordinator.base.messages import FlowsWalked, LedgerReads
 from oncekeeper.node.coordinator.base.partitions import Partitions
+from oncekeeper.node.coordinator.base.pasts import divided
 from oncekeeper.node.coordinator.base.slices import Mailbox, SliceState, TaskSlice, is_keyed
 from oncekeeper.node.coordinator.waiting.flows import Flows, flow_of
 from oncekeeper.raft.ledger.answers import Outcome
@@ -207,6 +208,15 @@ class Dependents:
         """How many tasks ``_here`` has. Those in ``flows`` and ``_cancels`` do not count."""
 
     # --- what waits -------------------------------------------------------------------------------------------
+
+    def alike(self, piece: TaskSlice) -> list[TaskSlice]:
+        """Divides the piece into parts whose tasks wait for the same. Call it before ``holds`` and ``before``.
+
+        Dependents outside of a flow wait for those that are a part of it. If both stayed in one piece, that piece
+        would wait for itself."""
+        if (flow := flow_of(piece.batch)) is None or (state := self.flows.state(flow)) is None:
+            return [piece]
+        return [part for part, _ in divided(piece, state.all_inner.spans(piece.ids))]
 
     def before(self, piece: TaskSlice) -> Before:
         """Returns what this piece has to wait for, as of now. ``awaited`` is None if there is nothing, and 0 if the

@@ -157,6 +157,28 @@ def test_dependents_inside_of_their_flow_wait_for_the_rest_and_others_wait_for_t
     assert shop.run() == ["leaf", "inner", "inner", "after inner", "outer"]
 
 
+@pytest.mark.parametrize("keys", ["ab", "ba", "bac"])
+@pytest.mark.parametrize("delay", ["1s", "1h"], ids=["in memory", "in the store"])
+@pytest.mark.parametrize("rule", [{}, {"per": "account", "ordered": True}], ids=["plain", "ordered"])
+def test_of_one_batch_the_dependent_inside_of_the_flow_runs_first(
+    keys: str, delay: str, rule: dict[str, Any]
+) -> None:
+    with InMemoryCluster(partitions=1) as cluster:
+        shop = Shop(cluster)
+
+        @shop.app.task(**rule)
+        def close(account: int, name: str) -> None:
+            shop.ran.append(name)
+
+        @shop.app.task
+        def root() -> None:
+            close.options(key="a", after=shop.app.handle(current_task().id).with_children).submit(1, "a")
+
+        flow = root.options(delay=delay).submit().with_children
+        close.options(after=flow).submit_many([(1, key) for key in keys], keys=list(keys))
+        assert shop.run() == sorted(keys)
+
+
 @pytest.mark.parametrize("is_dead", [False, True])
 def test_a_task_may_wait_for_a_final_step_that_is_submitted_deeper_in_the_flow(
     shop: Shop, is_dead: bool

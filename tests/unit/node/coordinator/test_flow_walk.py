@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from oncekeeper.dedup.ids import NO_IDS, Ids, TaskId, ids_of
 from oncekeeper.log.children import Children, Listed
 from oncekeeper.message.flows import with_flows
-from oncekeeper.node.coordinator.base.flow_walk import STEP_IDS, Flow, FlowState, FlowWalk
+from oncekeeper.node.coordinator.base.flow_walk import STEP_IDS, Flow, FlowState, FlowWalk, before_as_walked
 from oncekeeper.raft.ledger.answers import Outcome, Span
 from oncekeeper.raft.ledger.lost_leads import LostLeads, LostLeadsRow
 from oncekeeper.sql.outbox_look import OutboxLook
@@ -166,3 +166,12 @@ def test_tasks_that_turn_out_to_be_inner_one_by_one_cost_work_in_proportion_to_t
         assert (len(state.inner), state.unended) == (2 * length, None)
 
     assert lines_of(walk, 400) < 11 * lines_of(walk, 40)
+
+
+@pytest.mark.parametrize("tasks", [TASKS, range(2, 1000, 2)], ids=["keys", "numbers"])
+def test_each_inner_dependent_is_answered_without_going_through_all_others(tasks: Any) -> None:
+    def answer(length: int) -> None:
+        state = FlowState(inner=ids_of(tasks[:length]))
+        assert {before_as_walked(state, "", ids_of([each])) for each in tasks[:length]} == {(None, None)}
+
+    assert lines_of(answer, 400) < 11 * lines_of(answer, 40)
