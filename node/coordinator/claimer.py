@@ -266,7 +266,8 @@ class Claimer:
         return True
 
     def _admit(self, admitting: Admitting) -> Admit:
-        admit = admitting.command(self._state.wall_ms, expires_ms_of(self._state, admitting.pieces[0]))
+        expires_ms = expires_ms_of(self._state, admitting.pieces[0])
+        admit = admitting.command(self._ledger, self._state.wall_ms, expires_ms)
         return replace(admit, fingerprints=self._state.later_submits.fingerprints(admitting.pieces))
 
     def _gather_claims(self) -> tuple[list[Claiming], list[list[TaskSlice]]]:

@@ -7,6 +7,7 @@ runs for both. The *ledger*, the cluster's replicated record of tasks, knows of 
 
 from __future__ import annotations
 
+from oncekeeper.dedup.ids import Ids
 from oncekeeper.node.coordinator.base.slices import TaskSlice, gather_ids
 from oncekeeper.node.coordinator.dead_letters import tells_of_recent_death
 from oncekeeper.node.coordinator.state import CoordinatorState
@@ -27,10 +28,7 @@ def has_expired(state: CoordinatorState, piece: TaskSlice) -> bool:
     if not (expires_ms := expires_ms_of(state, piece)):
         return False
     before_ms = state.wall_ms - expires_ms
-    # The wait counts from the submit, or from the due time if that is later. 0: the message has no time. An attempt
-    # does not restart it, so retries expire, too. But if the message has a due time, and the task has waited in the
-    # table of delayed tasks until a later time, as for a long retry delay, that time counts.
-    if not 0 < expires_from_ms(piece) < before_ms:
+    if not (overdue := _overdue(state, piece, before_ms)):
         return False
     # A task that tells the application of a dead letter counts from that failure, which may be later still.
     if tells_of_recent_death(piece.batch, state.ledger, expires_ms):
@@ -38,7 +36,14 @@ def has_expired(state: CoordinatorState, piece: TaskSlice) -> bool:
     # A task into which a newer one was merged must still run, unless the newer one has expired, too. After a deploy
     # has removed ``unique`` or ``debounce``, such a task may share its piece with ordinary ones. ``Expire`` then
     # cancels only the ordinary ones.
-    return not all(state.ledger.values.stands_for_newer(each, before_ms) for each in piece.ids)
+    return not all(state.ledger.values.stands_for_newer(each, before_ms) for ids in overdue for each in ids)
+
+
+def _overdue(state: CoordinatorState, piece: TaskSlice, before_ms: int) -> list[Ids]:
+    """Returns the tasks whose wait counts from before this time. They differ only if some were rescheduled. An
+    attempt does not restart the count, so retries expire, too. A task without any time never expires."""
+    parts = state.ledger.expires_from(piece.ids)
+    return [ids for ids, rescheduled_ms in parts if 0 < expires_from_ms(piece, rescheduled_ms) < before_ms]
 
 
 def expiry_command(state: CoordinatorState, pieces: list[TaskSlice]) -> Expire | Cancel:
@@ -47,7 +52,9 @@ def expiry_command(state: CoordinatorState, pieces: list[TaskSlice]) -> Expire |
     Unlike ``Cancel``, ``Expire`` lets the ledger spare a task that stands for a newer one. It is used for all
     tasks, if the ledger's version has it, because this node cannot rule out a merge: its replica of the ledger may
     lag, and a deploy may have removed ``unique`` or ``debounce`` since the merge."""
-    ids = gather_ids(pieces)
     if state.ledger.version < SUBMITS_SINCE:
-        return Cancel(ids, EXPIRED)
-    return Expire(ids, state.wall_ms - expires_ms_of(state, pieces[0]))
+        return Cancel(gather_ids(pieces), EXPIRED)
+    before_ms = state.wall_ms - expires_ms_of(state, pieces[0])
+    overdue = [ids for piece in pieces for ids in _overdue(state, piece, before_ms)]
+    runs = tuple(run for ids in overdue for run in ids.runs)
+    return Expire(Ids(runs, tuple(key for ids in overdue for key in ids.keys)), before_ms)

@@ -200,7 +200,8 @@ class Expire(msgspec.Struct, frozen=True, array_like=True, tag="EX"):
     ids: Ids
     before_ms: int
     """The proposer's wall clock less ``expires``. A task has expired if it was submitted and due before this. The
-    ledger checks that only for a task that stands for others. For the rest it trusts the proposer."""
+    ledger checks that only for a task that was rescheduled, or stands for others. For the rest it trusts the
+    proposer."""
 
 
 class DoubtRuns(msgspec.Struct, frozen=True, array_like=True, tag="DR"):

@@ -263,6 +263,9 @@ def hold(state: LedgerState, command: Hold) -> Answered:
         if fence:
             is_stored = bool(new_ms) and not command.hold_ms
             state.steering.turns.set(ids, Turn(fence, state.now_ms + command.hold_ms * 2 // 3, is_stored))
+            if is_stored:
+                # A task that is moved into the past is due from now on, and must not expire at once.
+                state.steering.expires_from.set(ids, max(new_ms, state.wall_ms))
 
     spans: list[Span] = []
     for part, count, value in state.parts(command.ids):

@@ -377,6 +377,16 @@ class LedgerReads:
         whose due time is still ahead."""
         return self._state.steering.due_times.get(task_id) or 0
 
+    def expires_from(self, ids: Ids) -> Iterator[tuple[Ids, int]]:
+        """Yields the ids in parts, each with the time (wall clock) from which its handler's ``expires`` counts
+        after a reschedule; 0: it had none. Unlike ``rescheduled_to_ms``, that time stays after a claim."""
+        for part, _, from_ms in cut(ids, self._state.steering.expires_from.spans(ids)):
+            yield part, from_ms or 0
+
+    def expires_from_ms(self, task_id: TaskId) -> int:
+        """Like ``expires_from``, for one task."""
+        return self._state.steering.expires_from.get(task_id) or 0
+
     def _claimed_in(self, cancels: RunMap[str], holder: int) -> tuple[TaskId, ...]:
         claimed = (ids for ids, _, _ in self.open_claims(holder)) if cancels else ()
         return tuple(

@@ -18,6 +18,10 @@ be on its way to another node, which runs it for the partition's owner. So the l
 If two reschedules overlapped, the task log could keep the time of one, and the ledger that of the other. The task
 would then be due, and yet not start. So they take ``turns``.
 
+A handler's ``expires`` counts from when a task was due. After a reschedule the task log cannot say when that was:
+the message has the old time, and the new one is overwritten if the task then waits for something else, such as a
+paused queue. So the ledger keeps that time, too (``expires_from``).
+
 The cancel of a workflow's run must not interrupt the tasks that it has started, and must not let them be tried
 again. So the ledger notes that their present attempt is the last (``last_attempts``). It also does so for those *in
 doubt*, of which nobody knows yet whether their attempt took effect.
@@ -67,10 +71,11 @@ class SteeringRow(msgspec.Struct, frozen=True, array_like=True):
     due_times: tuple[tuple[Ids, int], ...] = ()
     last_attempts: tuple[tuple[Ids, str], ...] = ()
     turns: tuple[tuple[Ids, Turn], ...] = ()
+    expires_from: tuple[tuple[Ids, int], ...] = ()
 
 
 class Steering:
-    """Four tables, each for one race that the top of this file describes."""
+    """Five tables, each for one problem that the top of this file describes."""
 
     def __init__(self, row: SteeringRow | None = None) -> None:
         row = row or SteeringRow()
@@ -95,6 +100,10 @@ class Steering:
         self.turns = _map_of(row.turns)
         """For waiting tasks: the turn of their last reschedule, even if that has ended. When a task stops waiting,
         its entry is removed, or becomes ``_ONLY_STORED``, which stays if the task waits again before its time."""
+        self.expires_from = _map_of(row.expires_from)
+        """For tasks that were rescheduled with success: when they are or were due (wall clock). Unlike
+        ``due_times``, it stays after a claim and for a dead letter, because retries expire, too. A cancel removes
+        it, because a cancelled task that is retried waits for its original time."""
 
     def row(self) -> SteeringRow:
         return SteeringRow(
@@ -103,6 +112,7 @@ class Steering:
             tuple(self.due_times.items()),
             tuple(self.last_attempts.items()),
             tuple(self.turns.items()),
+            tuple(self.expires_from.items()),
         )
 
     def changed(
@@ -122,13 +132,15 @@ class Steering:
                 for part, _, turn in cut(some, self.turns.spans(some))
                 if turn is not None and turn.is_stored
             ]
-            self.forget(ids)
+            self._forget_races(ids)
             for part, due_ms in ahead:
                 self.due_times.set(part, due_ms)
             for part in moved:
                 self.turns.set(part, _ONLY_STORED)
         if isinstance(new, Cancelled) and now_ms == self.revived_ms:
             self.cancels.set(ids, index)
+        if isinstance(new, Cancelled) and self.expires_from:
+            self.expires_from.remove(ids)
 
     def _ahead(self, ids: Ids, wall_ms: int) -> list[tuple[Ids, int]]:
         """Returns the due times of these tasks that have not come yet."""
@@ -137,6 +149,12 @@ class Steering:
         return [(part, wall_ms + ms) for part, _, ms in self.early(ids, len(ids), wall_ms) if ms]
 
     def forget(self, ids: Ids) -> None:
+        """Call it when the tasks were executed, or the ledger forgets them."""
+        self._forget_races(ids)
+        if self.expires_from:
+            self.expires_from.remove(ids)
+
+    def _forget_races(self, ids: Ids) -> None:
         if self.cancels:
             self.cancels.remove(ids)
         if self.due_times:

@@ -58,7 +58,7 @@ from itertools import repeat
 
 from msgspec.structs import replace
 
-from oncekeeper.dedup.claims import Cancelled, Dead, MergedTask, Waiting
+from oncekeeper.dedup.claims import Cancelled, Dead, MergedTask, Waiting, cut
 from oncekeeper.dedup.ids import KEY_BYTES, NO_IDS, Ids, TaskId, ids_of
 from oncekeeper.dedup.runmap import in_spans
 from oncekeeper.dedup.submits import SubmitOrder, SubmitTimes
@@ -144,13 +144,16 @@ def forget_leads(state: LedgerState, command: ForgetLeads) -> Done:
 
 def expire(state: LedgerState, command: Expire) -> Done:
     """Cancels those of ``command.ids`` that still wait. The sender has found them expired: they were submitted and
-    due before ``command.before_ms`` (wall clock). The ledger uses that time only to spare a lead that stands for a
-    task which has not expired."""
+    due before ``command.before_ms`` (wall clock). The ledger uses that time only to spare tasks of which the
+    sender may know too little: a rescheduled one, and a lead that stands for a task which has not expired."""
     state.check_ids("ids", command.ids)
     values = state.values
     fresh = {
         each.id for each in values.of(command.ids) if values.stands_for_newer(each.id, command.before_ms)
     }
+    for part, _, from_ms in cut(command.ids, state.steering.expires_from.spans(command.ids)):
+        if from_ms is not None and from_ms >= command.before_ms:
+            fresh.update(part)
     ids = ids_of(each for each in command.ids if each not in fresh) if fresh else command.ids
     cancel(state, Cancel(ids, EXPIRED))
     return Done()
@@ -397,6 +400,7 @@ def _expires_unrun(state: LedgerState, command: Admit, submit: SubmitTimes, othe
         task_state, Waiting | None
     ):
         return False
+    from_ms = max(from_ms, state.steering.expires_from.get(other.id) or 0)  # its retry may be rescheduled
     wait_ms = 0 if task_state is None else max(0, task_state.due_ms - state.now_ms)
     return from_ms + command.expires_ms < submit.expires_from_ms + wait_ms
 

@@ -127,6 +127,7 @@ programs that know only version 2 would count other majorities (raft/messages.py
    A late retry names the ledger's time that its sender had seen, but that clock moves in steps. Version 7 could
    miss a later cancel with the same time; now that cancel stands, too (raft/ledger/steering.py).
    A task that is appended to the task log again undoes no reschedule (raft/ledger/steering.py).
+   A rescheduled task expires by its new time, which the ledger keeps for that.
    The ledger knows which of the application's versions is the newer (raft/ledger/code_versions.py).
    It remembers the queues that each handler has had. A keyed task's id depends on its queue, so nodes need these to
    recognise an idempotency key that was used before the handler moved (raft/ledger/handler_queues.py).

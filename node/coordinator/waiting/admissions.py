@@ -89,7 +89,7 @@ class Admitting(msgspec.Struct):
     def unclaimed(self) -> list[TaskSlice]:
         return [] if self.is_claimed else self.pieces
 
-    def command(self, wall_ms: int, expires_ms: int) -> Admit:
+    def command(self, ledger: LedgerReads, wall_ms: int, expires_ms: int) -> Admit:
         """Returns the Admit. ``expires_ms``: how long a task may wait before it is cancelled; 0: for ever. With
         ``unique``, the ledger merges no task into one that will expire without a run."""
         pieces = self.pieces
@@ -113,17 +113,20 @@ class Admitting(msgspec.Struct):
         )
         if not self.rule.merges:
             return admit
-        return msgspec.structs.replace(admit, submits=tuple(self._submits(wall_ms)), expires_ms=expires_ms)
+        return msgspec.structs.replace(
+            admit, submits=tuple(self._submits(ledger, wall_ms)), expires_ms=expires_ms
+        )
 
-    def _submits(self, wall_ms: int) -> Iterator[SubmitTimes]:
+    def _submits(self, ledger: LedgerReads, wall_ms: int) -> Iterator[SubmitTimes]:
         for offset, entry in self.tasks:
             batch = entry.piece.batch
+            from_ms = expires_from_ms(entry.piece, ledger.expires_from_ms(entry.piece.id_at(offset)))
             # A message may have no time, or one from a clock that is ahead. Then the present time counts.
             # ``has_moved``: it was appended to the log again after its delay. ``passes``: it may be overtaking an
             # earlier task of its value, which still waits for its time or for other tasks.
             yield SubmitTimes(
                 at_ms=min(wall_ms, batch.submitted_ms or wall_ms),
-                expires_from_ms=min(wall_ms, expires_from_ms(entry.piece) or wall_ms),
+                expires_from_ms=min(wall_ms, from_ms or wall_ms),
                 has_waited=bool(batch.due_ms or batch.after),
                 has_moved=batch.then == ENQUEUED,
                 passes=bool(self.lines[offset].passed),

@@ -78,19 +78,23 @@ def due_by_message(piece: TaskSlice) -> int:
     return piece.batch.due_ms if piece.row is None and is_delayed(piece.batch) else 0
 
 
-def expires_from_ms(piece: TaskSlice) -> int:
+def expires_from_ms(piece: TaskSlice, rescheduled_ms: int) -> int:
     """Returns from when the handler's ``expires``, the longest wait before a task is cancelled, counts for these
     tasks (wall clock); 0 if their message has no time. That is the submit or the due time, whichever is later.
 
-    A person may have rescheduled a delayed task. So if the message has a due time, a later time in the row counts.
-    A row does not say why it has its time, so a long wait for a retry, debounce or limit also restarts the count
-    for such a task. For a task that was submitted without a delay, no wait restarts it. A row that waits for
-    something else, such as a paused queue, has no time, so then only the message counts.
+    ``rescheduled_ms``: the due time that the ledger has kept from a reschedule; 0: none. It replaces that of the
+    message. But a copy that was appended when it was due may have a newer time, such as that of a retry.
+
+    If the message has a due time, a later time in the row counts, too, because the ledger does not know of every
+    reschedule: one may have been cut short, or be older than the ledger's memory. A row does not say why it has its
+    time, so a long wait for a retry, debounce or limit also restarts the count for such a task. A row that waits
+    for something else, such as a paused queue, has no time.
     """
-    since_ms = max(piece.batch.submitted_ms, piece.batch.due_ms)
-    if piece.batch.due_ms and piece.row is not None and piece.row.reason is WaitsFor.TIME:
-        return max(since_ms, piece.row.due_ms)  # from a reschedule, or from a long retry, debounce or limit
-    return since_ms
+    batch = piece.batch
+    due_ms = rescheduled_ms if rescheduled_ms and is_delayed(batch) else max(rescheduled_ms, batch.due_ms)
+    if batch.due_ms and piece.row is not None and piece.row.reason is WaitsFor.TIME:
+        due_ms = max(due_ms, piece.row.due_ms)
+    return max(batch.submitted_ms, due_ms)
 
 
 def is_far(delay_ms: int) -> bool:

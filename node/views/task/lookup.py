@@ -169,7 +169,9 @@ async def _own_facts(node: NodeApi, task_id: TaskId, scan: bool, *, searches_lin
         awaits_trust=run_doubt.is_open and is_of_older_run(facts.key, run_doubt.before_ms),
         is_pulled=info is not None and info.kind == "pulled",
         expires_ms=info.expires_ms if info is not None else 0,
-        expires_from_ms=node.ledger.values.expires_from_ms(task_id),
+        expires_from_ms=max(
+            node.ledger.expires_from_ms(task_id), node.ledger.values.expires_from_ms(task_id)
+        ),
         runs_apart=node.ledger.pasts(ids_of([task_id]))[0][1].runs_apart,
         queue_unserved=bool(queue) and queue in unserved_queues(node, {queue}),
         lacks_worker=node.lacks_worker(queue, handler) if handler else "",

@@ -92,7 +92,7 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
     lacks_handler: bool = False  # the application that runs now does not register it
     is_pulled: bool = False  # programs fetch the tasks of its handler
     expires_ms: int = 0  # the handler's ``expires``, as a duration
-    expires_from_ms: int = 0  # if newer tasks were merged into it: from when ``expires`` counts for them
+    expires_from_ms: int = 0  # from when ``expires`` counts after a reschedule, or for tasks merged into it
     runs_apart: bool = False  # it was in a shared process that died
     queue_paused: bool = False
     queue_unserved: bool = False

@@ -193,3 +193,16 @@ def test_a_closed_letter_is_reopened_once_for_each_failure():
     assert driver.outcomes(reopen) == [(1, Outcome.CANCELLED)]
     driver.do(c.Close(ONE, "its run"))
     assert driver.outcomes(reopen) == [(1, Outcome.CANCELLED)]
+
+
+def test_a_node_that_has_missed_a_reschedule_cannot_expire_the_task():
+    world = World(8)
+    world.apply(c.AllocateIds(9))
+    due_ms = world.now_ms + 900
+    (held,) = world.apply(c.Hold(ONE, 5000, due_ms, 0))
+    world.apply(c.Hold(ONE, 0, due_ms, held.spans[0].fence))
+    world.ledger.restore(world.ledger.snapshot())
+    world.apply(c.Expire(TWO, due_ms))
+    assert [world.ledger.describe(each).state for each in TWO] == ["waiting", "cancelled"]
+    world.apply(c.Expire(ONE, due_ms + 1))
+    assert (world.ledger.describe(1).state, world.ledger.expires_from_ms(1)) == ("cancelled", 0)

@@ -1,0 +1,139 @@
+"""After a reschedule, ``expires`` counts from the new time, whatever else the task must wait for."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from oncekeeper import App, current_task
+from oncekeeper.chaos.testing import InMemoryCluster
+
+app = App("post", retries=1, retry_delay=30, retry_delay_max=30)
+
+
+@app.task(expires="10m")
+def send(user: int, failures: int = 0) -> None:
+    if current_task().attempt <= failures:
+        raise OSError("busy")
+
+
+@app.task(expires="10m", per="user", ordered=True)
+def send_in_order(user: int, failures: int = 0) -> None:
+    if current_task().attempt <= failures:
+        raise OSError("busy")
+
+
+@app.task(expires="10m", per="user", unique="waiting")
+def send_once(user: int, failures: int = 0) -> None: ...
+
+
+@app.task(expires="10m", retry_delay=300, retry_delay_max=300)
+def send_slowly() -> None:
+    if current_task().attempt == 1:
+        raise OSError("busy")
+
+
+@app.task(queue="other")
+def prepare() -> None: ...
+
+
+@pytest.fixture
+def cluster(oncekeeper_cluster: InMemoryCluster) -> InMemoryCluster:
+    oncekeeper_cluster.use(app)
+    return oncekeeper_cluster
+
+
+def moved(cluster: InMemoryCluster, task: Any, old: str, new: str, failures: int = 0, **options: Any) -> Any:
+    handle = task.options(delay=old, **options).submit(1, failures)
+    cluster.run()
+    handle.reschedule(delay=new)
+    return handle
+
+
+def pause_for(cluster: InMemoryCluster, duration: str) -> None:
+    cluster.pause()
+    cluster.advance(duration)
+    cluster.resume()
+    cluster.run_until_idle()
+
+
+@pytest.mark.parametrize("task", [send, send_in_order, send_once], ids=["plain", "ordered", "unique"])
+@pytest.mark.parametrize("when_due", ["run", "enqueue"])
+@pytest.mark.parametrize("old", ["1h", "9h"])
+@pytest.mark.parametrize(("pause", "status"), [("10m", "executed"), ("12m", "cancelled")])
+def test_in_a_paused_queue_it_expires_by_its_new_time(
+    cluster: InMemoryCluster, task: Any, when_due: str, old: str, pause: str, status: str
+) -> None:
+    handle = moved(cluster, task, old, "5h", when_due=when_due)
+    cluster.advance("299m")
+    pause_for(cluster, pause)
+    assert handle.status() == status
+
+
+def test_it_may_wait_for_another_task(cluster: InMemoryCluster) -> None:
+    handle = moved(cluster, send, "1h", "5h", after=prepare.options(delay="301m").submit())
+    cluster.run_until_idle()
+    assert handle.status() == "executed"
+
+
+def test_it_may_wait_in_its_line(cluster: InMemoryCluster) -> None:
+    handle = moved(cluster, send_in_order, "1h", "5h")
+    cluster.advance("299m50s")
+    send_in_order.submit(1, failures=1)
+    cluster.run_until_idle()
+    assert handle.status() == "executed"
+
+
+def test_other_nodes_know_its_new_time(cluster: InMemoryCluster) -> None:
+    handle = moved(cluster, send, "1h", "5h")
+    cluster.pause()
+    cluster.advance("301m")
+    for node in cluster.nodes:
+        cluster.kill(node)
+        cluster.start(node)
+    pause_for(cluster, "1m")
+    assert handle.status() == "executed"
+
+
+@pytest.mark.parametrize("task", [send, send_in_order], ids=["plain", "ordered"])
+def test_its_retry_counts_from_the_new_time(cluster: InMemoryCluster, task: Any) -> None:
+    handle = moved(cluster, task, "1h", "5h", failures=1)
+    cluster.advance("299m")
+    pause_for(cluster, "2m")
+    assert (handle.status(), cluster.runs(handle)) == ("executed", 2)
+
+
+def test_a_retry_that_was_moved_counts_from_its_new_time(cluster: InMemoryCluster) -> None:
+    handle = send_slowly.submit()
+    cluster.run()
+    handle.reschedule(delay="1h")
+    cluster.run_until_idle()
+    assert handle.status() == "executed"
+
+
+def test_its_dead_letter_can_be_retried(cluster: InMemoryCluster) -> None:
+    handle = moved(cluster, send, "1h", "5h", failures=2)
+    cluster.advance("305m")
+    assert handle.status() == "dead"
+    cluster.retry(handle)
+    cluster.run_until_idle()
+    assert cluster.runs(handle) > 2
+
+
+def test_after_a_cancel_and_a_retry_its_original_time_counts(cluster: InMemoryCluster) -> None:
+    handle = moved(cluster, send, "5h", "1h")
+    handle.cancel()
+    cluster.retry(handle)
+    cluster.advance("299m")
+    pause_for(cluster, "2m")
+    assert handle.status() == "executed"
+
+
+def test_each_task_of_a_batch_expires_by_its_own_time(cluster: InMemoryCluster) -> None:
+    handles = list(send.options(delay="1h").submit_many([{"user": 1}] * 4))
+    cluster.run()
+    handles[1].reschedule(delay="5m")
+    handles[2].reschedule(delay="65m")
+    pause_for(cluster, "72m")
+    assert [each.status() for each in handles] == ["cancelled", "cancelled", "executed", "cancelled"]
