@@ -11,7 +11,7 @@ It knows nothing of lines and places, and takes each task's value from the clien
   ``unique="unfinished"`` that task may have started, unless it was told to stop, or its handler has made the
   submit. With ``debounce`` its arguments are not older, and it does not start too early. A debounced task that
   has waited or was retried never starts after a newer one, but is merged into it. A merged task ends as that one
-  does, and does not expire before its own time.
+  does. No task, merged or not, expires before its own time, which a reschedule moves.
 
 Nobody outside sees when a task gets its turn, so the check takes the earliest moment that the guide allows.
 """
@@ -34,7 +34,7 @@ from oncekeeper.dedup.value_rules import ValueRule, parse_rule
 from oncekeeper.message.envelope import ENQUEUED, TaskBatch
 from oncekeeper.raft.ledger import commands as c
 from oncekeeper.raft.ledger.cancel_causes import EXPIRED
-from oncekeeper.raft.ledger.events import Effects, MergeEnded
+from oncekeeper.raft.ledger.events import Deleted, Effects, MergeEnded
 from oncekeeper.raft.ledger.ledger import Ledger
 from oncekeeper.raft.ledger.versions import NEWEST
 
@@ -334,6 +334,8 @@ class ExpectedValues:
                 and ledger.describe(event.into).by == EXPIRED
             ):
                 self._check_have_expired(event.ids)
+            if type(event) is Deleted and event.by == EXPIRED:
+                self._check_have_expired(event.ids)
         for command in effects.proposal.commands:
             if type(command) is c.Admit and command.rule.unique == "unfinished":
                 for permit in ledger.values.of(command.ids):
@@ -381,13 +383,16 @@ class ExpectedValues:
         return next((why for why, is_so in reasons.items() if is_so), "")
 
     def _check_have_expired(self, ids: Ids) -> None:
-        """These tasks were cancelled because the one that stood for them has expired."""
+        """These tasks were cancelled because they, or the one that stood for them, have expired."""
         for task in filter(None, map(self.tasks.get, ids)):
             # With "unfinished", a new task replaces one whose retry would come too late.
             if not (task.has_newest_ledger and self._slowest_ms()) or task.rule.unique == "unfinished":
                 continue
-            if (left_ms := task.earliest_ms + self._expires_ms[task.batch.handler] - self._latest_ms()) > 0:
-                self._violated(MERGES, task, f"expires with another task, {left_ms} ms before its own time")
+            # A backup may lack a reschedule.
+            due_ms = 0 if task.was_restored else self._judge.expected_starts.earliest_ms(task.id)
+            from_ms = max(task.earliest_ms, due_ms)
+            if (left_ms := from_ms + self._expires_ms[task.batch.handler] - self._latest_ms()) > 0:
+                self._violated(MERGES, task, f"expires {left_ms} ms before its own time")
 
     def _check_needs_own_run(self, task: ValueTask) -> None:
         line = self._lines[task.line]
