@@ -125,8 +125,6 @@ class RunSteering:
             history = await reopen_steps(self._node, histories.pop(), self._now_ms, self._by)
             is_forced = history.end is not None
             held = [] if is_forced else [step for step in history.pending.values() if step.is_held]
-            for step in (step for step in held if step.inheritance and not step.is_stopped):
-                await self._bequeath(history, step)
             steps = [
                 step for step in history.pending.values() if is_forced or step.cancel or step.is_withdrawn
             ]
@@ -138,25 +136,6 @@ class RunSteering:
                     histories.append(child)
             if serials := [step.called.serial for step in held]:
                 await append_to(self._node, history, self._now_ms, partial(_free, serials))
-
-    async def _bequeath(self, parent: RunHistory, step: RunStep) -> None:
-        """Tells a child that has not begun which undos it must not repeat."""
-        run = id_text(parent.id_of(step))
-
-        def inherit(draft: Draft) -> None:
-            self._open_child(draft, parent, step)
-            if draft.history.state == "pending" and not draft.history.debts.done:
-                draft.add(e.Inherited(step.inheritance))
-
-        child = await find_history(self._node, run) or RunHistory(run)
-        await append_to(self._node, child, self._now_ms, inherit)
-
-    def _open_child(self, draft: Draft, parent: RunHistory, step: RunStep) -> None:
-        if not draft.history.is_opened:
-            birth = birth_of(parent.key_of(step), self._now_ms, "")
-            draft.add(
-                e.Opened(draft.history.run, birth, step.called.handler, step.called.queue, self._now_ms)
-            )
 
     async def _stop(self, history: RunHistory, steps: list[RunStep]) -> None:
         node = self._node
@@ -188,7 +167,9 @@ class RunSteering:
 
         def cancel(draft: Draft) -> None:
             history = draft.history
-            self._open_child(draft, parent, step)
+            if not history.is_opened:
+                birth = birth_of(parent.key_of(step), self._now_ms, "")
+                draft.add(e.Opened(history.run, birth, step.called.handler, step.called.queue, self._now_ms))
             is_news = history.end is None and (history.cancel is None or history.cancel.number < asked.number)
             if ends_at_once or is_news:
                 self._cancel(draft, asked, ends_at_once)

@@ -224,12 +224,12 @@ class Draft:
     def _tasks_for(self, entry: e.Entry, halt: e.Halted | None) -> Iterator[TaskBatch]:
         """``halt``: the one before this entry."""
         match entry:
-            case e.Called() if not entry.done_by:
+            case e.Called():
                 yield from self._of_last_step()
                 self._last_step = self.history.steps[entry.serial]
                 if entry.kind != "step" or entry.per or entry.due_ms:
                     yield from self._of_last_step()
-                yield from self._to_steer() if entry.gets_cancel or entry.inherits else ()
+                yield from self._to_steer() if entry.gets_cancel else ()
             case e.UndoCalled():
                 yield from self._of_step(self.history.steps[entry.called.serial])
             case e.ChildFreed() | e.HandedOver():

@@ -51,35 +51,17 @@ class Undo(msgspec.Struct, frozen=True, omit_defaults=True):
     per: str = ""
     result: Literal["none", "needed", "optional"] = "none"
     """Whether the step's result must still be added to ``body``."""
-    may_be_done: bool = False
-    """A child may have called it by hand, and has not told the arguments. So the run must not call it."""
-    may_repeat: bool = False
-    """It was called by hand while the child that took the step was open, so perhaps before that step. The run calls
-    it all the same, and a dead letter says so."""
 
 
 class DoneUndo(msgspec.Struct, frozen=True, omit_defaults=True):
     """An undo that has succeeded, and that the function or a parent must not call once more."""
 
     name: str
-    """Its serial. If it was one of a child's, the child's serial comes first. If it is the parent's, "^" does."""
+    """Its serial. If it was one of a child's, the child's serial comes first."""
     handler: str
     body: Raw
-    by_hand: bool = False
-    """A child's function has called it, and had no such debt. Otherwise a run has called it for a debt."""
-    is_spent: bool = False
-    """It is the parent's, and has stood in for one call already, or its step has run again. So a further equal call
-    really runs."""
-    is_for_clean_up: bool = False
-    """It is the parent's, which has started this child in a clean-up."""
     is_forgotten: bool = False
     """It has no body, and stands for any number of undos of its handler, whose arguments are not known any more."""
-    is_before_commit: bool = False
-    """It is the parent's, and this run has committed since. So it holds back no call here, but the parent must
-    still learn if its step runs again."""
-    may_be_stale: bool = False
-    """Its step may have been taken again since, by a run that did not know of this undo. An equal call is still
-    left out, but a dead letter says so, even in a clean-up."""
 
 
 class Conclusion(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -166,10 +148,6 @@ class Called(_Entry, frozen=True):
     """A child that a clean-up has started after a cancel, before the function has got that."""
     is_fallback: bool = False
     """It was started in an ``except`` that handles no cancel, and in no ``finally``."""
-    done_by: str = ""
-    """It has no task, because it would repeat the DoneUndo with this name."""
-    inherits: bool = False
-    """A child that must know, before it begins, which undos the run has done."""
     undoes_a_task: bool = False
     """Its handler is the undo of another one."""
 
@@ -306,21 +284,6 @@ class Repays(_Entry, frozen=True):
     """The serial of that earlier step, and the number of one of its undos: a child may have many."""
 
 
-class MayRepayParent(_Entry, frozen=True):
-    """With this step, the function calls an undo that its own run does not owe. Its parent may owe it, or one of
-    its open children. ``body`` has the defaults."""
-
-    serial: int
-    handler: str
-    body: Raw
-
-
-class Inherited(_Entry, frozen=True):
-    """The parent had done these undos when it started this run."""
-
-    done: tuple[DoneUndo, ...]
-
-
 class UndoCalled(_Entry, frozen=True):
     """The run has started an undo, which is a step that the function knows nothing of."""
 
@@ -365,7 +328,7 @@ class Reopening(_Entry, frozen=True):
 
 
 class ChildFreed(_Entry, frozen=True):
-    """The child of a Called with ``gets_cancel`` or ``inherits`` has that in its history, and may begin."""
+    """The child of a Called with ``gets_cancel`` has the cancel in its history, and may begin."""
 
     serial: int
 
@@ -510,7 +473,7 @@ class RunEnded(_Entry, frozen=True):
 Arrival = Finished | Arrived | Rang
 Wait = Called | Slept | Receiving
 Decision = Wait | Took | Woke | GotCancel | Recorded | Branched | ValueSet | Emitted | MadeFinal | Undoing
-AboutUndos = UndosDeclared | Undoable | Repays | MayRepayParent | Inherited | UndoCalled | Undone | Unwinding
+AboutUndos = UndosDeclared | Undoable | Repays | UndoCalled | Undone | Unwinding
 Entry = (
     Arrival | Decision | Opened | Began | Armed | Blocked | CancelAsked | Halted | FailureTold
     | Resumed | Restarted | RunEnded | AboutUndos | Flagged | CodeFits | Reopening | Reopened | ChildFreed
@@ -522,7 +485,7 @@ def format_of(entry: Entry) -> int:
     """Returns the lowest format whose readers do the right thing with this entry."""
     match entry:
         case Called():
-            is_new = entry.is_shielded or entry.gets_cancel or entry.inherits or bool(entry.done_by)
+            is_new = entry.is_shielded or entry.gets_cancel
         case Finished():
             is_new = entry.is_step_failure or bool(entry.outcome.undos) or entry.outcome.is_undone
         case CancelAsked():

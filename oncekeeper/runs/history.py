@@ -266,7 +266,6 @@ class RunHistory:
                     self.steps[entry.serial].reopening = entry
                 case e.ChildFreed():
                     self.steps[entry.serial].is_held = False
-                    self.steps[entry.serial].inheritance = ()
                 case e.Reopened():
                     self.steps[entry.serial].is_closed = False
                 case e.Inlined():
@@ -355,33 +354,7 @@ class RunHistory:
         if called.gets_cancel:
             step.cancel = self.cancel
             step.is_held = True
-        if called.inherits:
-            step.inheritance = self.debts.inheritance(step.is_clean_up, self._has_child_beside(step))
-            step.is_held = True
-        if called.done_by:
-            done = self.debts.done.get(called.done_by)
-            cleans_up = step.is_clean_up or (done is not None and done.is_for_clean_up)
-            if not cleans_up:
-                step.may_be_needed = "no clean-up"
-            elif done is not None and done.may_be_stale:
-                step.may_be_needed = "stale undo"
-            elif self._has_child_beside(step):
-                step.may_be_needed = "open child"
-            self.debts.spend(called.done_by)
-            lost = e.Conclusion(
-                "lost", error="the run had called this undo already, and keeps no result of that"
-            )
-            self._finish(
-                e.Finished(called.serial, e.Conclusion("succeeded") if called.returns_nothing else lost)
-            )
         return step
-
-    def _has_child_beside(self, step: RunStep) -> bool:
-        """Whether another child is open, and is no clean-up. It tells only at its end which steps it has taken."""
-        return any(
-            each.called.kind == "child" and not each.is_clean_up and each is not step
-            for each in self.pending.values()
-        )
 
     def _finish(self, finished: e.Finished) -> None:
         step = self.steps[finished.serial]
@@ -408,11 +381,6 @@ class RunHistory:
                 self.debts.declare(self.steps[entry.serial], entry.undo)
             case e.Repays():
                 self.debts.assign(self.steps[entry.serial], entry.debt)
-            case e.MayRepayParent():
-                self.debts.called_by_hand(self.steps[entry.serial], entry)
-            case e.Inherited():
-                for done in entry.done:
-                    self.debts.remember(done)
             case e.UndoCalled():
                 self.debts.assign(self._begin_step(entry.called, at_ms, 0), entry.debt)
             case e.Undone():

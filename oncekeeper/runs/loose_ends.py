@@ -25,17 +25,10 @@ LooseEnd = tuple[Concern, str]
 
 def loose_ends(history: RunHistory, has_succeeded: bool) -> Iterator[LooseEnd]:
     """A restart counts as a success."""
-    debts = history.debts
     steps = [step for step in history.steps.values() if step.called.kind != "submit"]
     if not has_succeeded:
         yield from _not_undone(history)
         yield from half_done(history)
-    if twice := [(each.handler, each.body) for each in debts.repeated]:
-        yield (
-            Concern.UNDONE_TWICE,
-            f"these undos may have run twice, by hand and by themselves, because a child was open: "
-            f"{_listed(twice)}. Check their effects. Delete the call by hand, or wait for the child before it",
-        )
     yield from unsure_steps(history, has_succeeded)
     if lost := [step for step in steps if _is_lost_clean_up(history, step)]:
         yield Concern.CLEAN_UP, f"these steps may be clean-ups, and have not succeeded: {named(lost)}"

@@ -11,7 +11,6 @@ from collections.abc import Iterable, Iterator
 from oncekeeper.log.port import TaskLog
 from oncekeeper.log.run_port import runs_of
 from oncekeeper.runs import entries as e
-from oncekeeper.runs.debts import OF_PARENT
 from oncekeeper.runs.history import RunHistory
 from oncekeeper.runs.history_reader import HistoryReader
 from oncekeeper.runs.names import ParentLink
@@ -52,8 +51,7 @@ def has_started(called: e.Called) -> str:
 
 
 def _has_called_undos(child: RunStep) -> bool:
-    done = child.finished.outcome.done if child.finished else ()
-    return any(each.is_spent or not each.name.startswith(OF_PARENT) for each in done)
+    return child.finished is not None and bool(child.finished.outcome.done)
 
 
 def followers(history: RunHistory, step: RunStep) -> list[RunStep]:

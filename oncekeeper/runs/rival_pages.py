@@ -16,8 +16,7 @@ def may_swap(ours: Sequence[e.Entry], theirs: Sequence[e.Entry]) -> bool:
         return False
     of_the_run = e.Opened | e.Restarted | e.Resumed | e.RunEnded | e.CancelAsked | e.Undoing | e.Unwinding
     # The end of a call does not count any more when its step has got a task.
-    # And a call of an undo by hand is left out if the child that has called the same undo ends first.
-    in_order = of_the_run | e.HandedOver | e.MayRepayParent
+    in_order = of_the_run | e.HandedOver
     return not any(isinstance(each, in_order) for each in (*ours, *theirs)) and not (
         _subjects(ours) & _subjects(theirs)
     )

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import Literal
-
 import msgspec
 
 from oncekeeper.runs import entries as e
@@ -39,11 +37,7 @@ class RunStep(msgspec.Struct, eq=False):
     is_closed: bool = False
     """It is retried, but the ledger may still count its task as ended."""
     is_held: bool = False
-    """A child whose task is submitted only when its history has the cancel, and the ``inheritance``."""
-    inheritance: tuple[e.DoneUndo, ...] = ()
-    may_be_needed: Literal["no clean-up", "stale undo", "open child"] | None = None
-    """It was left out as the repetition of an undo, and this is why that may be wrong: it stands in no clean-up, or
-    another run may have taken the undone step again, or an open child may."""
+    """A child whose task is submitted only when its history has the cancel."""
     reopening: e.Reopening | None = None
     may_have_run: bool = False
     """One of its attempts has failed, and may have taken effect."""
@@ -52,7 +46,6 @@ class RunStep(msgspec.Struct, eq=False):
     """It is undone, or its block has made it final."""
     is_undone: bool = False
     repays: DebtKey | None = None
-    offer: e.MayRepayParent | None = None
 
     @property
     def took_effect(self) -> bool:

@@ -7,7 +7,7 @@ import dis
 from collections.abc import Awaitable, Callable, Sequence
 from functools import cache
 from itertools import pairwise
-from typing import Any, Final, NoReturn, cast
+from typing import Any, NoReturn, cast
 from weakref import WeakKeyDictionary
 
 import msgspec
@@ -39,30 +39,11 @@ from oncekeeper.runs.run_step import RunStep
 from oncekeeper.runs.step_block import StepBlock
 from oncekeeper.runs.step_errors import is_relayed, relayed
 from oncekeeper.runs.supplied import supply_command
-from oncekeeper.runs.undo_notes import debt_of, done_before, may_repeat_forgotten, note_undo
+from oncekeeper.runs.undo_notes import debt_of, is_declared_too_late, is_done, note_undo, refusal_of
 from oncekeeper.submits.options import Options
+from oncekeeper.text.cutting import cut_bytes
 
-CHILD_WAIT_MS: Final = 600_000
-"""For so long after a cancel, a clean-up that calls an undo by hand waits for the cancelled children."""
-
-_IF_TAKEN_AGAIN = (
-    "If so, and that step still stands, submit the undo yourself. Otherwise all is well: close this letter"
-)
-_LEFT_OUT = {
-    "no clean-up": (
-        "The call is in no except, finally or shield(), so it may be new work. If so, submit that task yourself, "
-        "and put workflows.commit() before the call. Otherwise all is well: close this letter, and delete the call"
-    ),
-    "stale undo": (
-        "A child or a parent that did not know of the undo has committed steps, or was still open, so it may have "
-        f"taken the undone step again. {_IF_TAKEN_AGAIN}"
-    ),
-    "open child": f"A child was still open, so it may have taken the undone step again. {_IF_TAKEN_AGAIN}",
-}
-_FORGOTTEN = (
-    "and cannot tell whether that would repeat one, because it has more finished undos than it can remember. "
-    "If this call is new work, put workflows.commit() before it. If it is not, delete it"
-)
+_SHOWN_BYTES = 120
 
 
 def check_size(field: str, text: bytes, where: str = "") -> bytes:
@@ -148,58 +129,37 @@ class RunSteps:
             return (theirs := bytes(recorded.body)) == body or handler.signature.are_equal(theirs, body)
 
         def make(serial: int) -> e.Called:
-            if replay.is_live and may_repeat_forgotten(replay.history, handler, body):
-                replay.halt(f"it calls the undo {handler.name} by hand, {_FORGOTTEN}")
+            if replay.is_live and (refusal := refusal_of(replay.history, handler, body)):
+                call = f"{handler.name} {cut_bytes(body, _SHOWN_BYTES)}"
+                replay.halt(f"it calls the undo {call} by hand, which may repeat it: {refusal}")
             due_ms = options.due_ms if options.delay_ms is None else replay.draft.now_ms + options.delay_ms
             return e.Called(
                 serial, kind, handler.name, options.queue or handler.queue, msgspec.Raw(body),
                 returns_nothing(handler), key, options.ttr_ms, due_ms, options.then, options.priority, handler.per,
                 is_cleaning_up(), is_shielded=bool(open_shields()),
                 gets_cancel=kind == "child" and replay.cancels.is_put_off, is_fallback=is_fallback(),
-                done_by=done_before(replay.history, handler, body),
-                inherits=kind == "child" and any(replay.history.debts.unspent()), undoes_a_task=handler.is_an_undo,
+                undoes_a_task=handler.is_an_undo,
             )  # fmt: skip
 
         def start() -> bytes:
             end_if_outlived()
             if handler.undo is not None and kind != "submit":
                 replay.declare()
-            if handler.is_an_undo and (open_shields() or is_cleaning_up()):
-                self._wait_for_cancelled_children(handler, body)
             loss = self._loss(handler, options, body)
             step = replay.history.steps[replay.begin(e.Called, fits, make, "step", loss).serial]
             for saga in sagas_here() if kind != "submit" else ():
                 saga.steps.append(step.called.serial)
             note_undo(replay.history, step, handler, replay.add)
-            if step.may_be_needed:
-                what = f"it has left out {named([step])}, because that undo had run already"
-                replay.flag(Concern.LEFT_OUT, f"{what}. {_LEFT_OUT[step.may_be_needed]}")
+            if is_declared_too_late(replay.history, step, handler):
+                replay.flag(
+                    Concern.UNDONE_TWICE,
+                    f"it had called {named([step])} before a deploy made that an undo. A parent or a child that "
+                    "owes the same undo may call it once more. Check its effect",
+                )
             self._started[task_id := replay.history.id_of(step)] = step, handler
             return task_id
 
         return start() if replay.block is None else cast(bytes, replay.block.add(start, make))
-
-    def _wait_for_cancelled_children(self, undo: Handler, body: bytes) -> None:
-        """A cancelled child undoes its own steps, and tells only at its end which ones. A call by hand before that
-        could repeat one. The wait has a limit, because the child's clean-up may in turn wait for this run."""
-        replay = self._replay
-        history = replay.history
-        while (
-            history.cancel is not None
-            and replay.is_live
-            and any(
-                step.called.kind == "child" and step.cancel and step.is_stopped
-                for step in history.pending.values()
-            )
-            and not debt_of(history, undo, body, history.serial)
-        ):
-            cancels_ms = (at_ms for at_ms, entry in history.timeline if isinstance(entry, e.CancelAsked))
-            until_ms = max(cancels_ms, default=0) + CHILD_WAIT_MS
-            if history.clock_ms >= until_ms:
-                return
-            if until_ms not in history.alarms:
-                replay.add(e.Armed(until_ms))
-            replay.pause_for(())
 
     def _loss(self, handler: Handler, options: Options, body: bytes) -> str:
         """Returns the step's name if a cancel may lose a clean-up with it. A child or a delay is rather a new
@@ -208,7 +168,7 @@ class RunSteps:
         if history.cancel is None or handler.starts_runs or options.due_ms or options.delay_ms:
             return ""
         is_owed = handler.is_an_undo and debt_of(history, handler, body, history.serial)
-        return "" if is_owed or done_before(history, handler, body) else handler.name
+        return "" if is_owed or is_done(history, handler, body) else handler.name
 
     # --- waiting ------------------------------------------------------------------------------------------------
 

@@ -1,4 +1,9 @@
-"""Notes in a history what today's code says of a step: its undo, or the debt that it pays."""
+"""Notes in a history what today's code says of a step: its undo, or the debt that it pays.
+
+A function may call an undo by hand. If its run owes that undo, the call pays the debt. Any other such call is new
+work, or a repetition. A run knows nothing of the steps of its parent or of an open child, and equal arguments say
+nothing of the purpose. A guess would repeat or lose an effect, so the run stops before a call that may be either.
+"""
 
 from __future__ import annotations
 
@@ -18,14 +23,9 @@ from oncekeeper.runs.run_step import DebtKey, RunStep
 def note_undo(history: RunHistory, step: RunStep, handler: Handler, add: Callable[[e.Entry], None]) -> None:
     called = step.called
     body = bytes(step.called.body)
-    if called.done_by:
-        return
-    if handler.is_an_undo and step.repays is None:
-        if debt := debt_of(history, handler, body, called.serial, step.position):
-            add(e.Repays(called.serial, debt))
-        elif step.offer is None and (history.parent is not None or _has_earlier_child(history, step)):
-            arguments = msgspec.Raw(e.encode(handler.signature.fields_in(body)))
-            add(e.MayRepayParent(called.serial, handler.name, arguments))
+    may_pay = handler.is_an_undo and step.repays is None
+    if may_pay and (debt := debt_of(history, handler, body, called.serial, step.position)):
+        add(e.Repays(called.serial, debt))
     undo = handler.undo
     if undo is not None and called.kind != "submit" and step.undo is None and step.repays is None:
         parameters = handler.undo_parameters
@@ -34,11 +34,14 @@ def note_undo(history: RunHistory, step: RunStep, handler: Handler, add: Callabl
         add(e.Undoable(called.serial, declared))
 
 
-def _has_earlier_child(history: RunHistory, step: RunStep) -> bool:
-    """Whether a child is open that was started before this step."""
-    return any(
-        each.called.kind == "child" and serial < step.called.serial
-        for serial, each in history.pending.items()
+def is_declared_too_late(history: RunHistory, step: RunStep, handler: Handler) -> bool:
+    """Whether a deploy has made an undo of this step's handler after the call, and another run may owe that."""
+    if not handler.is_an_undo or step.is_an_undo or step.has_failed:
+        return False
+    return history.parent is not None or any(
+        each.called.kind == "child" and (each.finished is None or each.ended_position >= step.position)
+        for serial, each in history.steps.items()
+        if serial < step.called.serial
     )
 
 
@@ -87,19 +90,28 @@ def debt_of(
     return None
 
 
-def done_before(history: RunHistory, handler: Handler, body: bytes) -> str:
-    """Returns the name of the DoneUndo that this call would repeat; "" if there is none."""
+def refusal_of(history: RunHistory, handler: Handler, body: bytes) -> str:
+    """Returns why this call may repeat an undo, and what to do; "" if it may start."""
     if not handler.is_an_undo or debt_of(history, handler, body, history.serial):
         return ""
-    for done in history.debts.paid():
-        is_known = done.handler == handler.name and not done.is_forgotten
-        if is_known and handler.signature.are_equal(bytes(done.body), body):
-            return done.name
+    delete = "Delete the call, because a run calls its undos itself. If it is new work,"
+    other_task = f"{delete} declare another task as the undo, which may call this one"
+    commit = f"{delete} put workflows.commit() before it"
+    if history.parent is not None:
+        return f"it is a child, and does not owe that undo, but its parent may. {other_task}"
+    if any(step.called.kind == "child" for step in history.pending.values()):
+        return f"a child was still open, and may owe that undo. {other_task}"
+    if is_done(history, handler, body):
+        return f"the run or a child has called that undo already. {commit}"
+    if history.debts.has_forgotten(handler.name):
+        return f"the run has more finished undos than it can remember, and this may be one. {commit}"
     return ""
 
 
-def may_repeat_forgotten(history: RunHistory, handler: Handler, body: bytes) -> bool:
-    """Whether the history cannot tell if this call would repeat an undo."""
-    if not (handler.is_an_undo and history.debts.has_forgotten(handler.name)):
-        return False
-    return not (debt_of(history, handler, body, history.serial) or done_before(history, handler, body))
+def is_done(history: RunHistory, handler: Handler, body: bytes) -> bool:
+    """Whether the run or a child has called this undo for a debt. The run's own call may still be open."""
+    open_calls = [step.called for step in history.pending.values() if step.repays and not step.position]
+    calls: list[e.Called | e.DoneUndo] = [*open_calls, *history.debts.done.values()]
+    return any(
+        call.handler == handler.name and handler.signature.are_equal(bytes(call.body), body) for call in calls
+    )

@@ -31,8 +31,6 @@ def undo_next(draft: Draft) -> e.Conclusion | e.Halted | None:
     # If the function's own call of the undo may have taken effect, a task with another id could repeat that.
     if payer is not None and (not payer.position or payer.may_have_run):
         return _failed(history, payer, key)
-    if debts.owed[key].may_be_done:
-        return _may_be_done(history, key)
     if (undo := debts.complete(key)) is None:
         return _lacks_result(history, key)
     called = e.Called(
@@ -71,15 +69,6 @@ def _failed(history: RunHistory, payer: RunStep, key: DebtKey) -> e.Halted:
         history.serial + 1, error, is_failure=True, error_class=outcome.error_class,
         position=len(history.decisions), redo=(serial,), holds_parent=True, undo=serial,
     )  # fmt: skip
-
-
-def _may_be_done(history: RunHistory, key: DebtKey) -> e.Halted:
-    error = (
-        f"a child may have called the undo {history.debts.owed[key].handler} already: it has called more undos by "
-        f"hand than it can pass on. To end the run, and get a list of the undos to check: "
-        f"oncekeeper workflow cancel {history.run} --force"
-    )
-    return e.Halted(history.serial + 1, error, position=len(history.decisions))
 
 
 def _lacks_result(history: RunHistory, key: DebtKey) -> e.Halted:

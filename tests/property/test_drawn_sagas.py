@@ -11,6 +11,7 @@ from oncekeeper.chaos.testing import InMemoryCluster
 from oncekeeper.chaos.testing.crashes import WorkerDied
 from oncekeeper.chaos.testing.steps import START
 from oncekeeper.node.operations import steer_runs
+from oncekeeper.runs import steps
 from oncekeeper.runs.cancels import RunCancels
 from oncekeeper.runs.debts import RunDebts
 from oncekeeper.runs.draft import Draft
@@ -18,7 +19,6 @@ from oncekeeper.runs.function_call import FunctionCall, ShieldBlock
 from oncekeeper.runs.function_end import FunctionEnd
 from oncekeeper.runs.history import RunHistory
 from oncekeeper.runs.overtaking import StepOvertaking
-from oncekeeper.runs.steps import RunSteps
 from oncekeeper.worker.attempts import hosts
 from tests.support import drawn_sagas as sagas
 from tests.support.fixed_course import fixed_course
@@ -76,7 +76,7 @@ def play(seed, act, point):
         for _ in range(60):
             cluster.advance(10)
             if trial.run.status() == "running":
-                cluster.run_until_idle()
+                cluster.advance("1h")  # not until it is idle, because a stopped child tries again for ever
             trial.tend(is_idle=True)
             if trial.is_over:
                 break
@@ -145,9 +145,7 @@ PLANTS = {
     "a late shield is no declaration": swap(
         FunctionCall, "shield", lambda call: ShieldBlock(call.replay.cancels.strand)
     ),
-    "a clean-up repeats the undo of a cancelled child": returns(
-        RunSteps, "_wait_for_cancelled_children", None
-    ),
+    "no call of an undo by hand is refused": returns(steps, "refusal_of", ""),
 }
 FIRST = {
     "a child keeps its undos": 14,
@@ -161,7 +159,7 @@ FIRST = {
     "a retry takes a new id": 30,
     "a commit takes the blocks of others": 59,
     "a late shield is no declaration": 25,
-    "a clean-up repeats the undo of a cancelled child": 82,
+    "no call of an undo by hand is refused": 1,
 }
 """Which seed finds a planted bug at present, if it is not seed 0."""
 

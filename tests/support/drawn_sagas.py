@@ -36,7 +36,7 @@ def draw(seed):
     elif declares and chance.random() < 0.25:
         rounds[0].insert(0, ["goes_on", chance.choice(("shield", "saga"))])
     elif declares and chance.random() < 0.2:
-        rounds[0].insert(0, ["holder"])
+        rounds[0].insert(0, ["holder", chance.random() < 0.5])
     return declares, is_async, rounds
 
 
@@ -144,16 +144,22 @@ def _booking(task_name):
 BOOK = {True: _booking("book"), False: _booking("book_for_good")}
 
 
-@app.task(on_doubt="check")
-def unbook(name: str, label: str, way: str, result: str) -> None:
-    assert result == label
-    _attempt(name, f"undo-{label}", "mended" if way == "stubborn" else "works")
-    write(name, "undo", label)
+def _unbooking(task_name):
+    @app.task(name=task_name, on_doubt="check")
+    def unbook(name: str, label: str, way: str, result: str) -> None:
+        assert result == label
+        _attempt(name, f"undo-{label}", "mended" if way == "stubborn" else "works")
+        write(name, "undo", label)
+
+    @unbook.check
+    def is_unbooked(name: str, label: str, way: str, result: str):
+        return ("undo", label) in lines_of(name)
+
+    return unbook
 
 
-@unbook.check
-def is_unbooked(name: str, label: str, way: str, result: str):
-    return ("undo", label) in lines_of(name)
+unbook = _unbooking("unbook")
+unbook_undeclared = _unbooking("unbook_undeclared")
 
 
 @app.task(on_doubt="rerun")
@@ -263,27 +269,35 @@ class Player:
 
     async def twice(self, label, way):
         """Calls an undo by hand that the run would call, too."""
-        arguments = self.name, label, "works", label
         with suppress(LookupError), workflows.saga() if way == "block" else nullcontext():
             await self.step(label, "works")
             write(self.name, "swallowed", label)
             raise LookupError
         if way == "child":
-            await self.result(unbooks.submit(self.name, label))
+            await self.result(unbooks.submit(self.name, label, True))
         else:
-            await self.result(unbook.submit(*arguments))
+            await self.unbook(label)
 
-    async def holder(self, label):
-        """After a cancel, it calls an undo by hand that its open child owes."""
+    async def unbook(self, label):
+        """A person deletes this call if the run stops before it."""
+        if not (("deleted", label) in lines_of(self.name) and workflows.changed(f"deleted {label}")):
+            await self.result(unbook.submit(self.name, label, "works", label))
+
+    async def holder(self, label, is_at_once):
+        """At once or after a cancel, it calls an undo by hand that its open child owes."""
         held = f"{label}p0."
         child = holds.submit(self.name, held, self.is_async)
         await workflows.receive_async("booked") if self.is_async else workflows.receive("booked")
+        if is_at_once:
+            write(self.name, "swallowed", label)
+            await self.unbook(held)
         try:
             await self.step(f"{label}p1.", "slow")
             await self.nap(label)
         except RunCancelled:
             with workflows.shield():
-                await self.result(unbook.submit(self.name, held, "works", held))
+                if not is_at_once:
+                    await self.unbook(held)
             raise
         await self.result(child)
 
@@ -406,10 +420,10 @@ class Player:
 
     async def _undo_by_hand(self, label, way):
         async def undo():
-            await self.result(unbook.options(queue="slow").submit(self.name, label, way, label))
+            await self.result(unbook_undeclared.options(queue="slow").submit(self.name, label, way, label))
 
         if way == "submit":
-            unbook.options(queue="slow").submit(self.name, label, way, label)
+            unbook_undeclared.options(queue="slow").submit(self.name, label, way, label)
         elif way == "child":
             await self.result(unbooks.submit(self.name, label))
         elif way == "gather":
@@ -474,5 +488,8 @@ def duns(name: str, declares: bool, label: str) -> None:
 
 
 @app.workflow
-def unbooks(name: str, label: str) -> None:
-    unbook(name, label, "works", label)
+def unbooks(name: str, label: str, declares: bool = False) -> None:
+    if declares:
+        _at_once(Player(name, True, False).unbook(label))
+    else:
+        unbook_undeclared(name, label, "works", label)

@@ -1,5 +1,6 @@
 """Cancels and retries a drawn saga as a person does, and judges it by the lines that its steps have written."""
 
+import re
 from collections import Counter
 from contextlib import suppress
 from itertools import pairwise, takewhile
@@ -39,7 +40,10 @@ class SagaTrial:
 
     def tend(self, is_idle=False):
         """Retries what has failed, and gives it up if that does not help. ``is_idle``: nothing else will happen."""
-        failed = [info for info in self._open_runs(self.run) if info["state"] == "failed"]
+        runs = [*self._open_runs(self.run)]
+        if any(self._delete_refused_call(info) for info in runs):
+            return
+        failed = [info for info in runs if info["state"] == "failed"]
         self.is_over = self.run.status() != "pending" and self.run.info()["is_over"]
         if is_idle and not self.is_over and not self._letters(self):
             self._faults.append(f"it waits unseen: {self.run.info()['summary']}")
@@ -54,6 +58,16 @@ class SagaTrial:
                     run.retry()
                 else:
                     self.cancel() if run == self.run else run.cancel()
+
+    def _delete_refused_call(self, info):
+        """Does what the error advises, if the run has stopped before it calls an undo by hand."""
+        call = re.search(r'it calls the undo .*"label":"(.*?)"', info["error"] or "")
+        if call is None or info["state"] != "stopped":
+            return False
+        sagas.write(self.name, "deleted", call[1])
+        with suppress(Refused):
+            self._workflow.run(info["id"]).retry()
+        return True
 
     def _open_runs(self, run):
         with suppress(UnknownTask):

@@ -58,6 +58,13 @@ def letters(cluster):
     return [*cluster.dead_letters().values()]
 
 
+def stops(cluster):
+    """Returns the dead letters, also those of stopped runs."""
+    cluster._determinism = None  # it would raise for each stop
+    cluster.advance("2m")
+    return [*cluster.dead_letters().values()]
+
+
 def cancelled(cluster, flow):
     run = flow.submit()
     cluster.advance(5)

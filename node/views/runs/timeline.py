@@ -343,11 +343,7 @@ class _Rows:
             row.kind = "undo"
         if step.caller:
             row.task = None
-        if called.done_by:
-            row.kind = "undo"
-            row.task = None
-            row.state = "done before"
-        elif called.kind == "submit":
+        if called.kind == "submit":
             row.state = "submitted"
         elif step.finished is None:
             label = self._labels.get(called.serial, "unfinished")

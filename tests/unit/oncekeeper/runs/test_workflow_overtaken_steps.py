@@ -72,12 +72,8 @@ def test_another_coroutine_may_have_refunded(cluster, shop):
     assert shop.done == ["refund"]
 
 
-@pytest.mark.parametrize("way", ["call", "after a commit", "block", "child"])
+@pytest.mark.parametrize("way", ["call", "after a commit", "block"])
 def test_an_undo_counts_whatever_has_led_to_it(cluster, shop, way):
-    @shop.app.workflow
-    def refunds() -> None:
-        shop.unbook("hold", "HOLD")
-
     def code():
         step = shop.ship()
         with suppress(LookupError), workflows.saga():
@@ -87,7 +83,7 @@ def test_an_undo_counts_whatever_has_led_to_it(cluster, shop, way):
         if way == "after a commit":
             workflows.commit()
         if way != "block":
-            refunds() if way == "child" else shop.unbook("hold", "HOLD")
+            shop.unbook("hold", "HOLD")
         step.result()
 
     run = _retried(cluster, shop, shop.workflow(code))
