@@ -349,35 +349,35 @@ def _union(parts: Iterable[Ids]) -> Ids:
 class _Followers:
     """Finds children by the tasks that they wait for.
 
-    Each awaited task has a linked list of its followers. Tasks that are awaited together share the entries, so a
-    range of any length costs one entry, and adding a follower copies nothing."""
+    Each awaited task has a linked list of the ``after`` values that name it. Tasks that are awaited together share
+    the entries, so a range of any length costs one entry. Further children with the same ``after`` cost none."""
 
     def __init__(self) -> None:
-        self._added: set[Listed] = set()
-        """The lists of a failed task are read again and again, and must not take more memory each time."""
+        self._by_after: dict[Ids, dict[Ids, None]] = {}
+        """The children that wait for the same tasks, as an ordered set: the lists of a failed task are read again
+        and again, and must not take more memory each time."""
         self._newest: RunMap[int] = RunMap()
         """For each awaited task: the number of its newest entry."""
         self._entries: dict[int, tuple[Ids, int | None]] = {}
-        """By their numbers: some followers, and the number of the entry before (None: there is none)."""
+        """By their numbers: a key of ``_by_after``, and the number of the entry before (None: there is none)."""
         self._numbers = itertools.count()
 
     def add(self, listed: Listed) -> None:
-        if listed in self._added:
-            return
-        self._added.add(listed)
-        after = united(listed.after)
-        for part, _, before in cut(after, self._newest.spans(after)):
-            number = next(self._numbers)
-            self._entries[number] = listed.ids, before
-            self._newest.set(part, number)
+        if listed.after not in self._by_after:
+            after = united(listed.after)
+            for part, _, before in cut(after, self._newest.spans(after)):
+                number = next(self._numbers)
+                self._entries[number] = listed.after, before
+                self._newest.set(part, number)
+        self._by_after.setdefault(listed.after, {})[listed.ids] = None
 
     def take(self, awaited: Ids) -> list[Ids]:
-        """Returns the children that wait for one of these tasks. It gives out each entry only once."""
+        """Returns the children that wait for one of these tasks, and forgets them."""
         found: list[Ids] = []
         for _, number in self._newest.spans(awaited):
             while number is not None and number in self._entries:
-                ids, number = self._entries.pop(number)
-                found.append(ids)
+                after, number = self._entries.pop(number)
+                found += self._by_after.pop(after, ())
         return found
 
 

@@ -175,3 +175,14 @@ def test_each_inner_dependent_is_answered_without_going_through_all_others(tasks
         assert {before_as_walked(state, "", ids_of([each])) for each in tasks[:length]} == {(None, None)}
 
     assert lines_of(answer, 400) < 11 * lines_of(answer, 40)
+
+
+def test_many_lists_that_wait_for_one_range_cost_work_in_proportion_to_their_number() -> None:
+    def walk(length: int) -> None:
+        awaited = ids_of(range(1000, 1000 + length))
+        flow = Walked({})
+        flow.listed += [Listed(1, ids_of([task + 1000]), ids_of([task])) for task in awaited]
+        flow.listed += [Listed(1, ids_of([task + 2000]), awaited) for task in awaited]
+        assert flow.round().unended is not None
+
+    assert lines_of(walk, 400) < 11 * lines_of(walk, 40)
