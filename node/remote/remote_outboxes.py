@@ -49,8 +49,10 @@ class RemoteOutboxes:
         return dict(zip(apps, found, strict=True))
 
     async def _look(self, app: str, leases: list[int], timeout_s: float) -> OutboxLook | None:
-        if (lease := self._newest(leases)) is None:
-            return OutboxLook(trouble=f"no worker of {app} is ready", is_unknown=True)
+        # A worker that takes no work, as while it stops, can still read the outbox. Others need not wait for it.
+        lease = self._newest(leases) or max(self._workers.keys() & leases, default=None)
+        if lease is None:
+            return OutboxLook(trouble=f"no worker of {app} is connected", is_unknown=True)
         if lease not in self._of_lease:
             self._of_lease[lease] = OutboxQuestions(lambda: lease, self._ask, lambda: True)
         return await self._of_lease[lease].look(timeout_s)

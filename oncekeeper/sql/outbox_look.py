@@ -69,8 +69,12 @@ def joined_looks(of_apps: Mapping[str, OutboxLook | None]) -> OutboxLook | None:
     looks = {app: look for app in sorted(of_apps) if (look := of_apps[app]) is not None}
     if len(looks) < 2:
         return next(iter(looks.values()), None)
-    # In a shared table, each application also sees the rows of the others.
-    seen = [rows for look in looks.values() for rows in look.rows if rows.is_ours or rows.app not in looks]
+    # In a shared table, each application also sees the rows of the others. But rows that their own application
+    # does not see are in the wrong database, and people must hear of them.
+    watched = {
+        app for app, look in looks.items() if look.is_unknown or any(rows.is_ours for rows in look.rows)
+    }
+    seen = [rows for look in looks.values() for rows in look.rows if rows.is_ours or rows.app not in watched]
     unknown = [look for look in looks.values() if look.is_unknown]
     return OutboxLook(
         tuple(dict.fromkeys(seen)),

@@ -117,3 +117,20 @@ async def test_the_numbers_of_one_application_say_nothing_about_those_of_another
     del cluster.ledger.leases[1]
     cluster.node.refresh()
     assert not (await cluster.node.sure_look_at_outbox(5)).has_passed(first)
+
+
+async def test_rows_that_their_own_application_does_not_see_stay_strays():
+    strays = OutboxRows("mail", 5, "first", is_ours=False)
+    cluster = Cluster({"shop": OutboxLook((strays,), numbers=(None,)), "mail": EMPTY})
+    cluster.start("shop", "mail")
+    assert (await cluster.node.look_at_outbox(5)).rows == (strays,)
+
+
+async def test_a_worker_that_takes_no_work_is_asked_if_it_is_the_only_one():
+    cluster = Cluster({"shop": EMPTY, "mail": FULL}, own="shop")
+    cluster.start("mail", is_reached=False)
+    cluster.node.remote.routes.known[1] = WorkerRoute("n1", 1, {}, MagicMock())
+    cluster.node.refresh()
+    assert await cluster.has_passed() == [False, False]
+    cluster.outboxes["mail"] = EMPTY
+    assert await cluster.has_passed() == [True, True]
