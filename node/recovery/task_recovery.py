@@ -89,7 +89,7 @@ SUBMIT_MS_MAX = 60_000  # a message that was stored later than this after its su
 BY: Final = "restore"
 WAS_PARKED: Final = "it was a dead letter, or waited for a person, when the cluster was recovered"
 WAS_UNPARKED: Final = "its dead letter was gone at the recovery, so it may have been retried or closed"
-WAS_CLOSED: Final = "its dead letter was gone at the recovery, and it had not been retried"
+WAS_CLOSED: Final = "its dead letter was gone at the recovery, and the task log shows no retry"
 
 
 @dataclass(frozen=True, slots=True)

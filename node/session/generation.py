@@ -98,10 +98,12 @@ class LogIsNew(Exception):
 
 
 class LogTakenOver(Exception):
-    """A recovery has begun on the log since this node last compared its ledger with it."""
+    """A recovery has begun on the log since this node last compared its ledger with it, or it never has."""
 
     def __init__(self) -> None:
-        super().__init__("a recovery has begun on it, so it may belong to other nodes now")
+        super().__init__(
+            "it has had a recovery that this node has not seen yet, so it may belong to other nodes"
+        )
 
 
 class LogState(NamedTuple):
