@@ -66,6 +66,9 @@ def check_invariants(state: LedgerState) -> None:
     for ids, fence in state.lost_fences.items():
         known = all(value is not None for _, value in state.states.spans(ids))
         _require(known, f"{ids} is new or executed, and has the lost fence {fence}")
+    for ids, from_ms in state.steering.expires_from.items():
+        is_kept = all(not isinstance(value, Cancelled | None) for _, value in state.states.spans(ids))
+        _require(is_kept, f"{ids} is new, executed or cancelled, and expires from {from_ms}")
     # ``stopped`` has the tasks that were cancelled during an attempt, and ``last_attempts`` those that were denied
     # a further one. Both say who has done that.
     for ids, by in (*state.stopped.items(), *state.steering.last_attempts.items()):

@@ -82,8 +82,8 @@ def expires_from_ms(piece: TaskSlice, rescheduled_ms: int) -> int:
     """Returns from when the handler's ``expires``, the longest wait before a task is cancelled, counts for these
     tasks (wall clock); 0 if their message has no time. That is the submit or the due time, whichever is later.
 
-    ``rescheduled_ms``: the due time that the ledger has kept from a reschedule; 0: none. It replaces that of the
-    message. But a copy that was appended when it was due may have a newer time, such as that of a retry.
+    ``rescheduled_ms``: the due time that the ledger has kept from a reschedule; 0: none. It counts only if it is
+    later than that of the message. The ledger may have missed a further reschedule, and must not cancel early.
 
     If the message has a due time, a later time in the row counts, too, because the ledger does not know of every
     reschedule: one may have been cut short, or be older than the ledger's memory. A row does not say why it has its
@@ -91,7 +91,7 @@ def expires_from_ms(piece: TaskSlice, rescheduled_ms: int) -> int:
     for something else, such as a paused queue, has no time.
     """
     batch = piece.batch
-    due_ms = rescheduled_ms if rescheduled_ms and is_delayed(batch) else max(rescheduled_ms, batch.due_ms)
+    due_ms = max(rescheduled_ms, batch.due_ms)
     if batch.due_ms and piece.row is not None and piece.row.reason is WaitsFor.TIME:
         due_ms = max(due_ms, piece.row.due_ms)
     return max(batch.submitted_ms, due_ms)

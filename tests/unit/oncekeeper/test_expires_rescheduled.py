@@ -1,4 +1,4 @@
-"""After a reschedule, ``expires`` counts from the new time, whatever else the task must wait for."""
+"""After a reschedule to a later time, ``expires`` counts from that, whatever else the task must wait for."""
 
 from __future__ import annotations
 
@@ -60,15 +60,20 @@ def pause_for(cluster: InMemoryCluster, duration: str) -> None:
 
 @pytest.mark.parametrize("task", [send, send_in_order, send_once], ids=["plain", "ordered", "unique"])
 @pytest.mark.parametrize("when_due", ["run", "enqueue"])
-@pytest.mark.parametrize("old", ["1h", "9h"])
 @pytest.mark.parametrize(("pause", "status"), [("10m", "executed"), ("12m", "cancelled")])
 def test_in_a_paused_queue_it_expires_by_its_new_time(
-    cluster: InMemoryCluster, task: Any, when_due: str, old: str, pause: str, status: str
+    cluster: InMemoryCluster, task: Any, when_due: str, pause: str, status: str
 ) -> None:
-    handle = moved(cluster, task, old, "5h", when_due=when_due)
+    handle = moved(cluster, task, "1h", "5h", when_due=when_due)
     cluster.advance("299m")
     pause_for(cluster, pause)
     assert handle.status() == status
+
+
+def test_a_move_to_an_earlier_time_lets_no_task_expire_sooner(cluster: InMemoryCluster) -> None:
+    handle = moved(cluster, send, "9h", "1h")
+    pause_for(cluster, "545m")
+    assert handle.status() == "executed"
 
 
 def test_it_may_wait_for_another_task(cluster: InMemoryCluster) -> None:
