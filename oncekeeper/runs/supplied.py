@@ -47,5 +47,7 @@ def letter_of_halt(history: RunHistory) -> str:
     if not halt.undo:
         return reason
     undo = history.steps[halt.undo]
-    by_hand = f". If you have done {named([undo])} by hand: {supply_command(history, undo)}"
-    return cut(reason, max(_LETTER_CHARS - len(by_hand), _REASON_CHARS_MIN)) + by_hand
+    advice = (
+        f". A retry tries it again. If you have done {named([undo])} by hand: {supply_command(history, undo)}"
+    )
+    return cut(reason, max(_LETTER_CHARS - len(advice), _REASON_CHARS_MIN)) + advice

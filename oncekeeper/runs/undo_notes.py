@@ -94,9 +94,9 @@ def refusal_of(history: RunHistory, handler: Handler, body: bytes) -> str:
     """Returns why this call may repeat an undo, and what to do; "" if it may start."""
     if not handler.is_an_undo or debt_of(history, handler, body, history.serial):
         return ""
-    delete = "Delete the call, because a run calls its undos itself. If it is new work,"
-    other_task = f"{delete} declare another task as the undo, which may call this one"
-    commit = f"{delete} put workflows.commit() before it"
+    choice = "If the call undoes a step, delete it, because a run does that itself. If it is new work,"
+    other_task = f"{choice} declare another task as the undo, which may call this one"
+    commit = f"{choice} put workflows.commit() before it, which makes all earlier steps final"
     if history.parent is not None:
         return f"it is a child, and does not owe that undo, but its parent may. {other_task}"
     if any(step.called.kind == "child" for step in history.pending.values()):
