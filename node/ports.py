@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Any, NamedTuple, Protocol
 
 from oncekeeper.dedup.ids import Ids
@@ -208,6 +209,10 @@ class LogPart(Protocol):
         """Like ``run``, in a thread that has no long jobs, because claims wait for this work."""
         ...
 
+    def has_lost_tasks(self, log: TaskLog) -> bool:
+        """As in LogNews. False for a log that cannot tell."""
+        ...
+
     def hides_marks_from(self, release: str) -> bool:
         """Whether a worker of this release would not look for marks here (node/views/cluster/old_workers.py)."""
         ...
@@ -282,6 +287,11 @@ class LogNews(Protocol):
 
     def read(self, wanted: ReadSpan, answer: OnRead, failed: Callable[[LogUnusable], None]) -> bool:
         """Reads tasks and answers later, if it can do that without a thread. Returns whether it can."""
+        ...
+
+    def has_lost_tasks(self, log: Any) -> bool:
+        """Whether this handle's life of the log began without tasks of which the node had heard. Any thread may
+        call it. Only a log that has lives needs it."""
         ...
 
     @property
@@ -428,5 +438,7 @@ class Parts:
     """Asks the history in PostgreSQL which of these tasks have finished. Raises HistoryAway and SearchTooLong."""
     ring: KeyRing = NO_KEYS
     """Encrypts what this node stores of tasks."""
+    progress_file: Path | None = None
+    """Keeps how far the task log had come (node/session/log_loss.py). None if the node has no files."""
     bundles: BundleStore | None = None
     """None if nobody may deploy code."""

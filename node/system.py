@@ -243,6 +243,7 @@ def real_parts(config: NodeConfig, secret: bytes, tls: NodeTls | None, umask: in
     return parts_with(
         config,
         umask,
+        progress_file=config.data_dir / "log-progress",
         roster=roster,
         log=log,
         wake=wake,

@@ -62,6 +62,7 @@ from oncekeeper.node.session.assignment import assignment_of
 from oncekeeper.node.session.fitness import Fitness
 from oncekeeper.node.session.generation import LedgerBehind, LogIsNew
 from oncekeeper.node.session.ledger_comparison import LedgerComparison, LedgersDiffer
+from oncekeeper.node.session.log_loss import LogLossWatch
 from oncekeeper.node.session.member_news import MemberNews
 from oncekeeper.node.session.reach import ReachKeeper
 from oncekeeper.node.session.session import SessionKeeper
@@ -181,6 +182,9 @@ class Wiring:
         self._rollback: RollbackWatch | None = None
         if isinstance(self.replica, Replica):
             self._rollback = RollbackWatch(parts, self.replica, lambda: self.incarnation, self.notes)
+        losses = None
+        if (file := parts.progress_file) is not None:
+            losses = LogLossWatch(file, self.log, self.ledger, self.proposer.propose, self.clock.wall_ms)
         self.guard = self.mode.guard_kind(
             self.log,
             self._is_log_remote,
@@ -191,6 +195,7 @@ class Wiring:
             self.notes,
             str(config.http),
             dict if self._rollback is None else self._rollback.own_end,
+            losses,
         )
         self._reach = ReachKeeper(self.guard, self.clock)
         self._disk = RetryingLog(self.log, self.notes, self.guard.until_sure)

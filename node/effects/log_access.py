@@ -55,6 +55,9 @@ class LogAccess(ABC):
     async def run_urgent[T](self, work: Callable[[TaskLog], T]) -> T:
         return await self.query(work)  # the thread that writes may be busy with retention
 
+    def has_lost_tasks(self, log: TaskLog) -> bool:
+        return False
+
     def hides_marks_from(self, release: str) -> bool:
         return False
 
@@ -288,6 +291,9 @@ class RemoteLog(_TwoThreads):
     @property
     def trouble(self) -> str:
         return self._news.trouble
+
+    def has_lost_tasks(self, log: TaskLog) -> bool:
+        return self._news.has_lost_tasks(log)
 
     def ask[T](
         self, work: Callable[[Any], T], answer: Callable[[T], None], failed: Callable[[LogUnusable], None]

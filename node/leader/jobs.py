@@ -21,6 +21,7 @@ from oncekeeper.node.leader.memory_renewer import MemoryRenewer
 from oncekeeper.node.leader.merge_lister import MergeLister
 from oncekeeper.node.leader.run_cleaner import RunCleaner
 from oncekeeper.node.leader.run_indexer import RunIndexer
+from oncekeeper.node.leader.run_waker import RunWaker
 from oncekeeper.node.leader.schedule_firer import Append, ScheduleFirer
 from oncekeeper.node.leader.silent_nodes import SilentNodes
 from oncekeeper.node.leader.task_requeuer import TaskRequeuer
@@ -86,6 +87,7 @@ class LeaderJobs:
         self._keys = KeyKeeper(ledger, config.node_id, config.keys_keep_ms, parts.roster, requests.propose)
         self._renewer = MemoryRenewer(ledger, log, requests.propose, self.leads, clock.wall_ms)
         self._runs = RunCleaner(ledger, log, parts.wake.wake, self.leads, clock.wall_ms)
+        self._run_waker = RunWaker(ledger, log, parts.wake.wake, self.leads, clock.wall_ms)
         self._run_indexer = RunIndexer(log, self.leads)
         self.merges = MergeLister(ledger, log, requests.propose, self.leads, look_at_outbox, spawn)
         self.versions = VersionRaiser(ledger, parts.roster, proposer, is_leader, notes, log.hides_marks_from)
@@ -123,6 +125,7 @@ class LeaderJobs:
             self._log_cleaner,
             self._writes,
             self._runs,
+            self._run_waker,
             self._run_indexer,
             self.versions,
             self.members,

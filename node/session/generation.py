@@ -33,7 +33,7 @@ import logging
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from math import inf
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, Protocol
 
 from attrs import define, field
 from msgspec.structs import replace
@@ -124,6 +124,16 @@ class LogState(NamedTuple):
         return self.record is None and self.progress == Progress()
 
 
+class LossWatch(Protocol):
+    """Looks after a log that is older than it was (node/session/log_loss.py)."""
+
+    async def has_gone_back(self, before: LogState | None, seen: LogState) -> bool: ...
+
+    async def doubt_runs(self) -> None: ...
+
+    async def keep(self, progress: Progress) -> None: ...
+
+
 def progress_of(ledger: Ledger) -> Progress:
     return Progress(ledger.counts().allocated, ledger.last_session, ledger.now_ms)
 
@@ -191,6 +201,7 @@ class GenerationGuard:
     """How this node names itself when it tells a recovery that it still runs."""
     _own_end: Callable[[], dict[str, StoreEnd]] = dict
     """Returns how far this node's Raft store has come, for the record (node/recovery/rollback.py)."""
+    _losses: LossWatch | None = None
 
     is_admitted = False
     """Whether the ledger is known to belong to the log, so that the node may take part in the cluster."""
@@ -336,8 +347,9 @@ class GenerationGuard:
     async def _compare(self) -> None:
         asked_ms = self._clock.lease_ms()
         ledger_ms = self._ledger.now_ms
+        before = self.seen
         seen = await self._log.run_urgent(read_state)
-        if not await self._fits(seen) or self._note.at_ms():
+        if not await self._fits(seen) or self._note.at_ms() or not await self._heed_loss(before, seen):
             return
         self.seen = seen
         self.is_admitted |= seen.record is not None
@@ -352,6 +364,7 @@ class GenerationGuard:
             # Leave the progress as it is. New progress would make the other nodes write, and so on for ever.
             await self._put(seen, replace(self.record, stores=self.record.stores | end))
         self._notes.pop("generation", None)
+        await self._keep(self.record.progress)
 
     async def _fits(self, seen: LogState) -> bool:
         if seen.record is not None and seen.record.is_recovering:
@@ -371,6 +384,21 @@ class GenerationGuard:
         if is_current:
             self._ask_for_recovery(LedgerBehind(ours, seen.progress))
         return False
+
+    async def _heed_loss(self, before: LogState | None, seen: LogState) -> bool:
+        """Puts the runs of workflows in doubt if the log has gone back. Returns whether the node may use it."""
+        if self._losses is None:
+            return True
+        if await self._losses.has_gone_back(before, seen):
+            self._sure_until_ms = -inf
+            if not await self._barrier():
+                return False
+            await self._losses.doubt_runs()
+        return True
+
+    async def _keep(self, progress: Progress) -> None:
+        if self._losses is not None:
+            await self._losses.keep(progress)
 
     async def _may_use_new_log(self) -> bool:
         if not await self._barrier():
@@ -499,3 +527,4 @@ class GenerationGuard:
             with suppress(TimeoutError, Unsent, UnknownAppend, LogUnusable):
                 async with asyncio.timeout(within_s):
                     await self._log.run_urgent(lambda log: put(log, last))
+                    await self._keep(last.progress)

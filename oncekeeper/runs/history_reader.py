@@ -18,9 +18,11 @@ Find = Callable[[Sequence[bytes]], Sequence[HistoryRecord]]
 
 
 class HistoryReader:
-    """Reads the pages that ``history`` lacks; without one, the summary and all pages since the last restart."""
+    """Reads the pages that ``history`` lacks; without one, the summary and all pages since the last restart.
 
-    def __init__(self, run: str, history: RunHistory | None = None) -> None:
+    ``is_old``: the history was read some time ago, so the log may have lost its end since, as in a failover."""
+
+    def __init__(self, run: str, history: RunHistory | None = None, is_old: bool = False) -> None:
         self.history = history or RunHistory(run)
         self.summary: RunSummary | None = None
         self.pages: list[Page] = []
@@ -30,15 +32,20 @@ class HistoryReader:
         self._next = self.history.pages
         self._window = 1
         self._wanted: list[bytes] = []
+        self.is_ahead = False
+        """Whether the log lacks the last page of an old history. Then the caller must throw that history away."""
+        self._last = [page_id(run, self._birth, self._next - 1)] if is_old and self._next else []
 
     def wanted(self) -> list[bytes]:
         """Returns the ids for the next query."""
         run = self.history.run
         self._wanted = [page_id(run, self._birth, self._next + at) for at in range(self._window)]
-        return self._wanted if self._birth else [*self._wanted, summary_id(run)]
+        return [*self._wanted, *self._last] if self._birth else [*self._wanted, summary_id(run)]
 
     def take(self, found: Mapping[bytes, HistoryRecord]) -> None:
         """Takes the answer. Raises LogUnusable if the history cannot be read."""
+        self.is_ahead |= any(each not in found for each in self._last)
+        self._last = []
         if not self._birth and (record := found.get(summary_id(self.history.run))) is not None:
             summary = self.summary = summary_in(record.text)
             self.history = RunHistory(self.history.run, summary.first_page)

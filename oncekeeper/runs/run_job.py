@@ -74,7 +74,7 @@ class RunJob:
         self.turns = turns
         self.run = turns[0].run
         self.live = live or LiveRun(RunHistory(self.run))
-        self.reader: HistoryReader | None = HistoryReader(self.run, self.live.history)
+        self.reader: HistoryReader | None = HistoryReader(self.run, self.live.history, is_old=True)
         """Must be done before ``next_write``."""
         if live is not None and all(_ends_last_step(turn, live.history) for turn in turns):
             self.reader = None  # if another page has followed after all, the log refuses ours
@@ -168,6 +168,9 @@ class RunJob:
         """Adds the pages that were read. Returns False if the job must begin again, and read the whole history."""
         if self.reader is None:
             return True
+        if self.reader.is_ahead:
+            self._begin_again()  # our history may have news that the log has lost, so it would ignore their turns
+            return False
         ours = self.live.history.new_notes
         if any(ours.contradict(notes_in(page.text)) for page, _ in self.reader.pages):
             self._begin_again()  # the function has read something else here than in another worker

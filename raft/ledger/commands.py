@@ -205,7 +205,7 @@ class Expire(msgspec.Struct, frozen=True, array_like=True, tag="EX"):
 
 
 class DoubtRuns(msgspec.Struct, frozen=True, array_like=True, tag="DR"):
-    """A recovery tells that *runs* (calls of workflows) may have gone further than their restored histories say.
+    """A node tells that *runs* (calls of workflows) may have gone further than their restored histories say.
     Nodes then put their further *steps*, the tasks that they start, in doubt before the first attempt, unless the
     step has ``on_doubt="rerun"`` (raft/ledger/run_doubts.py). Version 8."""
 

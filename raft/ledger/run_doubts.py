@@ -8,6 +8,7 @@ was submitted before that time, nodes put each of its steps in doubt when they a
 unless the step has ``on_doubt="rerun"`` (node/coordinator/base/restored_steps.py). A run that another run has
 started counts as being as old as that one. A person must decide each such step, even with ``on_doubt="skip"``,
 unless its handler has a *check* (a function that looks for the effect) that does not rely on the task's id.
+A node notes such a time, too, if only the log has gone back (node/session/log_loss.py).
 
 Nothing tells how far a run had come. Even a step that left no effect may have been tried: it may have failed, and
 the run may have gone on to later ones. So the doubt stays *open* until a person *trusts* the runs. The ledger notes

@@ -220,3 +220,45 @@ def test_a_task_in_doubt_that_a_restored_database_lacks_is_shown(
     with PostgresCluster(tmp_path, log_url(server.port), nodes=1) as cluster:
         cluster.up()
         a_task_in_doubt_that_the_log_has_lost_is_shown(cluster, server.copy, server.put_back)
+
+
+@pytest.mark.nightly
+def test_a_run_that_a_failover_puts_back_goes_on_and_repeats_no_step(tmp_path: Path) -> None:
+    with running_server() as server:  # its own, because the test leaves it dead
+        fail_over_under_a_run(server, tmp_path)
+
+
+def fail_over_under_a_run(server: PostgresServer, tmp_path: Path) -> None:
+    replica = PostgresServer(of=server)
+    url = log_url(server.port, replica.port)
+    try:
+        replica.start()
+        with PostgresCluster(tmp_path, url, nodes=1, app="tests.support.napping_app:app") as cluster:
+            cluster.up()
+            notes = cluster.home / "notes"
+            run = cluster.client.submit("real.nap", {}).id
+
+            def has_run_in_replica() -> bool:
+                query = f"SELECT FROM {url.partition('?schema=')[2]}.aside"
+                with psycopg.connect(f"postgresql://postgres@127.0.0.1:{replica.port}/postgres") as database:
+                    return len(database.execute(query).fetchall()) >= 2  # its page and its summary
+
+            def state() -> str:
+                return str(cluster.api().get(f"/v1/runs/{run}")["state"])
+
+            eventually("the replica has the run", has_run_in_replica)
+            replica.kill()
+            assert not notes.exists()
+            eventually("its first step has run", notes.exists)
+            eventually("that is settled", lambda: cluster.executed() >= 3)
+            server.kill()
+            replica.start()
+            replica.promote()
+            eventually("the node notices", lambda: "the task log has gone back" in cluster.log_text("n1"))
+            cluster.forget_client()
+            cluster.cli("workflow", "send", run, "go")
+            eventually("the next step is in doubt", lambda: (cluster.status() or {})["tasks"]["suspect"] == 1)
+            assert (state(), notes.read_text()) == ("running", "a")
+            assert "workflow trust" in str(cluster.api().get("/v1/attention"))
+    finally:
+        replica.remove()

@@ -101,6 +101,7 @@ class LogListener:
         self._written: tuple[str, dict[int, int]] = ("", {})
         self._untold = 0
         self._unreachable = self._lost = ""
+        self._life_with_loss = ""
         self._link: LoopConnection | None = None
         self._reads = 0  # whose callers have no answer yet
         self._answers: list[Callable[[], None]] = []
@@ -361,6 +362,12 @@ class LogListener:
 
     # --- anywhere -------------------------------------------------------------------------------------------------
 
+    def has_lost_tasks(self, log: PostgresLog) -> bool:
+        """``log`` may have reached the new life before this listener has."""
+        # Take the ends first. Those of a new life are set after its marks, and look like a loss beside older marks.
+        ends = dict(self._ends)
+        return log.lives.lost(self._lives, ends) > 0 or log.lives.life == self._life_with_loss
+
     def _grown(self, seen: Mapping[int, int], ends: Mapping[int, int]) -> frozenset[int]:
         """Returns the partitions that have grown without a notification. ``seen``: their ends, as they were known
         before these were asked for. Raises LogUnusable if they were higher."""
@@ -389,6 +396,7 @@ class LogListener:
 
     def _tell_losses(self, former: Lives) -> None:
         if lost := self._log.lives.lost(former, self._ends):
+            self._life_with_loss = self._log.lives.life
             self._lost = (
                 f"{self._log.address} has lost at least {lost} tasks that were submitted: it came back without its "
                 "last commits, from a replica that was behind or from a backup. Those that a node had read run all "

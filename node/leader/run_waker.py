@@ -1,0 +1,93 @@
+"""Wakes the runs of workflows after the task log may have gone back. Only the Raft leader does this.
+
+A restored log has the turns that a run was waiting for. But a newer ledger has them as executed, so they are
+skipped, and what they had stored is gone. Nothing would move such a run. So when the ledger has a new doubt about
+runs (raft/ledger/run_doubts.py), each of them gets a turn that submits again all that the run waits for.
+
+Such a turn may run any number of times. So nothing records the work, and a new leader does it again while the doubt
+is open.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Collection
+from functools import partial
+
+from attrs import define
+
+from oncekeeper.errors import LogUnusable
+from oncekeeper.log.port import TaskLog, UnknownAppend, Unsent
+from oncekeeper.log.run_port import SummaryCursor, summaries_in
+from oncekeeper.node.operations.run_pages import append_to
+from oncekeeper.node.ports import LogPart
+from oncekeeper.node.views.runs.loading import find_history, find_summary
+from oncekeeper.raft.ledger.ledger import Ledger
+from oncekeeper.runs.draft import Draft
+from oncekeeper.runs.events import WakeUp
+from oncekeeper.runs.names import is_born_before
+from oncekeeper.runs.pages import RunSummary, summary_in
+
+_log = logging.getLogger("oncekeeper.node")
+
+LOOK_MS = 2_000
+STEP_ROWS = 256
+
+
+@define(eq=False)
+class RunWaker:
+    _ledger: Ledger
+    _log: LogPart
+    _wake: Callable[[Collection[int]], None]
+    _is_leader: Callable[[], bool]
+    _wall_ms: Callable[[], int]
+    _woken_ms: int = 0
+    """The time of the last doubt whose runs need no waking by this node."""
+    _has_looked: bool = False
+
+    async def with_log[T](self, work: Callable[[TaskLog], T]) -> T:
+        return await self._log.run(work)
+
+    def wake(self, partitions: Collection[int]) -> None:
+        self._wake(partitions)
+
+    async def run(self) -> None:
+        while True:
+            await self.look()
+            await asyncio.sleep(LOOK_MS / 1000)
+
+    async def look(self) -> None:
+        doubt = self._ledger.run_doubt
+        # A person may trust the runs before they are woken, so only an ended doubt that is old news counts as done.
+        if not doubt.is_open and not (self._has_looked and self._is_leader()):
+            self._woken_ms = doubt.before_ms
+        self._has_looked = True
+        if doubt.before_ms == self._woken_ms or not self._is_leader():
+            return
+        try:
+            await self._wake_all(doubt.before_ms)
+        except (LogUnusable, Unsent, UnknownAppend) as error:
+            _log.warning("restored runs of workflows were not all woken: %s; trying again", error)
+        else:
+            self._woken_ms = doubt.before_ms
+
+    async def _wake_all(self, before_ms: int) -> None:
+        cursor = SummaryCursor()
+        while found := await self.with_log(partial(summaries_in, after=cursor, limit=STEP_ROWS)):
+            for summary in (summary_in(each.text) for each in found):
+                is_due = is_born_before(summary.opened.birth, before_ms) and await self._is_awaited(summary)
+                if is_due and (history := await find_history(self, summary.opened.run)) is not None:
+                    await append_to(self, history, self._wall_ms(), _tell)
+            cursor = SummaryCursor(found[-1].id)
+
+    async def _is_awaited(self, summary: RunSummary) -> bool:
+        """Whether the run is open, or may have to tell its parent of its end again."""
+        if not summary.is_over:
+            return True
+        parent = await find_summary(self, summary.parent) if summary.parent else None
+        return parent is not None and not parent.is_over
+
+
+def _tell(draft: Draft) -> None:
+    draft.tell(WakeUp(repairs=True))

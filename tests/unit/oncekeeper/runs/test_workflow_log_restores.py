@@ -1,0 +1,197 @@
+"""Only the task log goes back, so the ledger has turns and steps as executed that the histories do not know."""
+
+import asyncio
+from types import SimpleNamespace
+
+import pytest
+
+from oncekeeper.chaos.testing.memory_cluster import InMemoryCluster
+from oncekeeper.chaos.testing.world import WorldAsNode, at_once
+from oncekeeper.node.leader.run_waker import RunWaker
+from oncekeeper.node.operations.trust_runs import trust_runs
+from oncekeeper.node.views.runs.troubled_runs import troubled_runs
+from oncekeeper.raft.ledger.commands import DoubtRuns
+from oncekeeper.worker.attempts import hosts
+from oncekeeper.workflows import receive, sleep
+from tests.support.inline_steps import call_inline
+from tests.support.workflow_shop import Shop
+
+
+@pytest.fixture
+def cluster():
+    with InMemoryCluster(nodes=1, partitions=2) as cluster:
+        yield cluster
+
+
+class LogCopy:
+    def __init__(self, cluster):
+        self._cluster = cluster
+        self._world = cluster._world
+        self._copy = self._world.log._database.serialize()
+
+    def put_back(self):
+        self._cluster.kill("n1")
+        self._cluster._members["n1"].marks.clear()
+        self._world.now_ms += 60_000
+        self._world.log._database.deserialize(self._copy)
+        self._cluster.start("n1")
+
+    def notice(self, is_trusted_at_once=False):
+        """Does what the nodes do when they notice the loss (tests/unit/node/session/test_log_loss.py)."""
+        world = self._world
+        node = WorldAsNode(world)
+        log = SimpleNamespace(run=node.with_log)
+        waker = RunWaker(world.ledger, log, node.wake, lambda: True, lambda: world.wall_ms)
+        asyncio.run(waker.look())
+        world.propose((DoubtRuns(world.wall_ms + 1),))
+        if is_trusted_at_once:
+            at_once(trust_runs(node, "ann"))
+        asyncio.run(waker.look())
+        self._cluster.advance(30)
+
+
+def needs(cluster):
+    found = at_once(troubled_runs(WorldAsNode(cluster._world), cluster._world.wall_ms))
+    return [each.title for each in found.needs]
+
+
+def noting(shop, **options):
+    @shop.app.task(**options)
+    def note(text: str) -> None:
+        shop.done.append(text)
+
+    return note
+
+
+def ended_and_put_back(cluster, flow):
+    run = flow.submit()
+    cluster.advance(5)
+    copy = LogCopy(cluster)
+    run.result()
+    copy.put_back()
+    return run, copy
+
+
+@pytest.mark.parametrize("is_trusted_at_once", [False, True])
+def test_a_run_whose_turn_is_skipped_goes_on_and_repeats_no_step(cluster, is_trusted_at_once):
+    shop = Shop()
+    note = noting(shop)
+    flow = shop.workflow(lambda: [sleep(20), note("a"), note("b"), note("c")])  # b and c are entrusted
+    run, copy = ended_and_put_back(cluster, flow)
+    cluster.advance(600)
+    assert (run.info()["state"], needs(cluster)) == ("running", [])
+    copy.notice(is_trusted_at_once)
+    assert (run.info()["state"], shop.done) == ("succeeded", ["a", "b", "c"])
+
+
+def test_a_run_that_lacks_the_result_of_an_executed_step_is_reported(cluster):
+    shop = Shop()
+    run, copy = ended_and_put_back(cluster, shop.workflow(lambda: [sleep(20), shop.do("a")]))
+    cluster._world.attempts.clear()
+    copy.notice()
+    assert (run.info()["state"], shop.done) == ("stopped", ["a"])
+    assert "has stopped" in needs(cluster)[0]
+
+
+@pytest.mark.usefixtures("no_inline_step_is_slow")
+def test_an_inline_step_runs_again_as_its_on_doubt_allows(cluster):
+    shop = Shop()
+    note = noting(shop, on_doubt="rerun", inline=True)
+    flow = shop.workflow(lambda: [sleep(20), note("a")])
+    cluster.use(shop.app)
+    call_inline(shop.app)
+    run, copy = ended_and_put_back(cluster, flow)
+    copy.notice()
+    assert (run.info()["state"], shop.done) == ("succeeded", ["a", "a"])
+
+
+@pytest.mark.parametrize(("is_noticed", "charges"), [(False, 2), (True, 1)])
+def test_only_the_doubt_stops_a_step_that_has_another_id_on_another_path(cluster, is_noticed, charges):
+    shop = Shop()
+    note = noting(shop)
+    run = shop.workflow(lambda: [receive("go") and sleep(1), note("charge")]).submit()
+    cluster.advance(5)
+    copy = LogCopy(cluster)
+    run.send("go", False)
+    run.result()
+    copy.put_back()
+    if is_noticed:
+        copy.notice()
+    run.send("go", True)
+    cluster.advance(30)
+    assert shop.done == ["charge"] * charges
+    assert len(cluster.in_doubt()) == len(needs(cluster)) == is_noticed
+
+
+def test_a_child_tells_its_parent_again(cluster):
+    shop = Shop()
+
+    @shop.app.workflow(queue="children")
+    def child() -> None:
+        sleep(20)
+
+    @shop.app.workflow(queue="parents")
+    def parent() -> None:
+        child()
+
+    run = parent.submit()
+    cluster.advance(5)
+    cluster.pause("parents")
+    cluster.advance(30)
+    copy = LogCopy(cluster)
+    cluster.resume("parents")
+    run.result()
+    copy.put_back()
+    copy.notice()
+    assert run.info()["state"] == "succeeded"
+
+
+def test_a_worker_does_not_wake_a_run_from_the_newer_history_that_it_remembers(cluster):
+    shop = Shop()
+    note = noting(shop, queue="slow")
+    run = shop.workflow(lambda: [sleep(20), note("a")]).submit()
+    hosts[-1].runs.short_max = 10
+    cluster.pause("slow")
+    cluster.advance(5)
+    copy = LogCopy(cluster)
+    cluster.advance(30)
+    copy.put_back()
+    copy.notice()
+    cluster.resume("slow")
+    cluster.resolve(held(cluster), executed=False)
+    cluster.advance(30)
+    assert (run.info()["state"], shop.done) == ("succeeded", ["a"])
+
+
+def held(cluster):
+    cluster.advance(30)
+    (step,) = cluster.in_doubt()
+    return step
+
+
+def test_a_known_gap_a_step_with_the_id_of_an_executed_one_is_left_out(cluster):
+    shop = Shop()
+    note = noting(shop)
+    run = shop.workflow(lambda: note(receive("go"))).submit()
+    cluster.advance(5)
+    copy = LogCopy(cluster)
+    run.send("go", "charge")
+    run.result()
+    copy.put_back()
+    copy.notice()
+    run.send("go", "refund")
+    run.result()
+    assert shop.done == ["charge"]
+
+
+def test_a_known_gap_a_child_that_began_after_the_backup_has_no_history(cluster):
+    shop = Shop()
+
+    @shop.app.workflow
+    def child() -> None:
+        sleep(1)
+
+    run, copy = ended_and_put_back(cluster, shop.workflow(lambda: [sleep(20), child()]))
+    copy.notice()
+    assert run.info()["state"] == "running"
+    assert "older than a restore" in needs(cluster)[0]
