@@ -12,10 +12,10 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Collection
+from collections.abc import AsyncIterator, Callable, Collection
 from functools import partial
 
-from attrs import define
+from attrs import Factory, define
 
 from oncekeeper.errors import LogUnusable
 from oncekeeper.log.port import TaskLog, UnknownAppend, Unsent
@@ -43,8 +43,11 @@ class RunWaker:
     _is_leader: Callable[[], bool]
     _wall_ms: Callable[[], int]
     _woken_ms: int = 0
-    """The time of the last doubt whose runs need no waking by this node."""
+    """The time of the last doubt whose runs this node has listed in ``_asleep``, or need not wake."""
+    _asleep: list[str] = Factory(list)
+    """The runs that are still to be woken."""
     _has_looked: bool = False
+    """Whether it has looked at the ledger before. Until then, it cannot tell whether an ended doubt is new."""
 
     async def with_log[T](self, work: Callable[[TaskLog], T]) -> T:
         return await self._log.run(work)
@@ -63,23 +66,35 @@ class RunWaker:
         if not doubt.is_open and not (self._has_looked and self._is_leader()):
             self._woken_ms = doubt.before_ms
         self._has_looked = True
-        if doubt.before_ms == self._woken_ms or not self._is_leader():
+        if not self._is_leader():
             return
-        try:
-            await self._wake_all(doubt.before_ms)
-        except (LogUnusable, Unsent, UnknownAppend) as error:
-            _log.warning("restored runs of workflows were not all woken: %s; trying again", error)
-        else:
+        if is_new := doubt.before_ms != self._woken_ms:
+            try:
+                self._asleep = [run async for run in self._runs_before(doubt.before_ms)]
+            except (LogUnusable, Unsent, UnknownAppend) as error:
+                _log.warning("restored runs of workflows were not woken: %s; trying again", error)
+                return
             self._woken_ms = doubt.before_ms
+        self._asleep = [run for run in self._asleep if not await self._wakes(run, tells=is_new)]
 
-    async def _wake_all(self, before_ms: int) -> None:
+    async def _runs_before(self, before_ms: int) -> AsyncIterator[str]:
         cursor = SummaryCursor()
         while found := await self.with_log(partial(summaries_in, after=cursor, limit=STEP_ROWS)):
             for summary in (summary_in(each.text) for each in found):
-                is_due = is_born_before(summary.opened.birth, before_ms) and await self._is_awaited(summary)
-                if is_due and (history := await find_history(self, summary.opened.run)) is not None:
-                    await append_to(self, history, self._wall_ms(), _tell)
+                if is_born_before(summary.opened.birth, before_ms) and await self._is_awaited(summary):
+                    yield summary.opened.run
             cursor = SummaryCursor(found[-1].id)
+
+    async def _wakes(self, run: str, tells: bool) -> bool:
+        """Returns whether that has worked. A damaged history must not keep the other runs from being woken."""
+        try:
+            if (history := await find_history(self, run)) is not None:
+                await append_to(self, history, self._wall_ms(), _tell)
+        except (LogUnusable, Unsent, UnknownAppend) as error:
+            if tells:
+                _log.warning("the restored run %s was not woken: %s; trying again", run, error)
+            return False
+        return True
 
     async def _is_awaited(self, summary: RunSummary) -> bool:
         """Whether the run is open, or may have to tell its parent of its end again."""

@@ -129,7 +129,7 @@ class LossWatch(Protocol):
 
     async def has_gone_back(self, before: LogState | None, seen: LogState) -> bool: ...
 
-    async def doubt_runs(self) -> None: ...
+    async def doubt_runs(self, seen: LogState) -> None: ...
 
     async def keep(self, progress: Progress) -> None: ...
 
@@ -393,7 +393,7 @@ class GenerationGuard:
             self._sure_until_ms = -inf
             if not await self._barrier():
                 return False
-            await self._losses.doubt_runs()
+            await self._losses.doubt_runs(seen)
         return True
 
     async def _keep(self, progress: Progress) -> None:

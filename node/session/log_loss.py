@@ -41,6 +41,8 @@ class LogLossWatch:
     _wall_ms: Callable[[], int]
     _kept: Progress | None = None
     """What the file has; None until it was read."""
+    _doubted_ms: int | None = None
+    """The time of the ledger's last doubt about runs, as of the last look that found no loss."""
 
     async def has_gone_back(self, before: LogState | None, seen: LogState) -> bool:
         """``before``: what this node knew when it began the look that found ``seen``; None at its start."""
@@ -56,11 +58,19 @@ class LogLossWatch:
         # begin the doubt again after a person has ended it.
         former = before or seen.record
         is_new_life = bool(seen.life) and former is not None and former.life != seen.life
-        return is_new_life and await self._log.run_urgent(self._log.has_lost_tasks)
+        if is_new_life and await self._log.run_urgent(self._log.has_lost_tasks):
+            return True
+        self._doubted_ms = self._ledger.run_doubt.before_ms
+        return False
 
-    async def doubt_runs(self) -> None:
-        """Call it with a ledger that has caught up."""
-        if self._ledger.version >= RUN_DOUBTS_SINCE:
+    async def doubt_runs(self, seen: LogState) -> None:
+        """Call it with a ledger that has caught up.
+
+        This node may have been paused or cut off, while the others doubted the runs and went on in the log's new
+        life. It must not begin the doubt again then, because a person may have ended it."""
+        is_doubted = self._doubted_ms not in (None, self._ledger.run_doubt.before_ms)
+        have_gone_on = bool(seen.life) and seen.record is not None and seen.record.life == seen.life
+        if self._ledger.version >= RUN_DOUBTS_SINCE and not (is_doubted and have_gone_on):
             await self._propose((DoubtRuns(self._wall_ms() + 1),))
             _log.critical(
                 "the task log has gone back, so further steps of open runs of workflows are in doubt"

@@ -194,6 +194,7 @@ class LogListener:
         connection = self._log.open()
         if self._log.lives.life != self._lives.life:
             self._tell_losses(self._lives)
+            self._ends = {}  # if the new life's are lower, the old ones would look like a loss at each restart
             self._lives = self._log.lives
             self._tell(self.on_new_life)
         connection.execute("SELECT set_config('application_name', ?, false)", (_name(self._log),))

@@ -1,9 +1,11 @@
 """A node puts the runs of workflows in doubt before it uses a task log that has gone back."""
 
-from unittest.mock import patch
+from unittest.mock import MagicMock, patch
 
 import pytest
 
+from oncekeeper.log.postgresql.listener import LogListener
+from oncekeeper.log.postgresql.lives import Lives, Seen
 from oncekeeper.node.session.log_loss import LogLossWatch
 from oncekeeper.raft.ledger.commands import AllocateIds, TrustRuns
 from oncekeeper.raft.ledger.versions import NEWEST
@@ -58,3 +60,24 @@ async def test_a_new_life_begins_the_doubt_only_if_it_lacks_tasks(tmp_path, has_
     late = Watched(log, tmp_path / "other", node)
     late.has_lost_tasks = has_lost_tasks
     assert [await node.doubts(), await late.doubts()] == [False, False]
+
+
+async def test_a_node_that_was_paused_does_not_begin_the_doubt_again(tmp_path):
+    node = Watched(log := log_with_a_task(is_settled=True), tmp_path / "progress")
+    await node.doubts()
+    paused = Watched(log, tmp_path / "other", node)
+    await paused.doubts()
+    log.life = "second"
+    node.has_lost_tasks = paused.has_lost_tasks = True
+    assert await node.doubts()
+    node.driver.do(TrustRuns())
+    assert not await paused.doubts()
+
+
+def test_a_restart_is_no_loss_after_the_log_was_replaced_by_a_shorter_one(tmp_path):
+    Lives("old", []).write(tmp_path / "seen", {0: 5_000})
+    log = MagicMock(seen=Seen(), lives=Lives("new", []), ends=lambda: {0: 7})
+    listener = LogListener(log, tmp_path / "seen")
+    listener._connect()
+    log.lives = Lives("restarted", [(7, 10**7, 7)])
+    assert not listener.has_lost_tasks(log)

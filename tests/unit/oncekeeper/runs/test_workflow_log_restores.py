@@ -7,8 +7,10 @@ import pytest
 
 from oncekeeper.chaos.testing.memory_cluster import InMemoryCluster
 from oncekeeper.chaos.testing.world import WorldAsNode, at_once
+from oncekeeper.errors import LogUnusable
 from oncekeeper.node.leader.run_waker import RunWaker
 from oncekeeper.node.operations.trust_runs import trust_runs
+from oncekeeper.node.views.runs.loading import find_history
 from oncekeeper.node.views.runs.troubled_runs import troubled_runs
 from oncekeeper.raft.ledger.commands import DoubtRuns
 from oncekeeper.worker.attempts import hosts
@@ -195,3 +197,26 @@ def test_a_known_gap_a_child_that_began_after_the_backup_has_no_history(cluster)
     copy.notice()
     assert run.info()["state"] == "running"
     assert "older than a restore" in needs(cluster)[0]
+
+
+def test_a_damaged_history_keeps_no_other_run_asleep(cluster, monkeypatch):
+    shop = Shop()
+    note = noting(shop)
+    flow = shop.workflow(lambda: [sleep(20), note("a")])
+    runs = [flow.submit() for _ in range(3)]
+    cluster.advance(5)
+    copy = LogCopy(cluster)
+    cluster.run_until_idle()
+    copy.put_back()
+    asked = []
+
+    async def find_all_but_the_first(node, run):
+        asked.append(run)
+        if run == asked[0]:
+            raise LogUnusable("the log is damaged")
+        return await find_history(node, run)
+
+    monkeypatch.setattr("oncekeeper.node.leader.run_waker.find_history", find_all_but_the_first)
+    copy.notice()
+    assert sorted(run.info()["state"] for run in runs) == ["running", "succeeded", "succeeded"]
+    assert shop.done == ["a"] * 3
