@@ -396,7 +396,7 @@ class App:
     def workflow(self, **options: Unpack[WorkflowOptions]) -> WorkflowDecorator: ...
     def workflow(self, function: Callable[..., Any] | None = None, **options: Any) -> Any:
         """Makes a function a workflow: ``@app.workflow`` or ``@app.workflow(queue="orders", ...)``. Each task that
-        it calls is a step, which takes effect exactly once. See docs/guides/workflows.md.
+        it calls is a step, which keeps that task's guarantees and ``on_doubt``. See docs/guides/workflows.md.
 
         The options mean the same as in ``task``. ``rate`` and ``expires`` are about the starts of runs. Retries,
         time limits and checks belong to the steps. The application's middleware runs around steps only.

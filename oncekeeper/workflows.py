@@ -257,9 +257,9 @@ def publish(name: str, value: object, /) -> None:
 def emit(value: object, /) -> None:
     """Appends an item to the stream that programs follow with ``run.stream()``.
 
-    A step may call it, too, and readers get the item while the step still runs. There it does not wait, so an async
-    step calls it without ``await``. In a task that is no step, or that is called as a plain function, it does
-    nothing. In all other code it raises OncekeeperError."""
+    A step may call it, too, and readers get the item while the step still runs. There it waits only while over
+    8 MiB are unsent, and an async step calls it without ``await``. In a task that is no step, or that is called as
+    a plain function, it does nothing. In all other code it raises OncekeeperError."""
     text = text_of(value, "item")
     call: FunctionCall | None = inherited.workflow.get()
     if call is not None:

@@ -320,7 +320,8 @@ class InMemoryCluster:
         return {name: member.alive for name, member in self._members.items()}
 
     def kill(self, node: str) -> None:
-        """Kills a node as ``kill -9`` does. Its session lapses 4 s later, and then its tasks are in doubt."""
+        """Kills a node as ``kill -9`` does. Its session lapses 4 s later, and then its tasks are in doubt at
+        once: unlike a real cluster, this one has no grace period."""
         if node not in self._members:
             raise ValueError(f"there is no node {node!r}: {', '.join(self._members)}")
         self._members[node].die()

@@ -63,7 +63,7 @@ async def get_workers(node: NodeApi) -> WorkersAnswer:
     """All remote workers
 
     A worker is listed while it has a lease. `draining`: it takes no more tasks. `out of reach`: this node has no
-    connection to it, and its tasks are in doubt if its lease lapses.
+    connection to it, and its tasks are in doubt once its lease has lapsed and their grace period is over.
     """
     return await list_workers(node)
 

@@ -288,7 +288,8 @@ class WorkflowRun[R]:
     def stream(self, kind: type[T], *, after: str = "") -> Iterator[StreamItem[T]]: ...
     def stream(self, kind: Any = Any, *, after: str = "") -> Iterator[StreamItem[Any]]:
         """Yields each item that the run and its steps emit, once and in order, from the first or behind the cursor
-        ``after``. It waits for more until the run has ended or failed."""
+        ``after``. It waits for more until the run has ended or failed. A step's last items may be missing, for
+        example if its worker dies. See docs/reference/workflows.md."""
         convert = converter(kind)
         answer = {"next": after, "is_over": False}
         while not (answer["is_over"] or answer.get("is_idle")):
