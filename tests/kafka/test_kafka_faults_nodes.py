@@ -12,6 +12,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterator
+from contextlib import closing
 from functools import partial
 from pathlib import Path
 
@@ -99,6 +100,7 @@ def test_submitters_killed_in_the_midst_of_sending_leave_nothing_half_done(
     cluster: KafkaCluster, tmp_path: Path
 ) -> None:
     pids = []
+    flushes = []
     for turn in range(4):
         heard = tmp_path / f"acknowledged-{turn}"
         with heard.open("wb") as out:
@@ -116,8 +118,14 @@ def test_submitters_killed_in_the_midst_of_sending_leave_nothing_half_done(
         for handler, ids, acknowledged in heard_of(heard):
             if acknowledged:
                 cluster.acknowledged(ids, handler)
+            else:
+                flushes.append(set(ids))
+    with closing(cluster.open_log()) as log:
+        eventually("the leader has finished their writes", lambda: not log._whole._pending.unfinished())
+    content = cluster.content()
+    assert [ids for ids in flushes if ids & content.keys() and ids - content.keys()] == []
     known = cluster.history.submitted.keys()
-    untold = {id: body for id, body in cluster.content().items() if id not in known}
+    untold = {id: body for id, body in content.items() if id not in known}
     # The log has what was acknowledged, and at most one flush more of each who was killed.
     assert len(untold) <= 20 * len(pids)
     for task_id, body in untold.items():
