@@ -61,7 +61,7 @@ def test_lines_go_on_in_order_after_a_restore(tmp_path: Path, log: str) -> None:
         stage.open("ends")
         stage.wait_effects(43, "ends")
         stage.open("moves")
-        stage.progress(5, "moves")
+        stage.wait_effects(5, "moves")
         cluster.kill("n1")
 
         shutil.rmtree(cluster.cluster.dir)

@@ -209,8 +209,9 @@ class Stage:
             except NotInTime as error:
                 raise NotInTime(f"{error}: {self.cluster.status()}") from None
 
-    def progress(self, count: int, *values: str) -> None:
-        self.wait_effects(self.effects(*values) + count, *values)
+    def progress(self, count: int) -> None:
+        """Waits for so many further effects. Use it only under a load, or there may be none left."""
+        self.wait_effects(self.effects() + count)
 
     def check(self, troubled: tuple[str, ...] = ()) -> None:
         """Waits for all tasks, judges what the handlers have written, and forgets it for the next test."""

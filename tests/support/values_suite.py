@@ -87,8 +87,8 @@ def test_a_dead_letter_holds_a_long_line_in_the_store_and_no_other_until_it_is_r
     for value, handle in (("held", dead), ("passed", passed)):
         stage.open(value)
         handle.retry()
-    for node in stage.cluster.nodes:
-        stage.progress(100, "held")
+    for number, node in enumerate(stage.cluster.nodes, 1):
+        stage.wait_effects(100 * number, "held")  # not 100 more: the line moves on while a node is down
         with stage.without("kill", node):
             stage.submit("deposit", ["held"], "single")
     stage.check()
@@ -118,7 +118,7 @@ def test_a_new_owner_lets_no_task_overtake_those_that_were_just_stored(stage: St
 def test_a_paused_queue_keeps_the_order_and_merges_what_waits(stage: Stage) -> None:
     accounts = [f"paused-{number}" for number in range(ACCOUNTS)]
     submit_in_turns(stage, accounts, 4, 5)
-    stage.progress(ACCOUNTS)
+    stage.wait_effects(ACCOUNTS, *accounts)
     stage.cluster.cli("queue", "pause", "default")
     for node in stage.cluster.nodes:
         submit_in_turns(stage, accounts, 2, 5)
