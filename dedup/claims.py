@@ -50,11 +50,11 @@ class Waiting(msgspec.Struct, frozen=True, array_like=True, tag="w", gc=False):
     fence: int
     attempt: int
     due_ms: int
-    """No claim is granted before this time. A reschedule moves this time ahead, to block claims while it works, and
-    then back to the present. If the task still waits ``closed_retention_ms`` (weeks) later, the ledger sets this to
-    the present time, and so keeps the state. Only a task that was never claimed, and has no permit to start under a
-    limit for each customer or the like (its handler's option ``per``), is forgotten instead
-    (raft/ledger/retention.py)."""
+    """No claim is granted before this time. A reschedule moves this time ahead, so that the task cannot start while
+    its new start time is being stored, and then back to the present. If the task still waits
+    ``closed_retention_ms`` (weeks) later, the ledger sets this to the present time, and so keeps the state. Only a
+    task that was never claimed, and has no permit to start under a limit for each customer or the like (its
+    handler's option ``per``), is forgotten instead (raft/ledger/retention.py)."""
     how: str
     """How it came to wait. "retry": an attempt has failed. "released": its holder gave the claim back unstarted.
     "testimony": it was in doubt, and its holder has reported that it never started, or failed. "ruled": it was in
@@ -76,8 +76,9 @@ class Dead(msgspec.Struct, frozen=True, array_like=True, tag="d", gc=False):
     attempt: int
     at_ms: int
     """When it was given up, at first. The ledger forgets a dead letter ``closed_retention_ms`` (weeks) after this
-    time. To keep it longer, the ledger sets this to the present time: if another task still waits for it or its
-    message is still unread (raft/ledger/renewal.py), or if it holds back later tasks that must run in order
+    time. Its id then counts as new. The ledger puts that off, by setting this to the present time, if another task
+    still waits for the dead one, or if a message of the dead one is still unread and would start it again
+    (raft/ledger/renewal.py). It also does so if the letter holds back later tasks that must run in order
     (raft/ledger/retention.py)."""
 
 
@@ -94,7 +95,8 @@ class Cancelled(msgspec.Struct, frozen=True, array_like=True, tag="x", gc=False)
     at_ms: int
     """When it was cancelled, at first. The ledger forgets the task ``closed_retention_ms`` after this time, and its
     id then counts as new. While another task waits for it, or its message is still unread (as in a paused queue),
-    the ledger keeps moving this to the present time. A retry that began before this time is refused."""
+    the ledger keeps moving this to the present time. A person's retry that began before this time is refused, so
+    that a late or repeated request cannot undo a newer cancel."""
 
 
 class Closed(Cancelled, frozen=True, array_like=True, tag="z", gc=False):
@@ -120,8 +122,8 @@ class MergedTask(msgspec.Struct, frozen=True, array_like=True, tag="m", gc=False
 class _Listed(msgspec.Struct, eq=False):
     """The ids under one number of an ``IdIndex``.
 
-    ``count`` ids are there now. ``parts`` lists them, and maybe ids that have left. ``listed`` is the number of ids
-    in ``parts``."""
+    ``count`` ids belong under the number now. ``parts`` lists them, and maybe also former ones, because
+    ``IdIndex.drop`` only lowers ``count``. ``listed`` is the number of all ids in ``parts``."""
 
     count: int = 0
     listed: int = 0

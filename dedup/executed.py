@@ -42,7 +42,7 @@ from oncekeeper.dedup.runmap import extend
 from oncekeeper.dedup.views import in_pieces
 
 RETENTION_MS = 14 * 24 * 3600 * 1000
-"""The default retention of keys. The ledger passes its own setting."""
+"""The retention of keys if the caller names none. The ledger passes its own setting, which has another default."""
 GENERATIONS_PER_RETENTION = 4  # a generation takes new keys for the retention divided by this
 
 _MAGIC = b"OKEXEC"
@@ -144,8 +144,9 @@ class ExecutedSet:
         """Returns those of the keys that are in the set, and may be removed within half of the retention.
 
         A task that was submitted with ``after`` waits for the tasks that it names. Meanwhile the caller should
-        ``renew`` their keys: a removed key looks like a task that has not run yet. It also renews the key of an
-        executed task whose message is still unread, as in a paused queue."""
+        ``renew`` their keys: a removed key looks like a task that has not run yet. The caller also renews the key
+        of an executed task that has a message still unread, as in a paused queue. Without the key, that message
+        would look like a new task."""
         keys = list(dict.fromkeys(keys))
         if not keys:
             return []

@@ -37,9 +37,10 @@ FINGERPRINT_BYTES: Final = 8  # both parts together
 RECENT_MS: Final = 86_400_000
 RECENT_MAX: Final = 2_000_000
 """A period of ``RecentArguments`` ends after RECENT_MS, or after RECENT_MAX tasks, and two periods are kept. All
-replicas of the ledger must use the same two limits. A node may read a record of a range id that was bound and
-executed, and whose checksum is gone. If the record has been stored and due for at least RECENT_MS, the node drops
-it, because it may be the first submit, read again. A newer record becomes a dead letter."""
+replicas of the ledger must use the same two limits. RECENT_MS also decides about a record that a node cannot
+compare, because its range id was bound and executed, and the checksum is gone. If the record has been stored and
+due for at least RECENT_MS, it may be the first submit, read again, so the node drops it. A newer record is taken
+for a later submit, and becomes a dead letter."""
 _NAME_BYTES: Final = 8  # of the hash that stands for an id in RecentArguments
 _BUCKETS: Final = 16_384  # of the hash table in RecentArguments
 
@@ -124,9 +125,10 @@ class FirstSubmits:
         the task's record is a later submit."""
         self.unknown_until_ms = row.unknown_until_ms
         """The same limit as a time (wall clock; 0 before version 8), because the ledger keeps no fences of executed
-        tasks. A node uses it if another producer's record names an executed number that never had a fingerprint. If
-        that record was stored and due by this time, it may be the one that ran. Otherwise the node searches the log
-        for the first submit."""
+        tasks. It matters when another producer's record names an executed number that never had a fingerprint. If
+        that record was stored and due by this time, it may be the one that ran, and the node drops it as executed.
+        Otherwise it is taken for a later submit, and the node searches the log for the first one, to compare their
+        arguments."""
         self.bound = dict(row.bound)
         """The fingerprint of each bound id, until its task is executed or *forgotten*: the ledger keeps a dead or
         cancelled task only for a time. raft/ledger/fingerprints.py also adds keys directly, without ``bind``."""

@@ -231,9 +231,11 @@ class _Untaken:
     def __init__(self, runs: Sequence[tuple[int, int]]) -> None:
         bounds = sorted({bound for start, count in runs for bound in (start, start + count)})
         self._ends = dict(pairwise(bounds))
-        """The pieces between the runs' bounds that are left: each one's end (exclusive) by its start."""
+        """The starts and ends of all runs cut the ids into *pieces*. This has the pieces that ``take`` has not
+        given out yet: the key is a piece's start, the value its end (exclusive)."""
         self._taken_until: dict[int, int] = {}
-        """For the start of each other piece: up to where all ids are taken, at least."""
+        """For each piece that was given out, by its start: a number up to which (exclusive) all ids from that start
+        on were given out. ``take`` jumps there, and so skips many pieces in one step."""
 
     def take(self, start: int, count: int) -> list[tuple[int, int]]:
         """Returns the ids of one of the runs that were not taken before, as (start, end)."""

@@ -46,7 +46,9 @@ FILTER_ERROR_RATE = 0.01  # the share of new keys that a full Bloom filter takes
 
 _KEY_MASK = KEY_BYTES - 1  # ``offset & _KEY_MASK`` is 0 where a key begins in a bucket
 _FILL = 64  # mean number of keys in a bucket above which the next bucket splits
-_CARRY = 5  # per new key, an add copies about this many keys into the larger filter; at least a whole bucket
+_CARRY = 5
+"""While a larger Bloom filter is being filled, an add copies about this many stored keys into it for each new key,
+and at least one whole bucket. That is fast enough to complete it by the time the old filter is full."""
 # The Bloom filter tests a batch of keys one bit (a *probe*) at a time. An exact look-up costs as much as about
 # eight probes. So we stop probing when a probe rules out less than an eighth of the remaining keys: with many
 # duplicates that is after the first probe.
@@ -80,7 +82,8 @@ class KeyGeneration:
         """The views from which snapshots are still being written. Each must be told before a bucket is replaced, so
         that it can keep the old content. A view disappears from here when its reader drops it."""
         self._mask = 1
-        """Selects the low L + 1 bits of a hash, where 2**L <= len(buckets) < 2**(L+1)."""
+        """Selects the low L + 1 bits of a hash, where 2**L <= len(buckets) < 2**(L+1). These bits are the number of
+        the key's bucket. If that bucket does not exist yet, the low L bits are."""
         self._filter = BloomFilter(FILTER_KEYS_MIN, error_rate)
         """The Bloom filter in use, which has all keys."""
         self._next: BloomFilter | None = None

@@ -1,7 +1,7 @@
 """The executed range ids: an exact set, stored like Roaring bitmaps (Lemire et al. 2016), and made for runs.
 
 A *range id* is a task id that is a number, from a range that the cluster gave out. Other tasks have keyed ids
-(ids.py), which are not kept here. A *run* is consecutive ids, as (start, count). A question about many ids is
+(dedup/ids.py), which are not kept here. A *run* is consecutive ids, as (start, count). A question about many ids is
 answered in *spans*: (how many ids in a row, whether they are in the set). The ids are divided into containers of
 65,536. What a container holds decides how it is stored:
 

@@ -28,8 +28,9 @@ from oncekeeper.dedup.ids import Ids, TaskId
 
 Runs = tuple[tuple[int, int], ...]
 MANY_RUNS = 16
-"""From this many runs in one call on, ``set`` and ``remove`` change a copy of the section of the lists that has
-them, and splice it in once. They make no copy if the section has more than this many entries for each run."""
+"""If ``set`` or ``remove`` gets at least this many runs, it copies the stored entries from the lowest to the
+highest of these runs, changes the copy, and splices it in once. The number has a second use: if there are more than
+this many such entries per given run, copying would cost more than it saves, so the lists are changed in place."""
 _SORTED_AT_ONCE = 8192
 """How many keys one call of ``sorted`` gets in ``each_key``."""
 

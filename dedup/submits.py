@@ -23,8 +23,8 @@ class SubmitTimes(msgspec.Struct, frozen=True, array_like=True, gc=False):
     this time: its submit, or its due time if later. If the task stands for others, it is the latest of them all."""
     has_waited: bool = False
     """Whether the task had a delay or waited for other tasks (``after``), so that later submits may have overtaken
-    it. With ``debounce`` the ledger then looks for a newer task that can stand for it, as it does with
-    ``has_moved``."""
+    it. With ``debounce``, this flag or ``has_moved`` makes the ledger look for a newer task that can stand for this
+    one, so that old arguments do not run after newer ones."""
     has_moved: bool = False
     """Whether the task was appended to the task log again: by a person's retry, or because it was delayed, and a
     node has copied it there when it was due. Then its offset does not tell when it was submitted."""

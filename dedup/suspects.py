@@ -32,9 +32,9 @@ HELD_WITHOUT_MESSAGE = "restore:missing"
 """``Suspect.held_by`` if a recovery from a backup holds a task that the task log lacks. If a node reads the task's
 message later, it holds the task in the usual way, which replaces this word."""
 WAS_MISSING = "it had started, but the task log lacked it when the cluster was recovered"
-"""``Suspect.held_reason`` of such a task, with one exception. A running handler only writes *notes* of the tasks
-that it submits, and they become tasks when it returns. A task that the recovery knows only from a note gets another
-text."""
+"""``Suspect.held_reason`` of a task that is held as HELD_WITHOUT_MESSAGE, with one exception. When a running
+handler submits tasks, they are at first only *notes*, and become tasks when the handler returns. A task that the
+recovery knows only from such a note gets another text."""
 
 
 def is_parked(held_by: str) -> bool:

@@ -47,7 +47,8 @@ class ValueRule(msgspec.Struct, frozen=True, array_like=True, cache_hash=True, d
     """A new task is *merged* into an earlier one of its value: only the earlier one runs, for both. That happens
     while no node has claimed the earlier one for a run ("waiting"), or while it has not ended ("unfinished"). If
     the earlier one fails for good or is cancelled, the merged ones are cancelled. In some cases the new task runs
-    itself, as when the earlier one has submitted it, or the ledger is half full (raft/ledger/values.py)."""
+    itself, as when the earlier one has submitted it, or when the ledger has half of the task states that it may
+    store, and must keep the remaining room for claims (raft/ledger/values.py)."""
     debounce_ms: _Time = 0
     """A task waits this long after its submit, or after it became ready if that was later, as with a delay. A newer
     task of its value replaces it until a node has claimed it."""

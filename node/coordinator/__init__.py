@@ -1,4 +1,6 @@
-"""Decides what to do with this node's tasks. Pure: no I/O, no clock. Begin with coordinator.py.
+"""Decides what to do with this node's tasks. Pure: no I/O, no clock.
+
+Begin with node/coordinator/coordinator.py.
 
 Words that its files share:
 
@@ -14,9 +16,10 @@ Words that its files share:
     line      the tasks of one value that wait for a permit
     ticket    a number by which an *event* (an input) names the *effect* (a request for I/O) that it answers
 
-"Ticket" has two more senses. The class ``Ticket`` (in_flight.py) lists what one proposal, a batch of commands, has
-asked of the ledger. In scheduling/limit_gate.py, a ticket is a place among those who wait for a limit. "Stream" has
-other senses, too, in scheduling/ and working.py.
+"Ticket" has two more senses. The class ``Ticket`` (node/coordinator/in_flight.py) lists what one proposal, a batch
+of commands, has asked of the ledger. In node/coordinator/scheduling/limit_gate.py, a ticket is a place among those
+who wait for a limit. "Stream" has other senses, too, in node/coordinator/scheduling/ and
+node/coordinator/working.py.
 
 ``now_ms`` is the machine's monotonic clock, and ``wall_ms`` its wall clock. But ``ledger.now_ms`` is the ledger's
 own clock, which all replicas share. A ``look_ms`` is the time at which something must be looked at again, usually

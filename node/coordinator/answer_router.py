@@ -1,5 +1,6 @@
 """Passes each answer of the *ledger*, the cluster's replicated record of tasks, on to the tasks that it concerns
-(no I/O). claimer.py has made the proposal, and its *ticket* lists what was asked, in the order of the commands.
+(no I/O). node/coordinator/claimer.py has made the proposal, and its *ticket* lists what was asked, in the order of
+the commands.
 
 A *claim* asks for the right to run tasks, a *settlement* tells how their attempt has ended, and a *ruling* decides
 a doubt or cancels tasks. With ``per``, an *admit* first asks for a task's *permit*, for which the task waits in the
@@ -85,14 +86,15 @@ class AnswerRouter:
         session."""
         if claiming.is_at_once:
             # Admit and claim were sent in one proposal, so the admit may have failed, too. Then the task has no
-            # permit, and its line cannot go on without it. So it must not wait elsewhere.
+            # permit, and must return to its line: while it waited elsewhere, it would hold up the tasks behind it.
             self._line_up.add(piece)
         elif answer is m.LOG_UNCONFIRMED and self._state.partitions.is_ours(piece):
             # The *task log* stores the tasks. A *recovery* restarts the cluster from a copy of its ledger, and
-            # notes that in the log. So before tasks start, the log must confirm that no such cluster runs them
-            # instead, and note for a later recovery that they may have started. This node has waited for that in
-            # vain, so it has not sent the claim, or has given it back. Queue the tasks again at once: the next
-            # claim waits for the log anyway, and during a pause less urgent tasks would overtake them.
+            # notes that in the log. So before tasks start, the log must confirm that no recovered cluster has
+            # replaced ours, and must note for a later recovery that they may have started. The log has not done
+            # that in time, so this node has not sent the claim, or has given it back. Queue the tasks again without
+            # the pause below: the next claim waits for the log anyway, and during a pause less urgent tasks would
+            # overtake them.
             self._intake.back(piece)
         else:  # ask again after a short pause, as for tasks that another node holds
             self._intake.wait(piece, self._settings.held_look_ms, Outcome.HELD)

@@ -34,8 +34,9 @@ A retry queues up behind the tasks that wait already, like a new task. So it wai
 its stream and partition wait on disk for room. Otherwise tasks that are tried again and again would keep their room
 for ever, and the others would never be read. A delayed task that is due waits in the same way.
 
-Tasks with large arguments (*bodies*) are *heavy*, and are bounded by their bytes, too (base/body_room.py).
-``piece.weight`` is the bytes of all bodies in a heavy piece's batch, and 0 for all other pieces.
+Tasks with large arguments (*bodies*) are *heavy*, and are bounded by their bytes, too
+(node/coordinator/base/body_room.py). ``piece.weight`` is the bytes of all bodies in a heavy piece's batch, and 0
+for all other pieces.
 
 A partition's *position* is the offset at which its next owner would begin to read. It cannot pass a task that waits
 only in the log. The next owner would read all later tasks again, and only the ledger keeps those from running
@@ -94,7 +95,8 @@ class Backlog:
 
     store: Delays | None = field(default=None, init=False)
     """The node's access to the store. Its ``left`` lists the rows that wait there only for room. None while the
-    ledger's version is so old that other nodes might not fetch such rows."""
+    ledger's version allows nodes of an old release, which might not fetch such rows. Then no task is sent to the
+    store for lack of room."""
     _old_ms: int = field(default=0, init=False)
     """Tasks that have been ready to run since before this time (wall clock) are old. 0: none are, from the
     node's start until its second look for old tasks."""
@@ -187,9 +189,10 @@ class Backlog:
         rooms: dict[StreamName, int] = {}
         for piece in pieces:
             stream = stream_name(piece.batch)
-            # Tasks with a rule of ``per`` are not left in the log (see ``_may_be_left``). That also holds if only
-            # their handler's code has the rule, and not their message. But once their stream has left tasks, these
-            # are left, too: a second read takes all tasks from the first left one on, and would bring them twice.
+            # Tasks whose message has a rule of ``per`` are never left in the log (see ``_may_be_left``). If only
+            # their handler's code has the rule, they are kept, too, unless their stream has left tasks in this
+            # partition already. Then they must be left: a second read takes all of the stream's tasks from the
+            # first left one on, so the node would get them twice.
             if not _may_be_left(piece) or (stream not in left and self._lanes.rule_of(piece) is not None):
                 yield piece
                 continue
@@ -281,7 +284,8 @@ class Backlog:
         partition wait on disk for room.
 
         That does not apply if the piece was just fetched because its turn has come. Nor if it has waited for other
-        tasks (``after``), or under a rule of ``per``: such tasks have queued once already."""
+        tasks (``after``), or under a rule of ``per`` (limits or an order for each customer, say): such tasks have
+        queued once already."""
         if self.store is None or not self._may_store or self.store.was_wanted(piece):
             return False
         if piece.batch.after or self._lanes.rule_of(piece) is not None or not self._partitions.is_ours(piece):

@@ -1,5 +1,5 @@
 """Decides what to propose to the *ledger*, the cluster's replicated record of tasks (no I/O).
-answer_router.py passes each answer on to the tasks that it concerns.
+node/coordinator/answer_router.py passes each answer on to the tasks that it concerns.
 
 One proposal carries the settlements, rulings and claims that have gathered, and at most ``proposals_max``
 proposals are unanswered. So batches are small when the node is idle, and grow under load.
@@ -203,13 +203,14 @@ class Claimer:
                 else []
             )
             claims += self._claims_at_once(admits)
-            # ``_claims_of_next`` needs the settlements in this proposal. If there is no other claim, and an earlier
-            # proposal is unanswered, the settlements may wait for its answer (see below), so these claims do, too.
+            # ``_claims_of_next`` claims tasks that wait for those which this proposal settles. So skip it if the
+            # settlements may be put off (see below): when there is no other claim, and an earlier proposal is still
+            # unanswered.
             if claims or not self.tickets:
                 claims += self._claims_of_next()
             ticket.admits = admits
-            # Before the claims: the admits of tasks that this proposal claims, and those with ``unique``, whose
-            # tasks may still be merged into a task that it claims.
+            # Two kinds of admits stand before the claims. A task that this proposal also claims needs its permit
+            # first. And a task with ``unique`` can then still be merged into one that this proposal claims.
             commands += [self._admit(each) for each in admits if each.goes_first]
             for claiming in claims:
                 ids = gather_ids(claiming.pieces)

@@ -4,8 +4,8 @@
              ^         |           |          |
              +------ waiting <-----+----------+      waiting: claimed by another session, or due soon
              +---- store <- deferred      due later, or its queue is paused: the position passes the task,
-                                          and the store returns it when it may run (waiting/delays.py)
-                     suspect -> (testimony, check, policy: suspects.py) -> ready | settled
+                                          and the store returns it when it may run
+                     suspect -> (testimony, check, policy) -> ready | settled
 
 The *log* has the submitted tasks, and the *store* beside it those that wait on disk. A partition's *position* is
 the offset at which its next owner would begin to read. The *ledger* (the cluster's replicated record of tasks)
@@ -326,14 +326,15 @@ class Coordinator:
         return self._state.partitions.moved()
 
     def delayed_drops(self) -> list[LogPosition]:
-        """Returns the rows that the store of waiting tasks may delete, as found since the last call."""
+        """Returns the places in the log of the tasks whose rows the store may delete, as found since the last
+        call."""
         return self._state.delays.drops()
 
     # --- what other parts of the node ask -----------------------------------------------------------------------
 
     @property
     def session(self) -> int:
-        """0 while this node has no lease."""
+        """The number of this node's session; 0 while it has none, or is not sure that its session is live."""
         return self._state.session
 
     @property
@@ -370,7 +371,8 @@ class Coordinator:
         return self._state.dependents.awaits_other_nodes
 
     def awaits_any(self, ids: Ids) -> bool:
-        """Whether a task may be waiting for one of these. For more than one id, this is always True."""
+        """Whether a task may be waiting for one of these. Only a single id is looked up. For several the answer is
+        always True, which at worst causes a needless ``TasksEnded``."""
         return self._state.dependents.awaits_any(ids)
 
     @property
@@ -425,7 +427,8 @@ class Coordinator:
     def by_queue(self) -> dict[str, tuple[int, int]]:
         """Returns for each queue at least how many of its tasks wait here, and about how many are being claimed or
         at the workers. Of the waiting ones, it counts only those that are ready for a worker, or in an *overflow*:
-        the batches that are kept whole when one value of ``per`` has very many tasks (waiting/value_line.py)."""
+        the batches that are kept whole when one value of ``per`` has very many tasks
+        (node/coordinator/waiting/value_line.py)."""
         found = self.lanes.by_queue()
         for piece in self._state.lines.in_overflows():
             waiting, running = found.get(piece.batch.queue, (0, 0))

@@ -94,8 +94,9 @@ def _message(piece: TaskSlice, at: int) -> bytes:
     if isinstance(piece.batch, UndecodableBatch):
         return piece.batch.raw
     batch = piece.part(at, 1).own_batch
-    # A delayed task that gets here was due, or may have started before a recovery. If it is appended again, it must
-    # not wait a second time. Its message may still name a later due time, if it was rescheduled to an earlier one.
+    # A delayed task that gets here was due, or may have started before a recovery. If a person lets it run again,
+    # it must not wait a second time, so ``enqueued`` marks its due time as over. That time may still lie ahead,
+    # because a reschedule to an earlier time does not change the message.
     return encode_task(enqueued(batch) if batch.due_ms else batch)
 
 
@@ -137,8 +138,9 @@ def occasions_of(put: Closing | TaskSlice, fence: int, ledger: m.LedgerReads) ->
         return [str(fence)] * put.count
     if ledger.version < LOST_FENCES_SINCE:
         return [f"{put.piece.partition}/{offset}" for offset in put.piece.offsets]
-    # ``lost_fence`` is that first lost claim, if there is one. A retry clears it, so if our own claim was lost long
-    # ago, it may by now belong to a later occasion. Take the lower number, so as not to use up that occasion's key.
+    # ``lost_fence`` is that first lost claim, if there is one. Our own claim may have been lost long ago, and the
+    # task retried since. Then ``lost_fence`` may be higher than our fence, and name a later occasion. Take the
+    # lower number, or our notice would use up the key of that occasion's notice.
     return [str(min(put.fence, ledger.lost_fence(each) or put.fence)) for each in put.piece.ids]
 
 

@@ -4,8 +4,8 @@ decides how each claim is settled (no I/O).
 A *claim* is the ledger's grant to run a task, and its *fence* is the claim's number. To *settle* it is to tell the
 ledger how the attempt has ended; RELEASED means that it never started. A ``Closing`` is a granted claim that is
 about to go to a worker, or is being settled. Settlements wait for the next *proposal*, the commands that go to the
-ledger together (claimer.py). A task that has failed for good (a *dead letter*) is *parked* before that: its message
-is stored for a person.
+ledger together (node/coordinator/claimer.py). A task that has failed for good (a *dead letter*) is *parked* before
+that: its message is stored for a person.
 
 A *piece* is a part of one batch of tasks, or single tasks that the node has joined. A *Work* is the tasks that a
 worker gets in one message. ``piece.seat`` names the remote worker that gets them; it is None for this node's own
@@ -102,8 +102,9 @@ class Dispatcher:
             and piece.batch.handler
             and self._other_apps.wait_ms(piece.batch.handler, self._state.now_ms)
         ):
-            # This node lacks the handler, and another may have it. Since we asked for the claim, our application
-            # has lost the handler, or the other nodes' answer that they lack it has become outdated.
+            # This node lacks the handler, and another may have it. Give the claim back, so that the tasks wait for
+            # that node. They were claimed only because things were different when we asked: our application still
+            # had the handler, or the other nodes' answer that they lack it was still valid.
             self._closings.append(closing.ended(Result.RELEASED))
         elif piece.seat is None and piece.batch.handler in self._lanes.remote:
             # Since we asked for the claim, it has turned out that only remote workers have the handler.
@@ -281,8 +282,9 @@ class Dispatcher:
     def _leaves(self, piece: TaskSlice) -> bool:
         """The worker has refused the tasks' arguments. Returns whether the tasks wait for a node with other code;
         if not, they become dead letters."""
-        # GUEST: the owner of the task's partition has lent it to this node to run. It does not wait here, so
-        # ``_other_apps`` does not record its id as refused. The owner may lend it again.
+        # GUEST: the owner of the task's partition has lent it to this node to run. Such a task waits at its owner,
+        # which may lend it again. So do not record its id as refused, as ``leaves`` would. Only ask whether another
+        # node may have other code.
         if piece.epoch == GUEST:
             return self._other_apps.wait_ms(piece.batch.handler, self._state.now_ms) > 0
         return self._other_apps.leaves(piece.ids)

@@ -36,7 +36,9 @@ def weight_of(batch: TaskBatch) -> int:
     """Returns the bytes of a heavy batch, and 0 for a light one."""
     bodies = batch.bodies
     size = len(bodies[0]) if len(bodies) == 1 else sum(map(len, bodies))
-    size += len(order_of(batch.after))  # it may be far longer than the bodies
+    # A batch that waits for very many other tasks has a text with their order, which may be far longer than the
+    # bodies.
+    size += len(order_of(batch.after))
     return size if size > LIGHT_BYTES * len(bodies) else 0
 
 
@@ -66,7 +68,8 @@ class BodyRoom:
     def poll(self, in_hand: Callable[[], Iterable[TaskSlice]], now_ms: int) -> None:
         """Counts again, if the result may matter. ``in_hand`` yields all pieces that the node has in memory."""
         self.look_ms = None
-        # Up to a third of the bound, ``wants`` is true even for a stream that has all these bytes.
+        # While ``total`` is at most a third of the bound, ``wants`` is true even for a stream that has all these
+        # bytes. So a sum that is too high holds no stream back, and needs no count.
         if 3 * self.total <= self._bytes_max:
             return
         if now_ms < self._count_ms:

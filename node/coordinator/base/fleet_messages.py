@@ -7,7 +7,7 @@ a worker's pools, such as "io" or "cpu", with a *slot* for each task that it can
 that were handed to a worker together, and ``number`` names it.
 
 ``TellLoad`` is an effect, which the coordinator asks its caller to perform. ``WorkerReached``, ``OthersUse`` and
-``Unfollowed`` are events, which the caller gives to the coordinator (messages.py).
+``Unfollowed`` are events, which the caller gives to the coordinator (node/coordinator/base/messages.py).
 """
 
 from __future__ import annotations
@@ -68,9 +68,10 @@ class TellLoad(msgspec.Struct, frozen=True):
 class OthersUse(msgspec.Struct, frozen=True):
     """Another node has told what it uses and wants of the remote workers. This replaces its earlier ``load``.
 
-    If the connection to that node ends, the caller makes this event itself. At first it clears only ``hungry``. The
-    node's tasks run on, and other nodes take them over only once its registration in the ledger has expired
-    (``session_timeout_ms``). So its ``parts`` are cleared only after 1.5 times that time."""
+    If the connection to that node ends, the caller makes this event itself: at first with the last ``parts``, but
+    with nothing ``hungry``. That node's tasks still take their slots, and other nodes take them over only once its
+    registration in the ledger has expired (after ``session_timeout_ms``). So the caller clears ``parts`` only after
+    1.5 times that timeout."""
 
     node: str
     load: NodeLoad

@@ -27,7 +27,8 @@ for its success.
 A task in a flow may itself wait for that flow, directly or through other tasks. Such tasks are *inner* ones. When
 they wait for the flow, no inner task counts, or none of them could ever start. Dependents outside of the flow do
 wait for them. The lists say what each child waits for. They are read in any order, so a task may turn out to be an
-inner one long after it was found. If a key was submitted several times, any of these submits can make it inner.
+inner one long after it was found. If a task's idempotency key was submitted several times, one submit that waits
+for the flow is enough to make the task inner.
 
 A round stops early when it has found STEP_IDS tasks that have not ended, so a long backlog costs little. Only a
 *full* round is sure to look at all of them, and so to find every failure. Each round checks the known failed tasks
@@ -109,7 +110,8 @@ class FlowWalk:
         self._inner = _IdSet(NO_IDS)
         """The tasks in ``_seen`` that wait for this flow themselves, or for a task that does."""
         self._followers = _Followers()
-        """The other children that wait for tasks. They become inner ones if one of those tasks does."""
+        """The children that wait for other tasks (``after``), but are not inner ones so far. Each becomes inner as
+        soon as a task that it waits for does."""
         self._open: list[Ids] = []
         """A stack of the open tasks, except those in ``_failed``. A task that turns out to be an inner one stays
         here until a round has looked at it."""
@@ -120,9 +122,10 @@ class FlowWalk:
         self._failed: list[Ids] = []
         """The other tasks that were dead or cancelled at the last look."""
         self._unlisted: TaskId | None = None
-        """As in FlowState. Once there is such a task, this never becomes None again, even if its list can be read
-        later. Only a new walk can end that wait. The node drops a walk that has seen all its tasks executed, so the
-        next round then begins a new one (node/coordinator/waiting/flows.py)."""
+        """A task whose children are unknown (``FlowState.unlisted``), so that the dependents must wait; None: none
+        was met. It never becomes None again, even if the list can be read later, so only a new walk can end that
+        wait. Once all tasks that a walk knows are executed, the node drops the walk, and begins a new one at its
+        next look at the flow (node/coordinator/waiting/flows.py)."""
         self._tasks = 0
         """How many tasks are in ``_seen``."""
         self._executed = 0
@@ -159,7 +162,8 @@ class FlowWalk:
                 wanted = ended
                 found += len(rest)
             elif self._reads_failed and (is_full or not unended) and read < len(self._failed):
-                # A full round does not put this off: these lists may show that the unended tasks are inner ones.
+                # Read the lists of the failed tasks. If unended tasks were found, a round may put that off. A full
+                # round does not, because these lists may show that the unended tasks are inner ones.
                 ended = NO_IDS
                 wanted = self._failed[read]
                 read += 1
@@ -174,7 +178,8 @@ class FlowWalk:
         awaited = self._without_inner(unended, self._inner_open)
         self._open += reversed(awaited)
         if unended and not awaited and not is_full:
-            # The round has left out work because of tasks that have turned out not to count.
+            # All unended tasks that this round has found have turned out to be inner ones. It may have stopped
+            # early because of them, and missed a task that counts. So make a full round.
             return (yield from self.round(ledger, is_full=True))
         return self._state(ledger)
 
@@ -213,7 +218,7 @@ class FlowWalk:
             self._inner.add(new)
             self._add(new, inner)
             found = self._followers.take(new)
-        # This skips the inner ones: they are seen.
+        # The other children become open. ``_add`` skips the inner ones, which are in ``_seen`` by now.
         self._add(_union(each.ids for each in children.listed), self._open)
 
     def _makes_inner(self, after: Ids) -> bool:

@@ -20,8 +20,8 @@ RANGES_MAX = 20_000
 covers tasks of other streams."""
 ROWS_MAX = 200_000
 """With so many rows noted in all partitions (some 300 bytes each), the node leaves no more tasks in the store,
-not even old ones (``LeftStream.since_ms``). Those that find no room stay in memory all the same, unless they were
-just read and can be left in the log."""
+not even those that have waited in the log for a day (``LeftStream.since_ms``). Tasks that find no room then stay in
+memory all the same, unless they were just read and can be left in the log."""
 
 
 @dataclass(slots=True)
@@ -30,7 +30,8 @@ class LeftStream:
     that were read, so a later read can take them all back without bringing any twice.
 
     The exception is tasks whose message has the option ``per`` (limits or an order for each customer, say). They
-    are never left, and that read skips them. This does not apply if only their handler's code has ``per``."""
+    are never left, and that read skips them. Tasks with ``per`` only in their handler's code, and not in their
+    message, are no exception."""
 
     since_ms: int
     """Since when the first of them could run (wall clock), or an earlier time. 0: unknown.

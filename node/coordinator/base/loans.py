@@ -104,7 +104,9 @@ class LentTasks(msgspec.Struct, frozen=True):
 
     ``parents`` are those awaited tasks for which all that they submit, to any depth, is awaited too."""
     after_order: str = ""
-    """The third such part: ``FlowIds.order``, which has the order of very many awaited tasks."""
+    """A third part of ``batch.after`` that its encoding drops (``FlowIds.order``). If the awaited tasks were named
+    in very many parts, their ids are sorted, and this text has the order in which they were named. Otherwise it is
+    empty."""
 
     @classmethod
     def of(cls, piece: TaskSlice, waited_ms: int) -> LentTasks:

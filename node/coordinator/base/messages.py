@@ -9,7 +9,8 @@ The *ledger* (the cluster's replicated record of tasks) grants a *claim*, the ri
 has ended. If nobody knows that, the task is *in doubt*, and its handler's *check* may tell whether it took effect.
 
 The messages about the store, remote workers and the search for misplaced ordered tasks are defined in
-store_requests.py, fleet_messages.py and stray_search.py. ``Event`` and ``Effect`` below list all messages.
+node/coordinator/base/store_requests.py, node/coordinator/base/fleet_messages.py and
+node/coordinator/base/stray_search.py. ``Event`` and ``Effect`` below list all messages.
 
 These fields and words mean the same wherever they occur:
 
@@ -93,17 +94,19 @@ class Assigned(msgspec.Struct, frozen=True):
     queues: Mapping[int, str] = msgspec.field(default_factory=dict)
     """The queue of each partition, if the log gives every queue partitions of its own."""
     served: Mapping[int, frozenset[str]] = msgspec.field(default_factory=dict)
-    """The queues that the owner of each partition serves (an empty set: all). By these, the node forwards the tasks
-    that it does not serve, and knows which ones others forward. Empty if the log itself assigns the partitions, or
-    this node takes no tasks now."""
+    """For each partition of the cluster: the queues whose tasks its owner runs (*serves*); an empty set: all. If
+    this node reads a task of a queue that it does not serve, it appends the task to a partition whose owner does
+    (``Forward``). It also sees here whether other nodes may forward tasks to it. Empty if the log itself assigns
+    the partitions, or this node takes no tasks now."""
     costs: Costs = msgspec.field(default_factory=Costs)
     """What the kind of log makes cheap or dear, such as whether its store needs a copy of each task."""
 
 
 class WorkersReady(msgspec.Struct, frozen=True):
     """How many tasks of each lane can run at once in the processes that have started. Only a node without a disk
-    sends this event. Its crash puts all its claimed tasks in doubt, so it claims only for these slots, and 0 for
-    all lanes stops its claims. Handlers with ``on_doubt="rerun"`` are exempt from both."""
+    sends this event. A crash of such a node puts all its claimed tasks in doubt, even those that never started. So
+    it claims only for the idle ones of these slots, and nothing for a lane with 0. That does not hold for handlers
+    with ``on_doubt="rerun"``, whose tasks in doubt simply run again."""
 
     slots: Mapping[str, int]
 
@@ -123,7 +126,7 @@ class HandlersKnown(msgspec.Struct, frozen=True):
 
 class Offered(msgspec.Struct, frozen=True):
     """A heartbeat of another node's session has told which ready tasks that node has no room for, and would
-    *lend*: let this node claim and run them (loans.py)."""
+    *lend*: let this node claim and run them (node/coordinator/base/loans.py)."""
 
     session: int
     offers: Offers
@@ -137,9 +140,11 @@ class Borrowed(msgspec.Struct, frozen=True):
 
 
 class OthersAsked(msgspec.Struct, frozen=True):
-    """The answer to AskOthers: for each handler, whether another node has it (with other arguments, if this node
-    has it, too). It is also True if new code or a later remote worker or node may bring it
-    (node/coordinator/other_apps.py). None: no node that answered has it, and some did not answer."""
+    """The answer to AskOthers. ``known`` says for each handler whether its tasks, which this node cannot run, may
+    run elsewhere. True, so they wait: another node has the handler (with other parameters, if this node has it,
+    too), or new code or a later remote worker or node may bring it. False: nobody has it, so they become dead
+    letters. None: no node that answered has it, and some did not answer, so they wait for a limited time
+    (node/coordinator/other_apps.py)."""
 
     known: Mapping[str, bool | None]
 
@@ -229,8 +234,8 @@ class HandlersFound(msgspec.Struct, frozen=True):
     """The answer to LookUpHandlers."""
 
     handlers: Mapping[TaskId, str]
-    """The handler of each id that was asked for; "" if the log has not found the task. The new task may then be a
-    repeat, and waits for a person."""
+    """The handler of each id that was asked for; "" if the log has not found that earlier task. Then the new task
+    with the same idempotency key may be a repeat of it, and waits for a person (see LookUpHandlers)."""
 
 
 class ArgumentsFound(msgspec.Struct, frozen=True):
@@ -378,7 +383,8 @@ class FindArguments(msgspec.Struct, frozen=True):
     numbers: Ids
     unknown_until_ms: int
     """Tasks that were claimed before this time (wall clock) may have no checksum of their arguments in the ledger.
-    So up to this time the search also takes other programs' tasks, not only those that Oncekeeper has numbered."""
+    The search looks for tasks that may have run without one: all that Oncekeeper has numbered itself, and those
+    that other programs have written to the log up to this time."""
 
 
 class WalkFlows(msgspec.Struct, frozen=True):
@@ -411,8 +417,8 @@ class Remember(msgspec.Struct, frozen=True):
 
 class CheckUnsure(msgspec.Struct, frozen=True):
     """Tell people that the handler's check could not find out whether these tasks in doubt took effect, and why.
-    The check is asked again until ``check_wait_ms`` (settings.py) is over, and a node reports only the first such
-    answer that it gets."""
+    The check is asked again until the coordinator's setting ``check_wait_ms`` is over, and a node reports only the
+    first such answer that it gets."""
 
     ids: Ids
     handler: str

@@ -4,8 +4,8 @@ need not be read again (no I/O).
 Tasks settle out of order. The *position* is the lowest offset that is not settled.
 
 A node that lacks memory for some tasks leaves them in the log, to read them again later. Their offsets count as
-settled here, too, until ``reopen``. So this position may lie beyond them. partitions.py lists such tasks itself,
-and never commits an offset beyond the first of them."""
+settled here, too, until ``reopen``. So this position may lie beyond them. node/coordinator/base/partitions.py lists
+such tasks itself, and never commits an offset beyond the first of them."""
 
 from __future__ import annotations
 
@@ -22,7 +22,8 @@ class Offsets:
         self.position = position
         """All offsets below this one are settled; this one is not."""
         self.settled_above = 0
-        """How many offsets above the position are settled. partitions.py needs it to count the tasks in memory."""
+        """How many offsets above the position are settled. The caller subtracts them when it counts the tasks that
+        it has read and still has in memory."""
         self._starts: list[int] = []
         """With ``_ends`` (exclusive): the intervals of settled offsets above the position, ascending."""
         self._ends: list[int] = []

@@ -22,9 +22,8 @@ def may_be_of_recovery(ledger: LedgerReads, why: str, fence: int) -> bool:
     (``claimed_not_before_ms``), but has 0 for a recovery's claim. It also has 0 if it has forgotten the time, or
     knows the claim only from a snapshot, so another holder's claim may give True as well.
 
-    From the ledger's version FIRSTS_SINCE on, ``firsts.unknown_until`` is the fence of the last claim of a
-    recovery. If there was none since the upgrade to that version, no fence from before the upgrade exceeds it.
-    So no higher fence is a recovery's."""
+    From the ledger's version FIRSTS_SINCE on, no claim of a recovery has a fence above ``firsts.unknown_until``.
+    The ledger raises that number at the upgrade to this version, and at each later claim of a recovery."""
     if ledger.version >= FIRSTS_SINCE and fence > ledger.firsts.unknown_until:
         return False
     return why == "left" and not ledger.claimed_not_before_ms(fence)

@@ -4,8 +4,8 @@ A task is *settled* here when nobody need read it from the log again: it has end
 submit, or is on disk elsewhere. Tasks settle out of order, but a log keeps only one *position* for each partition,
 the offset at which its next owner begins to read. A position moves over a task only after ``settled`` was called
 for that task: committing a position above an unsettled task would lose the task in a crash. Nor does it move over a
-task that was *left* in the log, because the node had no room for it (left_tasks.py). A *second read* gets such
-tasks back, for one stream (queue, handler and priority) at a time.
+task that was *left* in the log, because the node had no room for it (node/coordinator/base/left_tasks.py). A
+*second read* gets such tasks back, for one stream (queue, handler and priority) at a time.
 
 Each ownership of a partition is an *epoch*. Tasks that were read under an earlier epoch may still run to their end,
 but they neither wait here nor move the position, because the partition's next owner reads them again.
@@ -95,8 +95,8 @@ class Partitions:
         self._queues: Mapping[int, str] = {}
         """The queue of each partition. Empty if the log mixes the queues in its partitions."""
         self._paused: frozenset[str] = frozenset()
-        """The queues that are paused now. One also counts as paused once this node has read tasks of it, if neither
-        this node nor any owner of a partition serves it."""
+        """The queues that are paused now. A queue also counts as paused if this node has read tasks of it, but
+        neither this node nor any owner of a partition has workers for it (*serves* it)."""
         self.costs = Costs()
         """What this kind of log can do, and how cheaply: whether it finds a task by its id without a search, for
         example. It is kept here only for other parts of the coordinator. Until ``describe`` is called, it has the

@@ -15,17 +15,19 @@ class ValueSettings(msgspec.Struct, frozen=True):
     or ``debounce``, tasks of one value are *merged*: one of them runs for all."""
 
     tasks_max: int = 65_536
-    """Tasks in memory in all lines. Beyond this, each line keeps one task, and a blocked line none. So the total
-    can be higher. Beyond four times this, ``ready_max`` counts as 1 for the lines that wait to ask."""
+    """A soft bound on the tasks in memory in all lines. Beyond it, each line keeps only one task, and a blocked
+    line none; the rest go to the store. Very many lines can still exceed it. So beyond four times this, only one
+    line of each partition, handler and queue may wait to ask for a permit, instead of ``ready_max``."""
     line_tasks: int = 256
     """Tasks of one line in memory. Only a 16th of this once all lines together have half of ``tasks_max``. With
     ``unique`` or ``debounce``, a line that is asking for a permit may keep up to a quarter of ``tasks_max``. A
     line with large arguments keeps one task once over half of ``CoordinatorSettings.bodies_bytes_max`` is used."""
     ready_max: int = 4_096
-    """Lines of one partition, handler and queue that wait in memory to ask for a permit. Further ones go to the
-    store. Reading the log also pauses while more of the node's lines than this are new, and have not yet looked
-    for their earlier tasks in the store. So does a partition's, while over a 16th of this many lines wait for a
-    search of the other partitions."""
+    """How many lines of one partition, handler and queue may wait in memory to ask for a permit. Further ones go to
+    the store. The number also pauses reading the log, in two cases. All reading pauses while the node has more new
+    lines than this that have not yet looked for their earlier tasks in the store. The reading of one partition
+    pauses while over a 16th of this many of its lines wait until all partitions were searched for earlier tasks of
+    their value, which a submitter that did not know ``per`` may have put anywhere."""
     admitted_max: int = 512
     """Tasks of one partition, handler and queue that have a permit, and were not claimed yet. At this number,
     the node asks for no further permits for them."""
@@ -33,14 +35,15 @@ class ValueSettings(msgspec.Struct, frozen=True):
     """Replaces ``admitted_max`` with ``unique`` or ``debounce``, where a task holds its permit while others are
     merged into it."""
     sweep_rows: int = 128
-    """Rows of one step of a sweep (node/coordinator/waiting/hash_range.py). One request to the store also asks
-    about at most four times as many lines, and lines that a sweep finds may exceed ``ready_max`` by twice this."""
+    """How many rows of the store one step of a sweep reads (node/coordinator/waiting/hash_range.py). Two other
+    bounds follow from it. One request to the store loads at most ``4 * sweep_rows`` lines. And lines that a sweep
+    has found have waited already, so for them the bound ``ready_max`` is higher by ``2 * sweep_rows``."""
     sweep_ms: int = 15_000  # the least time between two periodic sweeps
     idle_ms: int = 5_000
-    """A blocked line goes to the store if it has got no permit for this long. A task that has got its permit should
-    leave its line or the store, and run. If it has had the permit for this long, the node looks whether it is
-    still there, and takes it out. The node looks for both cases at this interval. A line that is not blocked, but
-    has not yet had its chance to ask, usually stays in memory 120 times as long."""
+    """The time for two checks, and also the interval between them. First, a blocked line goes to the store if it
+    has got no permit for this long. (One that only waits for its turn to ask usually stays 120 times as long.)
+    Second, a task that has had its permit for this long may be stuck in a line or in the store, where it blocks its
+    value. So the node looks for it there, and lets it go on."""
     read_max: int = 512
     """Tasks of one read, if the partition's last read put at least half as many tasks into lines one by one. Each
     may need a new line, and a large read would block the event loop, which also replicates the ledger. The
@@ -49,10 +52,11 @@ class ValueSettings(msgspec.Struct, frozen=True):
     """A batch can go into an overflow if it has at least so many tasks, all of one value and with small
     arguments, and that value's line is long already."""
     overflow_copies: int = 128
-    """Tasks of overflows that go to the store in one step, if the store needs a copy of each, as on Kafka."""
+    """Overflows go to the store in the background, in at most ten steps a second. This is the tasks of one step if
+    the store needs a copy of each task, which is slow, as on Kafka."""
     overflows_bytes_max: int = 256 << 20
-    """The bytes of all overflows on Kafka; other logs get a 32nd of it. Beyond this, they go to the store as fast
-    as it takes them."""
+    """How many bytes of memory all overflows may take, if the store needs copies. Other stores are quick, so there
+    the bound is a 32nd of this. Beyond it, overflows go to the store as fast as it takes them."""
 
 
 class CoordinatorSettings(msgspec.Struct, frozen=True):
@@ -77,8 +81,9 @@ class CoordinatorSettings(msgspec.Struct, frozen=True):
     handler this node lacks waits only about ``check_wait_ms`` for a node that has it. Then a person is asked.
     With True, it waits as long as another node may have the handler."""
     has_links: bool = True
-    """Whether this node reaches the remote workers that are connected to other nodes. Containers do not. If it
-    does, it borrows another node's tasks for a remote worker only if they are more urgent than its waiting ones."""
+    """Whether this node reaches the remote workers that are connected to other nodes. Containers do not. With True,
+    each node finds idle remote workers by itself. So this node *borrows* another node's ready tasks to run them on
+    a remote worker only if they are more urgent than its own waiting tasks."""
     claim_max: int = 32_768  # tasks that are claimed for one of this node's own pools, and have not ended
     work_ms: int = 20
     """About how long the tasks run that a worker gets in one message (a Work)."""
@@ -112,12 +117,13 @@ class CoordinatorSettings(msgspec.Struct, frozen=True):
     """A task's *grace*: how long it may run on after its silent holder's registration in the ledger has expired,
     before it is in doubt. 0: not at all. Two kinds of tasks get more (the next two fields)."""
     grace_ms_max: int = 0
-    """The longest grace. With ``on_doubt="hold"``, a task in doubt would only wait for a person. So unless a limit
-    of concurrency holds for it, its grace is its time limit, kept between ``grace_ms`` and this. A task without a
-    time limit then gets this."""
+    """The longest grace. With ``on_doubt="hold"``, a task in doubt would only wait for a person. So its grace is
+    its time limit, kept between ``grace_ms`` and this; without a time limit, it is this. Under a limit of
+    concurrency it gets only ``grace_ms``, because a dead holder's task would keep others from starting."""
     began_alone: bool = False
     """Whether no other node was configured when this one started; False in a container. If so, the tasks of its own
-    workers get ``grace_ms_max`` while it is the only live node."""
+    workers get ``grace_ms_max`` while it is the only live node. A long grace costs little then, because no other
+    node could take them over."""
     lost_attempts_max: int = 20
     """An attempt that is lost with its worker or node need not use up a retry. So that this ends, a task gets at
     most ``1 + retries + lost_attempts_max`` attempts in all. Then it becomes a dead letter."""

@@ -66,8 +66,9 @@ class Closing:
     """The number of the Work that had the tasks. The worker's journal, which records starts and ends, keeps that
     Work until the ledger has the settlement. 0: there was no Work, or the journal was told to forget it already.
 
-    With 0, the tasks have never started, and still count as taking room in their pool of workers. The node frees
-    that room when the ledger has answered. With any other number, it has freed the room at the worker's report."""
+    The number also tells when the node stops counting the tasks against the room of their pool of workers. With 0
+    they have never started, and it does so when the ledger answers. Otherwise it has done so at the worker's
+    report."""
     number_at: int = 0
     """The index of the first of these tasks in that Work."""
     start_by_ms: int = 0
@@ -285,10 +286,11 @@ def make_work(
 ) -> Work:
     """Returns the Work that a worker gets for a piece.
 
-    If the tasks are steps of a workflow, the worker itself may tell the workflow's run of their end. That needs new
-    enough nodes and workers, which only ``ledger`` can show. Without it, the worker is not allowed to."""
+    If the tasks are steps of a workflow, the worker itself may tell the workflow of their end (``may_report``).
+    That needs new enough nodes and workers, which only ``ledger`` can show. So if ``ledger`` is None, the worker
+    may not."""
     traceparents = piece.traceparents
-    # ``run_keys``: the tasks' idempotency keys, if they belong to a workflow.
+    # ``run_keys``: the tasks' idempotency keys, if they belong to a *run* (one call of a workflow).
     # ``near``: a partition of this node. The log may put the workflow's next step there, so that the step comes to
     # this node, whose worker has the run in memory. Tasks that this node has borrowed from another node (their
     # ``epoch`` is GUEST) are in that node's partition, so they name none.

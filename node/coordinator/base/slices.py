@@ -179,8 +179,9 @@ class TaskSlice(msgspec.Struct, eq=False):
     queues in Celery's workers, then whether the tasks go ahead of the others in their queue, as most delayed ones
     do when they are due. The level may be raised, so that no piece starves."""
     lift: tuple[int, int] | None = None
-    """If the level was raised: the tasks' own level, and the raised one. ``sort_key`` has only the second, and a
-    debounced task gets a new key each time that it comes back. Means nothing without a ``sort_key``."""
+    """If the level of urgency was raised against starving: (the tasks' own level, the raised one). None: it was
+    not. ``sort_key`` has only the raised level, and a debounced task gets a new key each time that it is queued
+    again. From this field the new key gets the raised level back. Means nothing without a ``sort_key``."""
     overtaking: tuple[int, float, object] | None = None
     """Tasks that more urgent ones keep passing earn credit towards a ``lift``. This saves that progress while they
     are being claimed or are lent, so that they need not earn it again if they come back. Its parts:
@@ -194,7 +195,8 @@ class TaskSlice(msgspec.Struct, eq=False):
     """Whether our replica of the ledger was confirmed to be up to date for these tasks. Only then does the node
     believe that they, or those that they wait for, are dead or cancelled: somebody may have retried them. The node
     also confirms its replica if that may be wrong about a permit. For example, a task that was cancelled and
-    retried has lost its permit, and would overtake its line by using it. The flag holds until the next sorting."""
+    retried has lost its permit, but a replica that lags still shows it. By using it, the task would overtake
+    earlier ones of its value. The next sorting clears the flag."""
     is_apart: bool = False
     """Whether each task needs a process of its own, because it may have killed a shared one. It is set before the
     piece waits for a claim."""
@@ -205,8 +207,9 @@ class TaskSlice(msgspec.Struct, eq=False):
     is_chained: bool = False
     """Whether the tasks wait (``batch.after``) for exactly the batch that stands before them in their partition.
     Then this node will probably run those, too, and need not ask the cluster for prompt updates of the ledger. It
-    is set only if one read brought both, and not for a flow. Such tasks are never joined. It is only a hint: a
-    smaller part has False, which just costs more messages."""
+    is set only if one read brought both batches, and not if the tasks also wait for all that the other batch
+    submits. Such tasks are never joined. It is only a hint: ``part`` does not copy it, and a wrong False just costs
+    more messages."""
     _fingerprints: Sequence[bytes] = ()
     """A cache of ``fingerprints``."""
     may_be_repeat: bool = False
@@ -246,7 +249,8 @@ class TaskSlice(msgspec.Struct, eq=False):
     @property
     def first_submit_ms(self) -> int | None:
         """The earliest submit time (wall clock) of the tasks without ``may_be_repeat``, so a claim on all of these
-        came later. None: there is no such task. 0: a message has no submit time."""
+        came later. When they are in doubt, that tells how far back a check must look for their effect. None: there
+        is no such task. 0: a message has no submit time."""
         return None if self.may_be_repeat else self.batch.submitted_ms
 
     @property

@@ -106,8 +106,9 @@ class LineWanted(msgspec.Struct, frozen=True, gc=False):
     offset: int  # tasks are wanted from this offset in the log on; ALL: none are, only reservations
     tasks_max: int
     end: int = 0
-    """The offset above all tasks that the line has had in memory; 0: it has had none. Reservations are wanted
-    up to there or to the last loaded task, whichever is later, but not past a task that is still to be loaded."""
+    """The offset above all tasks that the line has had in memory; 0: it has had none. A reservation holds back only
+    later tasks. So reservations are wanted only up to this offset or to the last task that this load brings,
+    whichever is later, and never past a task that is left for the next load."""
 
 
 class LoadLines(msgspec.Struct, frozen=True):
@@ -119,8 +120,9 @@ class LoadLines(msgspec.Struct, frozen=True):
     rows_max: int  # how many rows the step of the sweep reads
     sweep: tuple[int, int] | None = None  # the first and the last hash of the sweep; None: no sweep
     read_to: int = ALL
-    """The partition's first offset that the node has not read. If a found row lies beyond it, the node asks for
-    ``LinesLoaded.log_end``, but only where rows can outlive the log, as on Kafka."""
+    """The partition's first offset that the node has not read. A found task beyond it must wait until the node has
+    read the log that far. But on Kafka a row can outlive its topic, and the new log may end before that offset. So
+    there, such a row makes the node ask for ``LinesLoaded.log_end``."""
     until_ms: int = 0
     """The present time (wall clock). Of each line's reservations that wait for a later time, only the soonest is
     wanted: until its time, none of them is due, so later tasks of the line may overtake them. Those that wait for
@@ -141,8 +143,8 @@ class LoadLines(msgspec.Struct, frozen=True):
       100 ms because rows' times are rounded up. A short retry delay is not written to the store, so the row may
       still have that time. It is computed from submit times, so a submitter's wrong clock can have put it in the
       future. A later time is the retry's own, or a person's choice, and must stay.
-    - For all other tasks: the same sum, but without a debounce its end is 0. So their rows are left to wait. A
-      person or a retry's delay has chosen their time."""
+    - For all other tasks: 100, because they have no debounce, so ``Permit.due_ms`` is 0. No real time is so early,
+      so their rows are left to wait. A person or a retry's delay has chosen their time."""
 
 
 class LinesLoaded(msgspec.Struct, frozen=True):
@@ -153,10 +155,12 @@ class LinesLoaded(msgspec.Struct, frozen=True):
     """The rows of the lines and of the sweep, each with its message."""
     ends: dict[int, int]
     """For each hash of ``load.lines``: the offset below which ``found`` has all tasks that were wanted. ALL: the
-    store has no further ones. This ignores ``locked``: a line is complete at most up to its row there."""
+    store has no further ones. Unreadable rows are not taken into account: if a line has a row in ``locked``, it is
+    complete at most up to that row."""
     swept: dict[int, int]
-    """The same for each hash that this step of the sweep has met, from offset 0. 0: the step has ended within that
-    line, so ``found`` may lack any of its tasks. It ignores ``locked``, too."""
+    """Like ``ends``, for each line that this step of the sweep has met: the offset below which ``found`` has all
+    tasks of that line. 0: the step has ended within that line, so ``found`` may lack any of its tasks. It ignores
+    ``locked``, too."""
     sweep_from: int | None = None
     """The hash with which the sweep goes on. None: it is over."""
     reserved: dict[int, tuple[int, list[Reservation]]] = {}
