@@ -1,8 +1,8 @@
 """Decides which tasks have waited longer than their handler's ``expires``, and how to cancel them (no I/O).
 
-claimer.py asks this just before it would claim a *piece*: a part of one batch of tasks, or single tasks that the
-node has joined. With ``unique`` or ``debounce``, a newer task may have been *merged* into a waiting one, which then
-runs for both. The *ledger*, the cluster's replicated record of tasks, knows of that.
+node/coordinator/claimer.py asks this just before it would claim a *piece*: a part of one batch of tasks, or single
+tasks that the node has joined. With ``unique`` or ``debounce``, a newer task may have been *merged* into a waiting
+one, which then runs for both. The *ledger*, the cluster's replicated record of tasks, knows of that.
 """
 
 from __future__ import annotations
@@ -31,24 +31,28 @@ def has_expired(state: CoordinatorState, piece: TaskSlice) -> bool:
     before_ms = state.wall_ms - expires_ms
     if not (overdue := _overdue(state, piece, before_ms)):
         return False
-    # A task that tells the application of a dead letter counts from that failure, which may be later still.
+    # The piece may be a notice: a task that tells the application that another task has become a dead letter. A
+    # notice may be much older than that failure, so its wait counts from the failure.
     if tells_of_recent_death(piece.batch, state.ledger, expires_ms):
         return False
-    # A task into which a newer one was merged must still run, unless the newer one has expired, too. After a deploy
-    # has removed ``unique`` or ``debounce``, such a task may share its piece with ordinary ones. ``Expire`` then
-    # cancels only the ordinary ones.
+    # A task into which a newer one was merged must still run, unless the newer one has expired, too. The piece may
+    # also have ordinary tasks, if a deploy has removed ``unique`` or ``debounce``. If one of those has expired, the
+    # answer is True, and the ledger spares the tasks that must still run (``expiry_command``).
     return not all(state.ledger.values.stands_for_newer(each, before_ms) for ids in overdue for each in ids)
 
 
 def _overdue(state: CoordinatorState, piece: TaskSlice, before_ms: int) -> list[Ids]:
-    """Returns the tasks whose wait counts from before this time. They differ only if some were rescheduled, or
-    had a long retry delay. Any other attempt does not restart the count, so retries expire, too. A task without any
-    time never expires."""
+    """Returns the expired tasks of the piece: those whose wait began before ``before_ms`` (wall clock). The wait
+    begins at the submit or the due time, whichever is later. A person may have moved the due time of some tasks, so
+    these may not have expired yet. A retry does not restart the wait, except in the case below. A task whose
+    message has neither a submit time nor a due time never expires."""
     parts = state.ledger.expires_from(piece.ids)
     overdue = [ids for ids, rescheduled_ms in parts if 0 < expires_from_ms(piece, rescheduled_ms) < before_ms]
     if not piece.batch.due_ms or (piece.row is not None and piece.row.reason is WaitsFor.TIME):
         return overdue
-    # The tasks were submitted with a delay, so a long retry delay restarts their count. No row has its end now.
+    # If a task was submitted with a delay, and its retry is delayed by over a minute, its wait begins anew when
+    # that retry is due. ``expires_from_ms`` reads this time from ``piece.row``, the task's row in the table of
+    # waiting tasks. But these tasks have no row with a time, so ask the ledger when their retry is due.
     tasks = (each for ids in overdue for each in ids)
     rest = ids_of(each for each in tasks if far_retry_end_ms(state.ledger, each, state.wall_ms) < before_ms)
     return [rest] if rest else []

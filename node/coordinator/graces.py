@@ -21,7 +21,8 @@ def grace_ms_of(state: CoordinatorState, piece: TaskSlice, scopes: Scopes, rule:
     ledger's version has no graces yet, or this node does not know the handler.
 
     ``scopes``: the queues and handlers whose limits hold for the tasks. ``rule``: their limits for each customer or
-    other value of ``per``, if any. ``piece.seat``: the remote worker that gets them; None: this node's own do."""
+    other value of ``per``, if any. ``piece.seat``: the remote worker that gets them; None: this node's own workers
+    do."""
     ledger = state.ledger
     settings = state.settings
     info = state.lanes.info(piece)
@@ -30,10 +31,11 @@ def grace_ms_of(state: CoordinatorState, piece: TaskSlice, scopes: Scopes, rule:
     # ``began_alone``: this node has a disk, and no other was configured at its start. ``sessions``: the live nodes.
     if settings.began_alone and piece.seat is None and len(ledger.sessions) == 1:
         return settings.grace_ms_max  # a cluster of one node: no other could take the tasks over
-    # With ``on_doubt="hold"``, a task in doubt would only wait for a person. So it may as well get its whole time
-    # limit (``ttr_ms``; 0: none) to finish, up to ``grace_ms_max``. Not under a limit of concurrency (the rule's,
-    # or a scope's ``running``), where a dead node's task would keep others from starting for that long.
-    # ``ordered`` or ``debounce`` alone is no such limit: there a task in doubt holds the later ones back anyway.
+    # With ``on_doubt="hold"``, a task in doubt would only wait for a person. So its grace may as well be its whole
+    # time limit (``ttr_ms``), kept between ``grace_ms`` and ``grace_ms_max``. A task without a time limit gets
+    # ``grace_ms_max``. But under a limit of concurrency (the rule's, or a scope's ``running``) it gets the usual
+    # grace, or a dead node's task would keep others from starting for that long. ``ordered`` and ``debounce`` do
+    # not count as such a limit: with them, a task holds the later ones back even when it is in doubt.
     if info.on_doubt != "hold" or (rule is not None and rule.concurrency):
         return settings.grace_ms
     if scopes and any(ledger.limits.by_scope[scope].running for scope in scopes):

@@ -25,9 +25,9 @@ from oncekeeper.raft.ledger.limits import Scopes
 
 
 class ClaimedIds:
-    """The ids that this node has claimed or is claiming. Each is in here at most once. That includes tasks which
-    another node has claimed for a remote worker, once this node has taken over the wait for their result. An id
-    also leaves before its settlement, if this node gives up the wait for a remote worker's result.
+    """The ids that this node has claimed or is claiming. Each is in here at most once. A *remote worker* (one that
+    connects over the network) holds its claims itself. Its tasks are in here while this node waits for their
+    result, even if another node has claimed them. They leave if this node gives up that wait.
 
     If a node repeats a claim for its own workers, the ledger grants it again. So if the log has a task twice, both
     copies would be granted and run at the same time; this class lets only one of them be claimed.
@@ -70,14 +70,14 @@ class Claiming(msgspec.Struct):
     """The tasks of one Claim command. They all have the same ``scopes``."""
 
     scopes: Scopes
-    """The queue and the handler, as far as they have a limit of rate or concurrency, such as "queue:mail". Empty:
-    neither has, which the next fields call "without limits"."""
+    """The names of the limits of rate or concurrency that hold for the tasks, such as "queue:mail". Their queue may
+    have one, and so may their handler. Empty: neither has a limit, which the next fields call "without limits"."""
     asked_ms: int
     """When the claim was proposed (monotonic clock)."""
     start_within_ms: int
     """Under a limit of rate, a task that starts late would add to the starts of the next window. So it is given
-    back unless it starts within this time after ``asked_ms``. That includes a rate of ``per``, which is not in
-    ``scopes``. 0: no rate holds, and it may start at any time."""
+    back unless it starts within this time after ``asked_ms``. The rate may also be that of a value of ``per``, even
+    if ``scopes`` is empty. 0: no rate holds, and it may start at any time."""
     lane: int = 0
     """The number of the pool of workers for which the tasks are claimed. If a limit refuses the claim, the ledger
     queues this pool up for that limit. It is 0 and unused without limits."""
@@ -89,15 +89,17 @@ class Claiming(msgspec.Struct):
     needs_permit: bool = False
     """Whether the tasks have a rule of ``per``, so that the ledger grants each only if it has a permit."""
     grace_ms: int = 0
-    """The holder of the claim, this node or a remote worker, may fail to renew its registration in the ledger. The
-    tasks may run on for this long after it has expired. Then they are stopped and put in doubt (graces.py). 0: no
-    extra time."""
+    """How long the tasks may run on if the holder of the claim (this node or a remote worker) fails to renew its
+    registration in the ledger, counted from when that expires. Then they are stopped and put in doubt
+    (node/coordinator/graces.py). 0: no extra time."""
     is_at_once: bool = False
-    """Whether the same proposal asks for the permits of the tasks. If the claim is refused, they may then have no
-    permit either, and go straight back to wait for one."""
+    """Whether the same proposal asks for the permits of the tasks. If the ledger refuses such a claim, it may have
+    refused the permits, too. So the tasks go back to wait for a permit at once, without the usual pause, because
+    the later tasks of their value cannot go on without them."""
     after: Ids | None = None
-    """The tasks for which these wait, if the same proposal settles them. The ledger rejects the claim unless they
-    are executed. None: there is no such condition."""
+    """The claimed tasks may wait for other tasks, whose success the same proposal reports. Then these are the ids
+    of all tasks that they wait for, and the ledger rejects the claim unless those are executed. None: the claim has
+    no such condition."""
     pieces: list[TaskSlice] = msgspec.field(default_factory=list)
     """The tasks, in the order of the command's ids."""
 
@@ -120,7 +122,7 @@ class Ticket(msgspec.Struct):
     claimed nothing. If the node has lost it by the time of the answer, it gives the granted tasks back without
     starting them."""
     settles: list[list[Closing]] = msgspec.field(default_factory=list)
-    """The tasks of each Settle."""
+    """For each Settle command: its pieces, each with how its attempt has ended (a ``Closing``)."""
     rulings: list[list[TaskSlice]] = msgspec.field(default_factory=list)
     """The tasks of each command that decides a doubt (Rule), or cancels tasks (Expire, Cancel). Whatever the answer
     is, the node then looks them up in the ledger again."""
@@ -128,9 +130,9 @@ class Ticket(msgspec.Struct):
     admits: list[Admitting] = msgspec.field(default_factory=list)
     """The tasks of each request for permits, whether it stands before the claims (``goes_first``) or after them."""
     declares: int = 0
-    """How many commands it has that set or remove limits which the application declares. Their answers are not
-    read. But the node claims no task under these limits until the proposal is answered, so it must know whether
-    there are any."""
+    """How many of the commands set or remove a limit that the application's code declares. Only whether it is 0
+    matters: the node claims no task under these limits until this proposal is answered, whatever the answers
+    are."""
 
     def pieces(self) -> Iterator[TaskSlice]:
         yield from (closing.piece for closings in self.settles for closing in closings)

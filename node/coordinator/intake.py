@@ -1,10 +1,11 @@
-"""Decides from the ledger's record of each task that was read (reading.py) where it goes next (no I/O).
+"""Decides from the ledger's record of each task that was read (node/coordinator/reading.py) where it goes next (no
+I/O).
 
 ``sort`` routes each piece by what our replica of the *ledger* (the cluster's replicated record of tasks) says of
-it: it has ended, it is in doubt, it waits for a time, or it is due. line_up.py queues those that are due for a
-*claim*, the ledger's grant to run them. A piece that has waited, or that the ledger has refused, comes ``back`` and
-is sorted again. So are waiting pieces when handlers, workers or pauses change. A *guest* (a task that another node
-has lent) is forgotten instead, because its owner has it, too.
+it: it has ended, it is in doubt, it waits for a time, or it is due. node/coordinator/line_up.py queues those that
+are due for a *claim*, the ledger's grant to run them. A piece that has waited, or that the ledger has refused,
+comes ``back`` and is sorted again. So are waiting pieces when handlers, workers or pauses change. A *guest* (a task
+that another node has lent) is forgotten instead, because its owner has it, too.
 
 A *piece* is a part of one batch of tasks, or single tasks that the node has joined. The *store* is a table beside
 the log, in which waiting tasks have *rows*; ``piece.row`` is set for tasks that came from there. A partition's
@@ -78,11 +79,12 @@ class Intake:
         self._copies = state.copies
         """Finds second submits of a task that has not been claimed yet, in logs that store every submit."""
         self._later_submits = state.later_submits
-        """Once an id was claimed, compares its later submits with the first, by a checksum in the ledger or else by
-        a search of the log. With an equal checksum a task goes on, and the ledger lets only one run. Other repeats
-        are skipped, even if their options differ. One with another handler or other arguments becomes a dead
-        letter, unless its submitter accepts such conflicts. So may one whose first submit is lost. This is needed
-        in any log, because a producer other than Oncekeeper's client may have chosen an id that is taken."""
+        """Decides what becomes of a further submit of an id that was claimed already. It compares that submit with
+        the first, by a checksum in the ledger or else by a search of the log. If they are equal, the task goes on,
+        and the ledger lets only one of them run. If only their options differ, it is skipped. With another handler
+        or other arguments it becomes a dead letter, unless its submitter accepts such conflicts. It may also become
+        one if the first submit cannot be found. Even a log that refuses repeated keys needs this, because a
+        producer other than Oncekeeper's client may have chosen an id that is taken."""
         self._gate = state.gate  # is told which limits of rate and concurrency the handlers declare
         self._backlog = state.backlog  # decides which ready tasks stay in memory
         self._confirmations = state.confirmations  # the pieces that wait for a Confirm
@@ -99,11 +101,12 @@ class Intake:
         for piece in self._backlog.take_old(now_ms, self._state.wall_ms):
             self.line_up.add(piece)
         self._look_at_dependents()
-        # ``strays`` keeps the order of a value whose tasks stand in several partitions, and searches the log for
-        # them. Until ``has_met_rules`` is set, the node skips most work for ``per``, including these searches.
+        # A submitter that lacked the rule may have put a value's tasks into several partitions. ``strays`` searches
+        # the log for those, to keep their order. But the node skips most work for ``per``, including these
+        # searches, until ``has_met_rules`` is set. So set it if a search is wanted.
         self._state.strays.poll(now_ms, self._state.wall_ms, self._lines.wake_value)
         self._lines.has_met_rules |= self._state.strays.wants_search
-        # ``permit_watch`` finds tasks that are stuck in their line although they have a permit.
+        # ``permit_watch`` finds tasks that have a permit and could go on, but still wait. They are sorted again.
         self._state.permit_watch.poll(now_ms, self._state.wall_ms)
         self.sort_now(self._state.permit_watch.found.take())
 
@@ -180,7 +183,8 @@ class Intake:
         self._backlog.store = self._delays if stores else None
         self._delays.pause(paused)
         if moves_partitions:
-            # Queues have partitions of their own, whose lines load nothing during a pause. So wake all lines.
+            # Queues have partitions of their own, and the lines of a paused one load no tasks from the store. Its
+            # pause may have ended now, so wake all lines (None).
             self._lines.freed(None)
         if stores:
             for piece in self._lanes.take_out(lambda piece: piece.batch.queue in paused):
@@ -276,17 +280,18 @@ class Intake:
                 self.settled(piece)
                 if piece.is_sure:
                     self._lines.ended(piece)
-                # A former owner may have stored this delayed task, so delete its row. Not on Kafka: if a topic is
-                # created anew, its offsets begin again, and the old rows stay. So the row at this offset may hold
-                # the only copy of a task of the old topic.
+                # A former owner of the partition may have put this delayed task into the store, so delete the row
+                # at its offset. Not on Kafka, whose rows have a copy of the message (``store_has_copies``). If a
+                # topic is created anew, its offsets begin again, and the old rows stay. So that row may be the only
+                # copy of another task.
                 if due_by_message(piece) and not self._partitions.costs.store_has_copies:
                     self._store_writer.ended(piece)
             case Outcome.SUSPECT:
                 for part in self._suspects_with_turn(piece):
-                    # The tasks may be so old that the ledger has forgotten an earlier run. Their age is unknown if
-                    # this message may repeat an earlier submit, or if the partition is not ours. This node may lose
-                    # the partition soon, so it notes now whether they may be that old, and whether they are known
-                    # to be.
+                    # The tasks may be so old that the ledger has forgotten an earlier run. This node can tell that
+                    # only while it owns their partition, so it notes two things now: whether they may be that old,
+                    # and whether they are known to be. They may be if their age is unknown: the partition is not
+                    # ours, or this message may repeat an earlier submit (``first_submit_ms`` is None).
                     knows_age = part.first_submit_ms is not None and self._partitions.is_ours(part)
                     is_old = self._partitions.may_have_run(part)
                     self._suspects.add(part, span.fence, self._state.now_ms, is_old or not knows_age, is_old)
@@ -296,17 +301,19 @@ class Intake:
                 look_ms = -(-due_ms // EARLY_LOOK_MS) * EARLY_LOOK_MS
                 self._partitions.wait(piece, look_ms, Outcome.EARLY)
             case Outcome.HELD if span.detail in self._state.fleet.workers:
-                # ``span.detail`` names who has the claim. It is a remote worker, and perhaps no node waits for its
-                # report any more. So this node will ask it.
+                # A remote worker that this node reaches has the claim (``span.detail``). Perhaps no node waits for
+                # its report any more, and then the task would never be settled. This node asks the worker for a
+                # report on each piece in ``orphans``.
                 piece.enter(SliceState.HELD)
                 self._state.orphans.append(piece)
             case _:  # claimed by a node or an unreachable worker, or an outcome that may change soon
                 self.wait(piece, self._settings.held_look_ms, Outcome.HELD)
 
     def _next_look_ms(self, piece: TaskSlice, early_ms: int) -> int:
-        """Returns in how long to look again at tasks that the ledger grants only after ``early_ms``, as for a
-        retry. A reschedule may cut that time short. A reschedule also has the ledger refuse its tasks while it
-        works, which usually takes only milliseconds."""
+        """Returns after how many milliseconds to look again at tasks that the ledger grants only after
+        ``early_ms``, as for a retry. The look comes sooner if that wait is over a minute, or the tasks were
+        rescheduled, because a reschedule may end the wait early. Also, the wait may only be a *hold*: a reschedule
+        has the ledger refuse its tasks while it works, which usually takes only milliseconds."""
         if is_far_retry(early_ms):
             return DUE_LOOK_MS
         if self._ledger.has_reschedules(piece.ids):
@@ -364,9 +371,10 @@ class Intake:
 
     def _is_for_store(self, piece: TaskSlice, span: Span) -> bool:
         if span.outcome is Outcome.EARLY and is_far_retry(span.detail) and not self._is_held(piece):
-            # The ledger wants a wait of over a minute, for a retry or after a reschedule. An ordered task without a
-            # permit has not run, so a reschedule has set its time. If the task were stored with that later time,
-            # the tasks behind it would overtake it.
+            # The ledger wants a wait of over a minute, for a retry or after a reschedule. So the tasks go to the
+            # store, unless they are ordered and have no permit (``values.of``). Such a task has not run, so its
+            # time comes from a reschedule. It stays in memory: with that later time in a row, the tasks behind it
+            # in its line would overtake it.
             return not has_order(piece.batch) or any(self._ledger.values.of(piece.ids))
         if (
             piece.row is not None
@@ -383,8 +391,8 @@ class Intake:
 
         Only the store appends that copy, so they go there even if their delay is short. If their submitter lacked
         the rule, their value may have tasks in several partitions. The nodes then search all partitions to find the
-        order, and that search lists the copy, but not the first message (waiting/strays.py). A task that ran
-        without the copy could overtake an earlier one of its value."""
+        order, and that search lists the copy, but not the first message (node/coordinator/waiting/strays.py). A
+        task that ran without the copy could overtake an earlier one of its value."""
         rule = self._lanes.rule_of(piece) if piece.batch.then == ENQUEUE else None
         return rule is not None and rule.keeps_order
 
@@ -435,7 +443,8 @@ class Intake:
             self.line_up.add_free(piece)
 
     def freed(self, keys: tuple[bytes, ...]) -> None:
-        """The limits of these values may let a further task have a permit, or start."""
+        """The limits of some values may let a further task have a permit, or start. ``keys``: the hashes that name
+        these values."""
         self._lines.freed(keys)
         for piece in self._partitions.take_freed(keys):
             self.back(piece)
@@ -454,7 +463,7 @@ class Intake:
 
     def confirm(self) -> None:
         """Asks for a Confirm for the pieces that need one, and for a search of the log for those that may repeat an
-        earlier submit. Only one of each is under way."""
+        earlier submit. If a Confirm or a search is under way already, the next one waits for its answer."""
         if self._later_submits.tasks:
             self._state.effects += self._later_submits.searches()
         if self._confirmations.unasked:
@@ -473,7 +482,8 @@ class Intake:
     def confirmed(self, ticket: int) -> None:
         """Sorts pieces after a Confirm: our replica now has all that the ledger decided before we read them."""
         pieces = self._confirmations.answered(ticket)
-        # Pieces that were just written to the store go no further: the writer lets the position pass them.
+        # Pieces that were just written to the store wait for a Confirm, too. The store's writer takes those back
+        # (True) and lets the position pass them, so they are not sorted.
         pieces = [piece for piece in pieces if not self._store_writer.confirmed(piece)]
         for piece in [rest for each in pieces for rest in self._going_on(self._copies.confirmed(each))]:
             piece.enter(SliceState.SORTING)

@@ -13,7 +13,8 @@ one fetch are joined in the same way, if they have only waited for a paused queu
 
 Joining must not change what users see:
 
-- each task keeps its header, its offset and its row in the store (``JoinedSlice`` in base/slices.py);
+- each task keeps its header, its offset and its row in the store (``JoinedSlice`` in
+  node/coordinator/base/slices.py);
 - tasks change places only within a window of time, which is wider in an old backlog (WINDOW_MS, AGE_PART);
 - the second submit of a key is not joined, so it stays behind the first one;
 - tasks are not joined if their own times decide what happens to them: delayed ones, those of schedules,
@@ -36,22 +37,26 @@ WINDOW_MS = 50
 """A task joins a slice if it was *stored* (appended to the log) within this time of the slice's first task. For
 tasks from the store, the time of the submit counts instead."""
 AGE_PART = 8
-"""In an old backlog, it may be stored later by 1 / AGE_PART of the first task's age, if that is more than
-WINDOW_MS."""
+"""Widens WINDOW_MS for an old backlog: the window is the age of the slice's first task divided by this, if that is
+longer. So a task that has waited for 8 s is joined with those of the next second."""
 JOINED_TASKS_MAX = 1024  # in one slice
 SPLIT_TASKS_MAX = 16
-"""``join_admitted`` does not take a piece apart if it has more tasks than this: it is cheap enough by itself."""
+"""``join_admitted`` takes pieces apart into single tasks, in order to join those. It leaves a piece as it is if
+that has more tasks than this, because such a piece costs little for each task already."""
 TASK_BYTES_MAX = 8 << 10
-"""Larger tasks are not joined, because a slice keeps all bodies in memory until its last task has ended."""
+"""A task whose body has more bytes than this is not joined, because a slice keeps all bodies in memory until its
+last task has ended."""
 HEAVY_BYTES_MAX = 1 << 20
-"""The limit for the sum of a joined slice's bodies of over 1 KiB; JOINED_TASKS_MAX bounds smaller ones alike. It
-equals the limit of a log entry with several tasks, because one message to a worker may carry all bodies."""
+"""The most bytes that the bodies of a joined slice may have together, because one message to a worker may carry
+them all. A log entry with several tasks has the same limit. Only bodies of over 1 KiB are counted: JOINED_TASKS_MAX
+smaller ones cannot exceed it."""
 
 _options_of = attrgetter("queue", "handler", "ttr_ms", "then", "attempt", "tracestate", "priority", "per")
 """The options that all tasks of a slice must have in common. ``ttr_ms`` is the time limit. ``then`` says what a
 delayed task does when it is due: run, or go to the end of its queue. ``per`` is the handler's rule as the submitter
-knew it, not a value such as one customer. So a slice may have tasks of several values. ``attempt`` is 1 for a new
-task; the ledger counts the attempts."""
+knew it, not a value such as one customer. So a slice may have tasks of several values. ``attempt`` is the number in
+the message, which is 1 for a new task. It is not the present attempt, which the ledger counts. ``tracestate`` is
+the vendor data of a trace."""
 
 
 class _Group(msgspec.Struct):
@@ -87,9 +92,11 @@ def join(
         ids = batch.ids
         has_times = batch.due_ms or batch.after.runs or batch.after.keys or (ids.keys and scheduled_ms(batch))
         if len(batch.bodies) > 1 or has_times:
-            # Note the keys, so that a later submit of one is not joined, and so moved ahead of this one. Numbers
-            # are not noted, because our own copies of a task are equal. If another producer has used the number,
-            # either task may be claimed first, and the other is compared with it.
+            # This piece is not joined. Note its 16-byte ids (``ids.keys``), so that a later submit of one is not
+            # joined either: its slice could stand ahead of this piece, and it would run in place of the first
+            # submit. Ids that are numbers need no note. If Oncekeeper has written a number twice, the copies are
+            # equal. If another producer has used it, either task may be claimed first, and the other is then
+            # compared with it.
             seen.update(ids.keys)
             found.append(piece)
             continue
@@ -104,9 +111,10 @@ def join(
             source = None
             stored_ms = piece.ready_ms
         else:
-            # A fetch has rows of several partitions, and does not tell when their tasks were stored. For such rows
-            # ``due_ms`` is no time: it encodes the queue, and whether the ledger may have forgotten that the task
-            # ran. The node reads that from one row for the whole slice.
+            # A fetch has rows of several partitions, and does not tell when the log got their tasks, so the submit
+            # time stands in. These rows wait for no time, so their ``due_ms`` is a code: it names the queue, and
+            # says whether the ledger may have forgotten that the task ran. The node reads that code from one row
+            # for the whole slice, so all rows must agree in it.
             source = (piece.partition, row.due_ms)
             stored_ms = batch.submitted_ms
         # The tasks must also agree in their kind of id, in being heavy, and in having a trace at all.
@@ -183,7 +191,8 @@ def _joined(group: _Group) -> TaskSlice:
         bodies=tuple([member.batch.bodies[member.at] for member in members]),
         keys=(),
         # Use the newest submit time. A node records up to which submit time its tasks may have started
-        # (node/session/reach.py), and a recovery from the loss of the ledger takes newer tasks for never started.
+        # (node/session/reach.py). If the ledger is lost, the recovery takes all newer tasks for never started. So
+        # with an older time here, it could run some of these tasks twice.
         submitted_ms=max([member.batch.submitted_ms for member in members]),
         submitted_by="",
     )

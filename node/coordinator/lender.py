@@ -29,8 +29,9 @@ from oncekeeper.raft.ledger.answers import Outcome, Span
 from oncekeeper.raft.ledger.steering import STEERING_SINCE
 
 LOAN_BYTES_MAX: Final = 1 << 20
-"""Once the arguments of a loan's tasks and the orders of their ``after`` have so many bytes together, no further
-task is added."""
+"""No further task is added to a loan once it has so many bytes. The tasks' arguments count. So does the text that
+some tasks carry with ``after`` (the tasks that they wait for): it records the order in which those were named, and
+may be long."""
 KEPT_MAX: Final = 64
 """The search for a loan's tasks stops once it has passed over so many pieces that may not be lent, or so many that
 can no longer be claimed."""
@@ -45,8 +46,8 @@ class _LentAt(NamedTuple):
 
     ms: int  # by the monotonic clock
     applied_index: int
-    """The last entry of the ledger that our replica had applied. If an attempt that a later entry has granted
-    fails, it counts as the borrower's (``_take_back``)."""
+    """The index of the last entry of the ledger that our replica had applied then. An attempt that a later entry
+    has granted counts as the borrower's. If it fails, this node times the wait for the retry (``_take_back``)."""
 
 
 class Lender:
@@ -71,10 +72,10 @@ class Lender:
     # --- lending ------------------------------------------------------------------------------------------------
 
     def lend(self, wish: Wish) -> Loan:
-        """Answers a wish. ``session`` numbers this node's registration in the ledger, and is 0 while it has no
-        valid one. The loan has no tasks then, or if the node has registered anew since it offered the tasks. It
-        also has none if the queue is paused, if this node lacks the handler, or if the two nodes differ in the
-        handler's parameters, its rule for each customer, or the format of tasks (``code``)."""
+        """Answers a wish with a loan: some tasks, and what else this node offers now. The loan has no tasks if this
+        node's *session* (its registration in the ledger; 0: it has no valid one) is not the one that offered them.
+        It also has none if the queue is paused, or this node lacks the handler. Nor if ``wish.code`` shows that the
+        two nodes differ in the handler's parameters, in its option ``per``, or in the format of tasks."""
         state = self._state
         info = self._lanes.handlers.get(wish.handler)
         is_ours = wish.session == state.session != 0 and wish.queue not in state.paused
@@ -90,7 +91,8 @@ class Lender:
 
     def _take(self, wish: Wish) -> Iterator[TaskSlice]:
         """Takes the tasks to lend out of their lane, in their order. With ``wish.waited_ms``, only those that have
-        waited at least so long. The wait counts from ``sort_key[0]``, which a higher priority makes earlier."""
+        waited at least so long. The wait counts from ``sort_key[0]``: the time since which a task is ready
+        (monotonic clock), moved far back if it has a higher priority."""
         now_ms = self._state.now_ms
         count = wish.count
         room = LOAN_BYTES_MAX
@@ -144,7 +146,9 @@ class Lender:
 
     def _look_at(self, piece: TaskSlice, span: Span, lent: _LentAt) -> None:
         state = self._state
-        # The borrower has LOAN_MS to ask for the claim, and the ledger needs some time to answer.
+        # Whether the borrower may still claim the tasks. It has LOAN_MS to ask, and the ledger needs some time to
+        # answer (``answer_ms``: how long its slowest recent answers took). After that, unclaimed tasks are taken
+        # back.
         is_early = state.now_ms < lent.ms + LOAN_MS + ANSWER_TIME_FACTOR * state.gate.answer_ms
         # With HELD, ``span.detail`` names the node or remote worker that has the claim. If that is a remote worker
         # that this node reaches, the last branch gives the task to the intake. The intake then has this node ask
@@ -157,10 +161,11 @@ class Lender:
         elif span.outcome is Outcome.EXECUTED:
             self._intake.sort_now((piece,))
         else:
-            # A task that has run loses its place in the order of the waiting tasks, as it does when it runs here.
-            # A NEW one keeps its place, unless it is a retry that is due, even from a failure before the loan.
-            # ``retries`` returns pairs of (how many tasks, whether their last attempt has failed). A piece has only
-            # one place, so all its tasks lose it if one of them is a retry.
+            # The tasks come back. ``sort_key`` is their place among the waiting tasks. Tasks that nobody has
+            # claimed (NEW) keep it, and all others lose it, as they do when they run here. A retry that is due is
+            # NEW, too, but loses its place, even if it failed before the loan. A piece has only one place, so one
+            # retry costs all its tasks theirs. ``retries`` returns pairs of (how many tasks, whether their last
+            # attempt has failed).
             if span.outcome is not Outcome.NEW or any(each for _, each in self._ledger.retries(piece.ids)):
                 piece.sort_key = None
             self._take_back(piece, lent)

@@ -13,11 +13,11 @@ pass:
 
 Long waits are spent in the *store*, a table of waiting tasks beside the log; ``piece.row`` is set for tasks that
 came from there. A *Confirm* waits until our replica of the ledger is up to date; ``piece.is_sure`` is set after it.
-After a wait, intake.py looks the piece up in the ledger anew. But one that has just got its permit goes straight to
-step 3 (``add_free``), unless it has ``unique`` or ``debounce``, or ``may_have_run``. ``add`` drops a *guest* (a
-task that another node has lent), because its owner has it, too. A node that does not serve a task's queue
-*forwards* it: it appends a copy to a partition whose owner does. A *proposal* is the commands that a node sends to
-the ledger together.
+After a wait, node/coordinator/intake.py looks the piece up in the ledger anew. But one that has just got its permit
+goes straight to step 3 (``add_free``), unless it has ``unique`` or ``debounce``, or ``may_have_run``. ``add`` drops
+a *guest* (a task that another node has lent), because its owner has it, too. A node that does not serve a task's
+queue *forwards* it: it appends a copy to a partition whose owner does. A *proposal* is the commands that a node
+sends to the ledger together.
 
 ``may_have_run`` says that tasks are so old that the ledger may have forgotten their run. It forgets a run only if
 the task has an idempotency key or a random id.
@@ -40,12 +40,13 @@ from oncekeeper.raft.ledger.value_table import RATE_LOOK_MS_MAX
 from oncekeeper.runs.names import MESSAGE
 
 RETRY_LOOK_MS = 20_000
-"""A retry may wait in the store for a limit of its value. It comes back at least this often, because a deploy may
-change that limit. Nothing else would fetch it early: in the store it looks like a task whose due time a person has
-changed."""
+"""If a limit of its value holds a retry back for over a minute, the retry waits in the store. It comes back after
+this time at the latest, because a deploy may change that limit. Nothing else would fetch it early: its row looks
+like that of a task whose due time a person has changed."""
 UNCONFIRMED_MAX = 4_096
-"""Tasks that may have been forwarded wait for a Confirm only while fewer tasks than this wait for the next one.
-Further ones enter their lines at once: reading goes on meanwhile, so a flood could fill the memory."""
+"""A task that another node may have forwarded waits for a Confirm before it enters its line
+(``_may_have_unseen_permit``). If this many tasks wait for the next Confirm already, it enters at once. Reading goes
+on during the wait, so a flood of such tasks could otherwise fill the memory."""
 
 
 def _make_ready(piece: TaskSlice) -> None:
@@ -86,9 +87,10 @@ class LineUp:
         if not piece.batch.after:
             self._add_for_value(piece)
             return
-        # A dependent that has a permit was free to start when it got it, so it does not wait for other tasks again.
-        # If somebody has retried one of those since, that one may need the same permit, and each would wait for the
-        # other. Permits that a recovery from a backup gave without that check do not count here.
+        # A dependent gets its permit only after the tasks that it awaits have ended. So one with a permit does not
+        # wait for them again, even if a person has retried one of them since. The retried task may need that very
+        # permit, and each would wait for the other. But a recovery from a backup gives out permits without looking
+        # at ``after``, so ``have_lined_up`` does not count those.
         lined_up = self._ledger.values.have_lined_up(piece.ids, bool(piece.batch.per))
         for part, has_permit in divided(piece, lined_up):
             for some in self._dependents.alike(part):
@@ -113,10 +115,11 @@ class LineUp:
     def _may_have_unseen_permit(self, piece: TaskSlice, rule: ValueRule) -> bool:
         """Whether the tasks need a Confirm before they enter their lines.
 
-        A node forwards a task as soon as it has the permit, so the copy may come before our replica shows that.
-        Usually all tasks of a value are in one partition. But if submitters lacked the rule, the value may have a
-        line here, too. The copy would then stand behind tasks that wait for the permit which it holds, until
-        node/coordinator/waiting/value_holders.py finds it, many seconds later."""
+        A node forwards a task as soon as the task has its permit, so the copy may arrive here before our replica
+        shows that permit. Usually all tasks of a value are in one partition, and no harm is done. But if submitters
+        lacked the rule, other tasks of the value may wait in a line here. The copy would queue up behind them,
+        while they wait for the permit that it holds. node/coordinator/waiting/value_holders.py would free it only
+        many seconds later."""
         batch = piece.batch
         if not self._forwarding.may_receive(batch.queue) or not self._partitions.is_ours(piece):
             return False
@@ -135,9 +138,10 @@ class LineUp:
         is_due_by_row = piece.row is not None and piece.row.reason is WaitsFor.TIME
         debounce_ms = permit.debounce_left_ms(wall_ms, self._ledger.now_ms)
         due_ms = min(permit.due_ms, wall_ms)  # when the debounce ends, but now at the latest; 0: it has none
-        # Two cases need an up-to-date replica. The permit may be from before a cancel and a retry. Or the task's
-        # row was due, but our replica's permit says that the debounce goes on: another node may know of a shorter
-        # one.
+        # In two cases our replica's permit may be outdated, so wait for a Confirm. A person may have cancelled and
+        # retried the task, which takes its permit away; with the old one it would overtake its line. Or the task's
+        # row in the store is due, although the permit says that the debounce goes on. The node that wrote the row
+        # may have known of a shorter debounce.
         if may_be_stale(permit, piece, piece.offset) or (is_due_by_row and debounce_ms and not piece.is_sure):
             self._confirmations.wait(piece)
             return
@@ -150,7 +154,7 @@ class LineUp:
             debounce_ms = EARLY_LOOK_MS
         wait_ms = debounce_ms or wait_ms
         if is_far_retry(wait_ms):
-            # Any long wait is spent in the store. ``was_claimed``: this is a retry under the same permit.
+            # A wait of over a minute is spent in the store. ``was_claimed``: this is a retry under the same permit.
             self._store_writer.hand_on(
                 piece, wall_ms + (min(wait_ms, RETRY_LOOK_MS) if permit.was_claimed else wait_ms)
             )
@@ -160,19 +164,22 @@ class LineUp:
             # names their value, so that the wait ends early when its limit has room.
             self._partitions.wait(piece, look_ms, Outcome.NEW, b"" if debounce_ms else permit.key)
         elif due_ms and not (is_due_by_row or permit.was_claimed or self._partitions.may_have_run(piece)):
-            # The debounce is over, but a former owner may have stored a row for a longer one. If the task ran now,
-            # its retry would wait for that row's time. So it starts only from the store. This write leaves such a
-            # row as it is: node/coordinator/waiting/value_holders.py finds it later, and has it made due.
+            # The debounce is over. But a former owner of the partition may have put the task into the store, with
+            # the time of a longer debounce. If the task ran now and failed, its retry would wait for that row's
+            # time. So write it to the store as due, and let it start when it comes back from there. If the old row
+            # exists, it keeps its time, until node/coordinator/waiting/value_holders.py finds it and has it made
+            # due.
             self._store_writer.hand_on(piece, due_ms)
         else:
             if due_ms:
-                # A debounced task queues as of its due time. Each newer task that replaces it moves that time, but
-                # only up to ``debounce_max`` after the first submit. If each queued as of now, it would begin at
-                # the end, and under steady submits none would ever get a busy worker.
+                # A debounced task takes its place in the lane (``sort_key``) by its due time, and not by the
+                # present time. Each newer task that replaces it moves the due time, but only up to ``debounce_max``
+                # after the first submit. By the present time, each replacement would begin at the end of the lane.
+                # With steady submits and busy workers, none would ever run.
                 piece.ready_ms = due_ms
-                # A task that others overtake earns credit (``overtaking``) towards a higher urgency (``lift``).
-                # Both count only while it has a ``sort_key``, which an attempt clears. So reset them then, or the
-                # new key would revive them.
+                # A task that others overtake earns credit (``overtaking``) towards a higher urgency (``lift``). If
+                # the piece has no ``sort_key``, as after an attempt, both are left over from an earlier wait. Clear
+                # them, or they would count again with the new key.
                 if piece.sort_key is None:
                     piece.lift = None
                     piece.overtaking = None
@@ -202,7 +209,8 @@ class LineUp:
         handler = piece.batch.handler
         queue = piece.batch.queue
         # ``paused`` also has the queues for which ``forward`` has found no node that serves them. A paused queue
-        # with partitions of its own, as on Kafka, is just not read, so its tasks may stay in a lane.
+        # with partitions of its own, as on Kafka, is just not read (``unread_queues``). So no further tasks of it
+        # come, and those in memory need not go to the store, and may wait in a lane.
         is_paused = queue in self._state.paused and queue not in self._partitions.unread_queues
         is_for_others = bool(handler) and self._is_for_others(piece)
         if handler and not is_for_others:
@@ -276,8 +284,9 @@ class LineUp:
             # it timed out.
             return False
         if piece.batch.traceparent and not info.takes:
-            # A worker that tells no parameter types (``takes``) may be in another language. Such a worker takes
-            # only one trace for all tasks that it gets together.
+            # ``takes`` is a digest of the handler's parameter types. If it is empty, the worker may be written in
+            # another language. Such a worker takes only one trace for all tasks that it gets together, so joined
+            # tasks would lose theirs.
             return False
         return not (self._lanes.is_slow(handler) or self._gate.is_limited(queue, handler))
 
@@ -294,7 +303,8 @@ class LineUp:
         return joined
 
     def may_go_next(self, piece: TaskSlice) -> bool:
-        """Whether a dependent waits for nothing but the tasks before it, not even for a worker."""
+        """Whether a dependent could start here as soon as the tasks that it awaits have succeeded: nothing else
+        holds it back, and one of this node's own workers is free."""
         if self._other_apps.is_unfit(piece.ids):
             return False
         if self._lanes.rule_of(piece) is not None or not self._is_plain(piece):

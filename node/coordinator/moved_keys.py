@@ -9,7 +9,7 @@ declared for the handler.
 A node looks at the twins when it has got the *claim* (the ledger's grant) for a task's first attempt. Its replica
 then has all earlier claims, so of two twins that race, the later one always sees the earlier. A claim's *fence* is
 the index of the ledger's entry that granted it. A node looks again before it decides a doubt about a first attempt
-(suspects.py), so the twins count even if the node with the claim was lost.
+(node/coordinator/suspects.py), so the twins count even if the node with the claim was lost.
 
 The ledger does not know a twin's handler, so the node asks the task *log*, which has the submitted messages. If the
 twin belongs to another handler, the task runs. Otherwise it is put *in doubt* (its effect may have happened
@@ -41,9 +41,9 @@ from oncekeeper.worker.messages import HandlerInfo
 TWINS_KEPT: Final = 65_536
 """When a node has the handlers of more twins than this in memory, it forgets them, and asks the log again."""
 LOOK_AHEAD: Final = 500
-"""A question to the log looks ahead: it covers the twins of up to so many tasks of the batch, from the claimed ones
-on. A claim may have only a few of them, and a question for each claim would keep a large repeated submit in the way
-of new tasks for minutes."""
+"""A question to the log also covers the twins of tasks that are not claimed yet: those of up to so many tasks of
+the batch, counted from the first claimed one. A claim may have only a few tasks. With a question for each claim, a
+large batch of repeats would take minutes, and new tasks would wait behind it."""
 
 
 class Twin(NamedTuple):
@@ -55,13 +55,15 @@ class MovedKeys:
     def __init__(self, ledger: m.LedgerReads) -> None:
         self._ledger = ledger  # this node's replica
         self._handlers: dict[TaskId, str] = {}
-        """The handler of each twin for which the log was asked; "": the log has not found it."""
+        """By a twin's id: the name of its handler, as the log has answered. "": the log has not found the twin's
+        message. No entry: the log must still be asked."""
         self._waiting: list[tuple[TaskSlice, Callable[[], None]]] = []
         """The claimed pieces that wait for the log's answer, each with what to do after it."""
         self._unasked: set[bytes] = set()
         """The twins for the next question to the log."""
         self._is_asking = False
-        """Whether a question has no answer yet. One on Kafka may take seconds, so later twins share the next."""
+        """Whether a question to the log waits for its answer. That may take seconds on Kafka. Meanwhile further
+        twins gather in ``_unasked``, and share the next question."""
 
     def repeats(self, piece: TaskSlice, fence: int, attempt: int, info: HandlerInfo) -> list[tuple[int, str]]:
         """Divides the tasks of a claim, in order, into (count, why they must wait for a person). The reason is ""
@@ -72,10 +74,10 @@ class MovedKeys:
         return list(in_spans(self._reason(some, info.name) for some in twins))
 
     def _reason(self, twins: list[Twin], handler: str) -> str:
-        """Returns why the task must wait for a person; "" if all twins belong to other handlers. The text does not
-        name the idempotency key, because the ledger keeps it unencrypted. A person can resolve all tasks with the
-        same text at once. So a task gets another text if the log has not found its twin, because it may be no
-        repeat."""
+        """Returns why the task must wait for a person; "" if all twins belong to other handlers. The ledger keeps
+        this text unencrypted, so it does not name the idempotency key. If the log has not found a twin, the task
+        may be no repeat. It then gets a text of its own, because a person can resolve all tasks with the same text
+        at once."""
         queues = {self._handlers.get(each.id, ""): each.queue for each in twins}  # by the twin's handler
         moved = "its handler has changed its queue, and"
         if handler in queues:
@@ -109,8 +111,8 @@ class MovedKeys:
         return [[each for each in some if each.queue not in beside] for some in twins]
 
     def _before(self, task_id: TaskId, key: str, queues: Sequence[str], fence: int) -> Iterator[Twin]:
-        """Yields the twins that have begun or ended before the task's claim. Each of the others will see this task
-        when its own claim is granted."""
+        """Yields the twins that have begun or ended before the task's claim. A later twin need not hold this task
+        back: it is checked when its own claim is granted, and then finds this task."""
         if not key or isinstance(task_id, int):
             return
         for queue in queues:
@@ -124,10 +126,11 @@ class MovedKeys:
                 yield Twin(twin, queue)  # if one entry has granted both, the lower id counts as the earlier
 
     def _queues_beside(self, handler: str, own: str) -> set[str]:
-        """Returns the queues in which the handler lives beside the queue ``own``, and so has not moved.
+        """Returns the queues that the handler uses on purpose at the same time as the queue ``own``. It has not
+        moved from these, so twins there are ignored.
 
-        An application may take the queue from its environment, as with one queue for each region. Then each of the
-        two queues is declared by a live node or remote worker that does not serve the other one."""
+        An application may take the queue from its environment, as with one queue for each region. That is assumed
+        if each of the two queues is declared by a live node or remote worker that does not serve the other one."""
         homes = list(self._homes(handler))
         served_with_own = [served for queue, served in homes if queue == own]
         return {

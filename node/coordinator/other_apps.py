@@ -19,17 +19,19 @@ from dataclasses import dataclass
 from oncekeeper.dedup.ids import Ids
 from oncekeeper.dedup.runmap import RunMap
 
-ASKING_LOOK_MS = 50  # the least wait of a task while the other nodes are being asked
-KNOWN_LOOK_MS = 1_000  # the same if another node has its handler, or may have
+ASKING_LOOK_MS = 50  # how long a task waits at least for its next look, while the other nodes are being asked
+KNOWN_LOOK_MS = 1_000  # the same after they have answered that one has its handler, or while one is silent
 LOOK_US = 200
 """The *looks* at the waiting tasks of one handler are planned at least this far apart. Each checks whether one task
 (or several of one batch) may go on now, and takes some 10 µs. After a rollback to older code, programs may submit
 tasks of a new handler for hours. Looking at 100,000 of them each second would take that whole second, and the node
 would miss its heartbeats."""
 TRUSTED_MS = 5_000
-"""How long an answer holds: the other nodes may be restarted with another application, too."""
+"""How long the other nodes' answer about a handler holds. Then they are asked again, because they may have been
+restarted with another application."""
 UNSURE_MS_MAX = 60_000
-"""How long tasks wait for a node that does not answer. It may be the only one that has the handler."""
+"""How long tasks wait for a node that does not answer, and may be the only one that has their handler. After that,
+it counts as not having the handler."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,11 +58,13 @@ class OtherApps:
         self._is_outdated = False
         """Whether this node's code has changed since that question was asked. Its answer then does not count."""
         self._last_look_us: dict[str, int] = {}
-        """For each handler, the latest time for which a look at one of its tasks is planned."""
+        """By handler: the latest time for which a look at one of its tasks is planned (monotonic clock, in
+        microseconds). The next look is planned at least LOOK_US after it."""
         self.unfit: RunMap[bool] = RunMap()
-        """The tasks whose arguments a worker here has refused, perhaps because its code is older or newer. True:
-        they wait while another node may have other code. False: none has, so they are tried here again, and the
-        next refusal makes them dead letters. A task that ends otherwise stays here until ``forget_unfit``."""
+        """By id: the tasks whose arguments a worker here has refused, perhaps because its code is older or newer.
+        True: they wait while another node may have other code. False: no other node has, so they are tried here
+        again, and the next refusal makes them dead letters. A task that ends otherwise stays here until
+        ``forget_unfit``."""
 
     def leaves(self, ids: Ids) -> bool:
         """Call it when a worker has refused the arguments of these tasks. Returns whether they are left to other
@@ -76,8 +80,9 @@ class OtherApps:
         return bool(self.unfit) and any(waits is not None for _, waits in self.unfit.spans(ids))
 
     def unfit_wait_ms(self, handler: str, ids: Ids, now_ms: int) -> int:
-        """As ``wait_ms``, for tasks of a handler that this node has. Returns 0 unless they are unfit and another
-        node may have other code. All ``ids`` must have the same value in ``unfit``."""
+        """Like ``wait_ms``, for tasks of a handler that this node has. Returns 0 unless they are unfit and another
+        node may have other code. If none has, it sets them to False in ``unfit``. All ``ids`` must have the same
+        value in ``unfit``."""
         if not self.unfit or not self.unfit.spans(ids)[0][1]:
             return 0
         wait_ms = self.wait_ms(handler, now_ms)
@@ -86,7 +91,8 @@ class OtherApps:
         return wait_ms
 
     def forget_unfit(self) -> None:
-        """Call it when partitions have left. The tasks are tried here again."""
+        """Forgets all refusals. Call it when this node has lost partitions, whose tasks would otherwise stay in
+        ``unfit``. The unfit tasks that it still has are then tried here again."""
         self.unfit = RunMap()
 
     def code_changed(self) -> None:

@@ -1,5 +1,5 @@
-"""Reads tasks as far as there is room in memory, and gives them to the *intake* (intake.py), which *sorts* them: it
-decides where each waits (no I/O).
+"""Reads tasks as far as there is room in memory, and gives them to the *intake* (node/coordinator/intake.py), which
+*sorts* them: it decides where each waits (no I/O).
 
 Tasks come from the *log*, to which they were submitted, and from the *store*, a table beside it in which waiting
 tasks have *rows*. A *piece* is a part of one batch of tasks, or single tasks that the node has joined. A *second
@@ -40,7 +40,8 @@ class Reading:
         self._bodies = state.bodies  # counts the bytes of tasks with large arguments
         self._copies = state.copies  # finds second submits of a task, in logs that store every submit
         self._forwarding = state.forwarding
-        """Has the tasks that are on their way to a node that serves their queue. They take room."""
+        """Has the tasks that are on their way to a node that serves their queue. They are still in memory, and so
+        reduce the room for new reads."""
         self._lanes = state.lanes  # knows the handlers, and has the tasks that wait for a worker
         self._ledger = state.ledger  # this node's replica, which may lag
         self._lines = state.lines  # the line of each value
@@ -52,9 +53,9 @@ class Reading:
         the requests of ``_store_writer`` and ``_look_ups``."""
         self._partitions = state.partitions  # the partitions that this node owns, and how far each is read
         self.unconfirmed: dict[int, m.LinesLoaded] = {}
-        """Loads of lines that wait for a Confirm, by its ticket. Each has found an ordered task that waits for
-        other tasks (``after``). Later tasks of its line may overtake that task only if it still waits, and a
-        lagging replica cannot tell."""
+        """Answers of the store with tasks for lines, which are put aside until a Confirm; by its ticket. Each
+        answer has an ordered task that waits for other tasks (``after``). Later tasks of its line may overtake that
+        task only if it still waits, and a lagging replica cannot tell."""
 
     def was_read(self, event: m.WasRead) -> None:
         if not self._partitions.was_read(event):
@@ -87,8 +88,9 @@ class Reading:
             piece.ready_ms = stored_ms if stored_ms > batch.due_ms else batch.due_ms
             piece.weight = weight_of(batch)
             if pieces and batch.after.is_same(pieces[-1].batch.ids):
-                # The tasks wait for exactly the batch before them. So this node will probably run all that they
-                # wait for. Not if they also wait for the tasks which that batch submits (its *flow*).
+                # The tasks wait for exactly the batch before them. So this node will probably run that batch
+                # itself, and need not ask for prompt updates of the ledger to learn of its end (``is_chained``).
+                # That does not hold if they also wait for the tasks which that batch submits (its *flow*).
                 piece.is_chained = flow_of(batch) is None
             pieces.append(piece)
         read = pieces if stream is None else ()
@@ -106,7 +108,8 @@ class Reading:
         # Some ordered tasks may not have entered their lines yet. The lines list them as *absent*, which keeps
         # their places, so that none is overtaken.
         self._lines.list_absent(read)
-        # If many tasks of this read have entered lines, which is slow, the next read is smaller.
+        # Putting tasks into lines is slow. If many tasks of this read went there, the partition's next read is
+        # smaller.
         self._partitions.had_rules(event.partition, self._lines.entered - entered)
 
     def _join_and_sort(self, pieces: list[TaskSlice]) -> None:
@@ -173,11 +176,11 @@ class Reading:
             for part in self._delays.take_in_hand(row):
                 piece = whole.part(part.offset - row.offset, part.count)
                 if row.reason is WaitsFor.TIME:
-                    # This task has a permit, but was not in memory, so the load has looked for it by id
-                    # (``holders``). Its *debounce* (a wait in which a newer task may replace it), if any, is over.
-                    # The row's time may still lie in the future, if a node has computed it from an older ``per`` or
-                    # a wrong clock. So make it due now, or its line would wait, too. The load leaves out a row that
-                    # waits for the time of a retry.
+                    # A line waits for this task, which has a permit, but was in the store. So the load has fetched
+                    # it by its id (``holders``). Its *debounce* (a wait in which a newer task may replace it), if
+                    # any, is over. Yet its row may have a time in the future, computed from an older ``per`` or a
+                    # wrong clock. Make the row due now, or the line would wait until then. This cuts no retry's
+                    # delay short, because the load leaves out such rows.
                     self._store_writer.hand_on(piece, min(row.due_ms, self._state.wall_ms))
                 else:
                     self._bodies.add(piece)
@@ -198,9 +201,9 @@ class Reading:
         times in memory may be wrong."""
         for piece in self._lanes.take_out(lambda piece: piece.is_delayed and piece.partition in partitions):
             self._delays.again(piece)
-        # While a reschedule works, the ledger refuses the tasks concerned, so these have been set to wait. The
-        # reschedule has finished with the store now, and may have left their times as they were. So sort them again
-        # at once. If the ledger still refuses them, they wait again.
+        # While a reschedule works, the ledger refuses its tasks as too early, so some may wait in memory for that
+        # reason. The reschedule has now finished with the store, and may have left their times as they were. So
+        # sort them again at once. If the ledger still refuses them, they wait again.
         for piece in self._partitions.take_early(partitions):
             self._intake.back(piece)
         self._delays.changed(partitions)
@@ -210,9 +213,9 @@ class Reading:
 
     def read_more(self, is_routine: bool) -> None:
         """Asks for the next reads of the log, and the next reads and writes of the store. ``is_routine``: only
-        events of steady work have come (submits, reads, the ledger's answers, workers' reports). Then, unless
-        ``per`` is in use, the store is not polled while it is *idle*: only time or an answer can bring it work. So
-        its periodic reload waits for a later call."""
+        events of steady work have come (submits, reads, the ledger's answers, workers' reports). To keep such calls
+        cheap, they skip the store if ``per`` is not in use and the store is *idle*, which means that there is
+        nothing to ask of it now. Its periodic reload then waits for a call that is not routine."""
         # ``has_met_rules``: this node has met a *rule* (a ``per`` option) in a task, the store or the ledger.
         skips_store = is_routine and not self._lines.has_met_rules and self._delays.is_idle
         if skips_store and self._partitions.are_read:

@@ -27,10 +27,10 @@ class CancelledSearch:
         self._take_out = take_out
         """Takes out of the lanes, and returns, all pieces for which the given function is true."""
         self._cancelled: list[Ids | None] = []
-        """The tasks that were cancelled since the lanes were last searched for such tasks. An entry None: any task
-        may have been."""
+        """The ids of each cancellation since the last search. An entry None: the ids are unknown, so the next
+        search takes out all pieces."""
         self._look_ms = 0
-        """The next such search is not made before this time (monotonic clock)."""
+        """The next search is not made before this time (monotonic clock); 0: there has been none yet."""
 
     def note(self, ids: Ids | None) -> None:
         """The ledger has cancelled these tasks; None: perhaps any, because a snapshot has replaced its state."""

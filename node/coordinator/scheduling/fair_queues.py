@@ -11,9 +11,10 @@ which grows by the slot time that its tasks take, divided by the queue's weight.
 next. So queues that have tasks waiting share the workers' time by their weights, however many tasks one of them
 has. A queue that was empty catches up to the highest start at which a queue was served. So it saves up no time.
 
-Within a queue: the task with the lowest sort key is next. That key combines two things (urgency.py): the task's
-*level*, and the time since which it is ready. A higher level is more urgent. It comes from the priority; at equal
-priority, delayed tasks that are due *go ahead* of the others (``_goes_ahead``).
+Within a queue: the task with the lowest sort key is next. That key combines two things
+(node/coordinator/scheduling/urgency.py): the task's *level*, and the time since which it is ready. A higher level
+is more urgent. It comes from the priority; at equal priority, delayed tasks that are due *go ahead* of the others
+(``_goes_ahead``).
 
 Celery's workers can take their tasks from Oncekeeper. If they are set up as for Redis, they expect what Redis does:
 priorities count between queues, and perhaps the queues have a fixed order, which then is a part of the level. In
@@ -29,9 +30,9 @@ The tasks of each handler and level wait in a list of their own (``Stream``). If
 now, the others go on. A task that higher levels keep passing is *lifted* to their level, so that it does not
 starve (``Stream.overtaking``).
 
-A ``StreamName`` does not name a ``Stream``. It names the tasks that share one bound on memory
-(node/coordinator/backlog.py): those with the same queue, handler and priority given at the submit, and either
-delayed or not.
+Despite its name, a ``StreamName`` groups tasks in another way than a ``Stream`` does. It names the tasks that share
+one bound on memory (node/coordinator/backlog.py): those with the same queue, handler and priority given at the
+submit, and either delayed or not.
 """
 
 from __future__ import annotations
@@ -69,13 +70,14 @@ class Stream(msgspec.Struct, eq=False):
     level: int  # the level that its tasks have, unless they are lifted
     pieces: deque[TaskSlice] = msgspec.field(default_factory=deque)
     overtaking: Overtaking | None = None
-    """The first task's credit towards a lift, in slot time. It gives tasks that are always passed about a tenth of
-    the slot time. None: no task has passed the stream since it began, or since it was served without a lift.
+    """The first task's credit towards a lift, in slot time. Lifts give tasks that are always passed about a tenth
+    of the slot time. None: no task of a higher level has passed the stream since it began, or since one of its
+    tasks was taken without needing a lift.
 
     The slot time of a passing task is shared among the streams that it passes. The credit begins at -PASSES (-9)
     times the first such share. A short burst earns nothing: further shares are added only once the passing has gone
-    on for 10 s for each step of priority between the tasks (urgency.py). At 0 the first task is lifted, and the
-    next one begins at -PASSES times the lifted tasks' slot time."""
+    on for 10 s for each step of priority between the tasks (node/coordinator/scheduling/urgency.py). At 0 the first
+    task is lifted, and the next one begins at -PASSES times the lifted tasks' slot time."""
 
     @property
     def sort_key(self) -> SortKey:
@@ -97,8 +99,8 @@ class Stream(msgspec.Struct, eq=False):
 class _Queue(msgspec.Struct, eq=False):
     name: str
     start: float
-    """Its virtual start time: slot time, divided by its weight. The queue with the lowest one is next; in strict
-    mode, among those of the highest level."""
+    """Its virtual start time, which grows by the slot time of its tasks (microseconds), divided by its weight. The
+    queue with the lowest one is next; in strict mode, among those of the highest level."""
     tasks: int = 0
     """How many of its tasks wait."""
     streams: dict[tuple[str, int], Stream] = {}
@@ -143,19 +145,22 @@ class FairQueues:
         """Says whether the mode is strict, and each queue's *rank* in the order that Celery's workers want. Among
         tasks of one priority, a higher rank gives a lower level, so rank 0 goes first."""
         self._queues: dict[str, _Queue] = {}
-        """The queues with waiting tasks, by name. An empty queue stays while its start is above ``_served``, so
-        that it cannot shed the slot time that it has just used."""
+        """The queues with waiting tasks, by name. An empty queue stays while its start is above ``_served``.
+        Otherwise its next task would begin at ``_served`` again, and the slot time that the queue has just used
+        would not count."""
         self._served = 0.0  # the highest start at which a queue was served; an empty queue catches up to it
         self._last_cost = 1.0
-        """The slot time of the last task that was taken for this pool; 1 before the first. Tasks that another node
-        borrows are assumed to take as long."""
+        """The slot time of the last task that was taken for this pool; 1 before the first. ``give_away`` computes
+        from it the credit of the streams that are passed. So tasks that another node borrows are assumed to take as
+        long."""
         self._numbers = itertools.count()
         """Gives out the second part of a sort key, which orders the pieces that come in the same millisecond. Under
         a limit (``since_ms`` of ``push``), keys are compared between nodes, where this counter means nothing. Such
         a key has the piece's first id instead if that is a number, or else its offset in the log."""
 
     def __bool__(self) -> bool:
-        """Whether tasks may wait. It can be True without any, because ``_queues`` keeps some empty queues."""
+        """False means that no task waits here. True does not prove that one does, because ``_queues`` keeps some
+        empty queues."""
         return bool(self._queues)
 
     def push(
@@ -306,7 +311,7 @@ class FairQueues:
     def _ended(self, stream: Stream) -> None:
         del stream.queue.streams[stream.handler, stream.level]
         if not stream.queue.tasks:
-            # The start of an empty queue matters only while it is ahead of the others.
+            # Forget the empty queues whose start is not above ``_served``. Their next task begins there anyway.
             queues = self._queues.values()
             for name in [each.name for each in queues if not each.tasks and each.start <= self._served]:
                 del self._queues[name]
@@ -356,10 +361,10 @@ def _among_queues(stream: Stream) -> tuple[int, float]:
 
 
 def _goes_ahead(piece: TaskSlice, since_ms: int | None) -> bool:
-    """Whether the piece goes ahead of the tasks with the same priority in its queue, by one level. Delayed tasks do
-    when they are due. So do those of ``_has_waited_for_queue``, except under a limit, where ``since_ms`` gives
-    their real age. For a piece that has a sort key already, the level in that key decides. Retries and debounced
-    tasks come with a key of level 0, and so do not go ahead."""
+    """Whether the piece gets one level more than the other tasks of its queue and priority. Delayed tasks do when
+    they are due. So do those of ``_has_waited_for_queue``, except under a limit: there they are queued by their
+    real age (``since_ms``), which puts them ahead anyway. A piece that has a sort key already keeps the answer that
+    is in the key's level. Retries and debounced tasks come with a key of level 0, and so do not go ahead."""
     if piece.sort_key is not None:
         # A lifted key has the level of the tasks that passed the piece.
         return goes_ahead(level_of(piece.sort_key) if piece.lift is None else piece.lift[0])

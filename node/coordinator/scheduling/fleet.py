@@ -19,11 +19,11 @@ other how many slots they use, and for which queues they find no room: for those
   these tasks, and no others, may take free slots beyond its share (``SlotFinder.seat_guest``).
 
 A handler's tasks are *long* above an average of 100 ms, and else *short*; long ones become short only below 50 ms
-(learned_classes.py). They also count as long if they are declared so, are not measured yet, or must run alone
-after a crash. And they count as long while one of them is *stuck*: a worker got it at least 250 ms ago, and since
-then later ones have overtaken it, or none has come back for that long (``Working.stuck``). A long task takes a
-whole slot. A short one takes a part, so that the worker has the next ones at hand. A wrong guess about room only
-costs time, because the ledger decides whether a task may run.
+(node/coordinator/scheduling/learned_classes.py). They also count as long if they are declared so, are not measured
+yet, or must run alone after a crash. And they count as long while one of them is *stuck*: a worker got it at least
+250 ms ago, and since then later ones have overtaken it, or none has come back for that long (``Working.stuck``). A
+long task takes a whole slot. A short one takes a part, so that the worker has the next ones at hand. A wrong guess
+about room only costs time, because the ledger decides whether a task may run.
 """
 
 from __future__ import annotations
@@ -46,16 +46,17 @@ SLOT: Final = 40
 SHORT_PARTS_MAX: Final = 32
 """The most parts that a short task takes. It must be below SLOT, because a task that takes SLOT counts as long."""
 AHEAD_US: Final = 20_000
-"""A slot gets as many short tasks as run for about this long together."""
+"""A slot gets as many short tasks as run for about this long one after the other: four tasks of 5 ms, for example.
+But it gets at least one, and at most SLOT."""
 REST_MS: Final = 200  # how long a worker that has refused tasks gets no more
 ROTATE_MS: Final = 1_000
 """If a worker's slots do not divide evenly among the hungry nodes, some nodes get one more. After this time, the
 extra slots move on to other nodes."""
 HUNGRY_LOOK_MS: Final = 250  # how often a hungry node looks for room again
 WORKERS_A_LOOK: Final = 64
-"""How many workers get tasks of one lane in one look. A claim for thousands of workers would keep every node busy
-for longer than it may go without a heartbeat. And all nodes would take the same slots before they hear that the
-others are hungry."""
+"""At most so many workers get tasks of one lane in one look. Claims for thousands of workers at once would keep
+every node busy for so long that it misses its heartbeats. And all nodes would take the same slots before they hear
+that the others are hungry."""
 
 
 class _Group(msgspec.Struct, eq=False):
@@ -68,10 +69,12 @@ class _Group(msgspec.Struct, eq=False):
     size: int = 0
     """How many workers there are."""
     open: dict[str, OrderedDict[int, RemoteWorker]] = {}
-    """For each lane: the workers whose slots are not all taken by long tasks, by lease. The first one is next."""
+    """For each lane: the workers whose slots are not all taken by long tasks, by lease. They take turns: the first
+    is tried next, and then goes to the end."""
     near: OrderedDict[int, None] = msgspec.field(default_factory=OrderedDict)
     """An ordered set of the leases of the workers that are connected to this node. The others are reached through
-    another node."""
+    another node, which takes longer. So an idle worker in this set is preferred for short tasks
+    (``_prefer_near``)."""
 
     def serves(self, queue: str) -> bool:
         return not self.queues or queue in self.queues
@@ -94,33 +97,37 @@ class Fleet:
         self.workers: dict[int, RemoteWorker] = {}
         """The workers that this node reaches, by their leases."""
         self.by_queue: Counter[str] = Counter()
-        """How many tasks this node has claimed or is claiming for remote workers, until they are back. By queue.
-        The node's status counts them as running."""
+        """By queue: how many tasks this node has claimed or is claiming for remote workers, and has not got back
+        yet. The node's status counts them as running."""
         self.has_news = False
         """Whether the result of ``load`` may have changed since the other nodes were told it. The coordinator
         resets this when it tells them."""
         self._groups: dict[tuple[frozenset[str], bytes], _Group] = {}
-        """The same workers, grouped by their queues and the digest of their handlers. The first group is next."""
+        """The workers of ``workers``, grouped by their queues and the digest of their handlers. Groups take turns:
+        they are tried in this order, and one that gets tasks goes to the end."""
         self._own: dict[LoadKey, int] = {}
         """How many parts of slots this node's tasks take: by lease, lane, and whether the tasks are long."""
         self._others: dict[str, NodeLoad] = {}
-        """What each other node has last told of its use."""
+        """By the name of each other node: how many parts of slots it uses, and where it is hungry, as it has last
+        told."""
         self._used: Counter[LoadKey] = Counter()
-        """The sum of ``_own`` and ``_others``."""
+        """How many parts of slots all nodes use together (``_own`` plus ``_others``), with the same keys as
+        ``_own``."""
         self._hungry: set[tuple[str, str]] = set()
         """The pairs of lane and queue for which the last look has found no room."""
         self._was_hungry: set[tuple[str, str]] = set()
-        """The same for the look before."""
+        """The same for the look before. If the two differ, the other nodes must be told (``has_news``)."""
         self._seated: defaultdict[str, set[int]] = defaultdict(set)
-        """The workers that have got tasks since the last ``begin``, by lane."""
+        """By lane: the leases of the workers that have got tasks in this look. It enforces WORKERS_A_LOOK."""
         self._rests_until_ms: dict[int, int] = {}
         """A worker that has returned tasks without starting them *rests*: it gets no more until this time
         (monotonic clock), or until one of this node's tasks ends there. By lease."""
         self._refused: RunMap[frozenset[str]] = RunMap()
-        """During a deploy, workers may have a handler with different parameters. For each task's id: the texts for
-        the parameter types (``_Group.takes``) of the workers that have refused its arguments, be they remote or
-        this node's own. The task then goes to a worker with other types. This is emptied when the number of groups
-        falls, because the workers with those other types may be gone."""
+        """During a deploy, workers may have a handler with different parameters, so one may refuse arguments that
+        another accepts. This has, by task id, the parameter types (as in ``_Group.takes``) of the workers that have
+        refused the task, be they remote or this node's own. The task then goes only to a worker with other types.
+        All entries are dropped when the number of groups falls: the workers with other types may be gone, and the
+        task would wait for them for ever."""
         self._now_ms = 0
         """The time of the last ``begin`` (monotonic clock)."""
 

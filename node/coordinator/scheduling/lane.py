@@ -21,13 +21,14 @@ rate would have faded before the next tasks arrive, and the claim would stay at 
 Handlers with ``on_doubt="rerun"`` get a longer horizon, because their tasks in doubt simply run again, and nobody
 need find out whether they took effect.
 
-A handler's tasks count as *short* or *long* by their measured times (learned_classes.py). Long tasks are claimed
-only for a slot that no other long task has, and not for the *last slots* of a pool, a tenth of all, but at least
-one. These are kept for short tasks, so that they need not wait behind long ones. A pool of one slot keeps none. Nor
-does the I/O pool if the application or the node's settings limit it to fewer than 16 threads, nor the isolated pool
-if ``App(processes=...)`` sets its size. A handler also counts as long while one of its tasks is *stuck*: it has
-been at the workers for STUCK_MS (node/coordinator/working.py), and later tasks of the handler have come back before
-it, or none has come back in that time.
+A handler's tasks count as *short* or *long* by their measured times
+(node/coordinator/scheduling/learned_classes.py). Long tasks are claimed only for a slot that no other long task
+has, and not for the *last slots* of a pool, a tenth of all, but at least one. These are kept for short tasks, so
+that they need not wait behind long ones. A pool of one slot keeps none. Nor does the I/O pool if the application or
+the node's settings limit it to fewer than 16 threads, nor the isolated pool if ``App(processes=...)`` sets its
+size. A handler also counts as long while one of its tasks is *stuck*: it has been at the workers for STUCK_MS
+(node/coordinator/working.py), and later tasks of the handler have come back before it, or none has come back in
+that time.
 """
 
 from __future__ import annotations
@@ -47,22 +48,24 @@ from oncekeeper.worker.messages import (
     pulled_lane,
 )
 
-RATE_MS = 50.0  # time constant of the exponentially weighted rate, unless a round trip is longer
+RATE_MS = 50.0  # in this time (or a round trip, if longer), a finished task's weight in the rate falls to 1/e
 GROWTH = 2.0  # a node claims this many times the tasks that it has finished in the last horizon
 RUN_US_UNKNOWN = 10_000.0  # a first guess of a task's running time; this exact value means "not measured"
 AHEAD_US = 1_000_000
-"""A task in a slot that runs nothing (``Lane._ahead``) waits for a running one to end. So no long task gets such a
-slot if its handler, or one that has tasks in the pool, runs longer than this on average, or is not measured yet."""
+"""Some pools have extra slots, in which a claimed task only waits for a running one to end (``Lane._ahead``). That
+wait should stay below this time. So a long task gets no such slot if its handler, or one that has tasks in the
+pool, runs longer than this on average, or is not measured yet."""
 ISOLATED_WORK_US = 10_000  # running time of one Work of isolated tasks
 ISOLATED_TASKS_MAX = 32  # in one Work
 HELD_UP_MS = 1_000
-"""Workers give back tasks that are queued behind slow ones. Then they get no more until a task ends, or for this
-long."""
+"""Workers give back tasks that are queued behind slow ones. Then nothing more is claimed for these workers until
+one of their tasks ends, but for at most this long."""
 SHARED_SLOTS_MIN = 8
 """A node that keeps no files, as in a container, cannot prove after a crash which tasks had not begun. So it claims
-only for ``idle_slots``, except for handlers with ``on_doubt="rerun"``. On such a node, a pool with at least this
-many started slots leaves one idle slot to a handler whose tasks wait while none of them runs. A smaller pool cannot
-afford that: a limit may keep that handler from using the slot."""
+only for ``idle_slots``, except for handlers with ``on_doubt="rerun"``. On such a node, one busy handler could take
+every slot that becomes idle. So if a pool has at least this many slots in started processes, it keeps one idle slot
+for a handler whose tasks wait while none of them runs. A smaller pool cannot afford that, because a limit may keep
+that handler from using the slot."""
 
 
 class LaneHandlerStats:
@@ -85,11 +88,11 @@ class LaneHandlerStats:
         """How long one of its recent tasks has run, on average, here or at a remote worker. RUN_US_UNKNOWN until
         the first report."""
         self._run_us = RecentMean()
-        """Computes that mean."""
+        """Computes ``run_us`` from the workers' reports, of which the newer ones count more."""
         self.outstanding = 0
-        """How many of its tasks are claimed or being claimed for this pool, and not back from the workers. Slots
-        that are kept for tasks which the node is about to take over from a busier node count, too. Tasks at remote
-        workers (``oncekeeper worker``, with pools of their own) do not."""
+        """How many of its tasks are claimed or being claimed for this pool, and not back from the workers. Tasks
+        that this node has asked to borrow from a busier node count, too, so that their slots stay free. Tasks at
+        remote workers (``oncekeeper worker``, with pools of their own) do not."""
         self.by_queue: Counter[str] = Counter()  # the same, for each queue
         self.length: str | None = None
         """A cache of ``Lane.length``: SHORT, LONG, or UNKNOWN if too few tasks were measured. None: it must be
@@ -148,10 +151,12 @@ class Lane:
     _handlers: dict[str, LaneHandlerStats] = field(factory=dict, init=False)
     """What is known of each handler, by its name."""
     keeps_spare: bool = field(default=True, init=False)
-    """Whether its last slots are kept for short tasks."""
+    """Whether its last slots (``slots_for_short``) are kept for short tasks. If not, long tasks may fill the
+    pool."""
     held_up_until_ms: int = field(default=0, init=False)
     """Workers have given back tasks that were queued behind slow ones. Until this time (monotonic clock) nothing
-    more is claimed, unless the pool is empty. A task's end, or a new size of the pool, resets it to 0."""
+    more is claimed, unless the pool is empty. 0: there is no such pause. A task's end, or a new size of the pool,
+    resets it to 0."""
 
     def held_up(self, now_ms: int) -> None:
         self.held_up_until_ms = now_ms + HELD_UP_MS
@@ -174,8 +179,8 @@ class Lane:
         """How many tasks of the handler ``name`` may be claimed now; 0 or less: none. ``rerun``: it has
         ``on_doubt="rerun"``. ``reserved``: slots that long tasks must not take, because other queues have reserved
         them. One slot is left to long tasks all the same."""
-        # A pulled handler has a lane to itself. Its slots are the tasks that outside programs run or ask for, and
-        # may be 0.
+        # A pulled handler has a lane to itself. That has one slot for each task that outside programs are running
+        # or asking for, and so may have none.
         if self.name == pulled_lane(name):
             return min(self._settings.claim_max, self.slots) - self.handler(name).outstanding
         if now_ms < self.held_up_until_ms and self.by_queue:
@@ -189,7 +194,8 @@ class Lane:
                 continue
             total += count
             if (stats.length or self.length(other)) == SHORT:
-                # A short task of another handler counts only as the part of the horizon for which it takes a slot.
+                # A short task of another handler soon frees its slot, so it counts only as a fraction of a task:
+                # its run time divided by the horizon.
                 short += count * (1.0 if other == name else min(1.0, stats.run_us / horizon_us))
             else:
                 long += count
@@ -255,8 +261,8 @@ class Lane:
 
     def _would_wait(self, name: str) -> bool:
         """Whether a task in a slot of ``_ahead`` may wait longer than AHEAD_US, because those before it are slow
-        or not measured. It would meanwhile count against a limit of ``concurrency``, and keep another node from
-        starting a task."""
+        or not measured. That does harm, because a claimed task counts against a limit of ``concurrency`` while it
+        only waits, and may keep another node from starting one."""
         running = (stats for other, stats in self._handlers.items() if stats.outstanding or other == name)
         return any(stats.run_us > AHEAD_US or stats.run_us == RUN_US_UNKNOWN for stats in running)
 
@@ -286,9 +292,10 @@ class Lane:
     def isolated_chunk(self, info: HandlerInfo) -> int:
         """How many isolated tasks one Work holds. A process runs them one after the other, so they must be known to
         be quick. If one is slow after all, the node takes the others back (node/pools/slot.py)."""
-        # A handler's bound of memory is checked for a whole Work, so it needs a Work for each task. So does a
-        # worker in another language, which may report a task only when the later ones have ended. Such a worker
-        # leaves ``takes``, the digest of the handler's parameter types, empty.
+        # Each task gets a Work of its own if its handler has a bound of memory (``memory_bytes``), because that is
+        # checked for a whole Work. The same holds for a worker in another language, which may report a task only
+        # when the later ones have ended. Such a worker is known by an empty ``takes``, the digest of the handler's
+        # parameter types.
         if info.memory_bytes or not info.takes or self.length(info.name) != SHORT:
             return 1
         return max(1, min(ISOLATED_TASKS_MAX, int(ISOLATED_WORK_US / self.handler(info.name).run_us)))

@@ -3,8 +3,8 @@
 A *lane* is a pool of workers with the tasks that wait for it. The pool has a *slot* for each task that it can hold
 at once. Before a task runs, the node *claims* it in the *ledger* (the cluster's replicated record of tasks). A
 *piece* is some tasks that the node treats as one, and a *stream* the waiting tasks of one queue, handler and level
-of urgency (urgency.py). *Pulled* tasks are fetched and run by a program outside of the cluster. A *seat* names the
-remote worker that gets a task.
+of urgency (node/coordinator/scheduling/urgency.py). *Pulled* tasks are fetched and run by a program outside of the
+cluster. A *seat* names the remote worker that gets a task.
 
 A handler without ``kind`` or ``isolate`` that is no coroutine begins in the I/O lane. If it turns out to compute,
 it moves to the lane COMPUTING, if the node has that lane, and moves back when it stops computing. Its tasks move
@@ -14,7 +14,8 @@ A task that was in a shared process when that crashed may be the cause, so it ru
 Such tasks have the lane APART, because there are few such processes. Otherwise they would take the slots of other
 tasks while they wait for a process.
 
-Which of the waiting tasks is next: see fair_queues.py. Who gets it: see slot_finder.py.
+Which of the waiting tasks is next: see node/coordinator/scheduling/fair_queues.py. Who gets it: see
+node/coordinator/scheduling/slot_finder.py.
 """
 
 from __future__ import annotations
@@ -48,7 +49,7 @@ UNKNOWN_KIND = "?"
 """The lane of handlers that this node has never known, and of log entries that cannot be decoded. A task comes here
 only if no other node seems to have its handler. These tasks become dead letters, unless the handler turns up first.
 The ledger records a dead letter only for a claimed task, so they wait for a claim like all others."""
-UNKNOWN_SLOTS = 64  # how many slots that lane counts with, which bounds its claims
+UNKNOWN_SLOTS = 64  # that lane has no workers; its claims are sized as if it had so many slots
 LEARNED_LOOK_MS = 50  # how often ``learn`` reads the handlers' classes from the ledger
 
 
@@ -65,8 +66,8 @@ class Lanes:
         """The handlers that only remote workers have. The coordinator sets this with the handlers, and gives their
         tasks to no local worker."""
         self._ever: dict[str, HandlerInfo] = {}
-        """The present handlers, and those that the application had before it was changed. Some of their tasks may
-        still run."""
+        """By name: the present handlers, and those that a deploy has removed. Tasks of a removed handler may still
+        run, and must be found in their lane when they end."""
         self._unknown_claims: Counter[tuple[str, str]] = Counter()
         """How many claimed tasks count in the lane UNKNOWN_KIND, by handler and queue. If a deploy brings the
         handler, its count moves to its real lane."""
@@ -81,8 +82,8 @@ class Lanes:
         """How long the ledger usually takes to answer a claim. A lane claims enough short tasks ahead to keep its
         workers busy for at least twice that long."""
         self.counts = StreamCounts()
-        """How many tasks wait in all lanes, by partition and by a name: (queue, handler, the priority given at the
-        submit, whether they are delayed)."""
+        """How many tasks wait in all lanes. They are counted by partition, and by the group that shares one bound
+        on memory: (queue, handler, the priority given at the submit, whether they are delayed)."""
         self._order = QueueOrder()
         """Usually queues share a pool by their weights. Celery's workers may ask instead that priorities, and an
         order of the queues, decide between queues. This object holds that choice for all lanes."""
@@ -121,8 +122,9 @@ class Lanes:
         waiting = self.take_out(lambda piece: True)
         for name, info in handlers.items():
             if info.lane not in self._lanes:  # a handler whose tasks are pulled has a lane of its own
-                # Such a lane begins without slots, and gets them as outside programs ask for tasks. Only the
-                # in-memory cluster for tests has slots for the kind "pulled", because it runs such tasks itself.
+                # Such a lane begins without slots, and gets them as outside programs ask for tasks. The exception
+                # is the in-memory cluster for tests, which runs pulled tasks itself. It has a lane named "pulled",
+                # and the new lane gets as many slots as that one.
                 of_kind = self._lanes.get(info.kind) if info.kind == "pulled" else None
                 self._lanes[info.lane] = self._lane(info.lane, of_kind.slots if of_kind else 0)
             if (former := self._ever.get(name)) is not None and former.lane != info.lane:
@@ -149,8 +151,8 @@ class Lanes:
 
     def rule_of(self, piece: TaskSlice) -> ValueRule | None:
         """Returns the tasks' rule of ``per``, which limits or orders the tasks of each customer or other value;
-        None if they have none. The handler's rule counts, unless the message carries a stricter one. An order is
-        the strictest, then a debounce, then any other rule."""
+        None if they have none. The handler's rule counts, unless the submitter's code had a stricter one, which the
+        message carries. A rule with ``ordered`` is the strictest, then one with ``debounce``, then any other."""
         info = self.handlers.get(piece.batch.handler)
         carried = piece.batch.per
         text = "" if info is None else info.per

@@ -1,11 +1,12 @@
 """How the tasks of a handler are classed, learned from how long they run and compute (no I/O).
 
 **Short or long.** A pool of workers has a *slot* for each task that it can hold. It keeps a tenth of them, its
-*last slots*, for short tasks, so that these need not wait for long ones. lane.py says which pools keep none.
-A handler is long if its last tasks took more than LONG_US on average, and short if they took less than SHORT_US. A
-handler that was declared ``length="long"`` is long, whatever is measured. Any other is UNKNOWN until some node has
-measured SURE_TASKS of its tasks. It counts as long, with one exception, because it may be short: while the pool has
-none of its tasks, one task may take a last slot, if that leaves at least one slot without a long task.
+*last slots*, for short tasks, so that these need not wait for long ones. node/coordinator/scheduling/lane.py says
+which pools keep none. A handler is long if its last tasks took more than LONG_US on average, and short if they took
+less than SHORT_US. A handler that was declared ``length="long"`` is long, whatever is measured. Any other is
+UNKNOWN until some node has measured SURE_TASKS of its tasks. It counts as long, with one exception, because it may
+be short: while the pool has none of its tasks, one task may take a last slot, if that leaves at least one slot
+without a long task.
 
 **I/O or CPU.** A handler on threads is a CPU handler if its tasks need more than CPU_US of processor time on
 average (unless it was declared ``kind="io"``). If the node has processes for such handlers, its tasks then run
@@ -59,8 +60,9 @@ class Average:
         self.tasks = 0
         """How many tasks were ever measured."""
         self.changed_ms = -AGAIN_MS
-        """When this node last proposed another class because of this average (monotonic clock); -AGAIN_MS:
-        never."""
+        """When this node last proposed to change what this average decides: the handler's length if it is the run
+        time, and its kind if it is the processor time (monotonic clock). -AGAIN_MS: never, so it may do so at
+        once."""
 
     def add(self, count: int, total_us: int) -> None:
         self.tasks += count
@@ -108,7 +110,8 @@ class LearnedClasses:
         self.handlers: Mapping[str, HandlerInfo] = {}
         """What the application declares, by the handler's name."""
         self.known: Mapping[str, HandlerClass] = {}
-        """The class of each handler in the ledger. A handler has none until a node has proposed one."""
+        """By the handler's name: its class (length and kind) in the ledger. It has none until a node has proposed
+        one."""
         self._times: dict[str, TaskTimes] = {}
         """What this node has measured of each handler."""
 
@@ -231,8 +234,8 @@ class LearnedClasses:
 
 
 def is_learned(info: HandlerInfo) -> bool:
-    """Whether measurements decide if the handler is an I/O or a CPU handler. Not if it was declared with a
-    ``kind`` or ``isolate``. Without these, ``info.kind`` is IO, too, so only ``info.stays`` tells that
-    ``kind="io"`` was declared. Nor for coroutines: they share one thread, so how long each of them computes is not
-    known."""
+    """Whether measurements decide if the handler is an I/O or a CPU handler. They do unless it was declared with a
+    ``kind`` or ``isolate``, or is a coroutine. Coroutines share one thread, so how long each of them computes is
+    not known. ``info.kind`` is IO both by default and with ``kind="io"``; ``info.stays`` is set in the second
+    case."""
     return info.kind == IO and not info.is_async and not info.stays

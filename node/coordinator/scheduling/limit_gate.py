@@ -40,14 +40,17 @@ LOOK_MS_MAX = 500
 """With LOOK_MS_MIN: the bounds of the wait for the next look, after a limit has held tasks back. Within them, the
 node waits until the rates allow a start. If no rate is used up, it waits LOOK_MS_MIN."""
 ANSWER_TIME_FACTOR = 4
-"""Under a rate, a claimed task must start soon, or be given back. The time for that (``start_within_ms``) is
-raised to this multiple of the ledger's answer time, because a machine that is slow to answer also starts tasks
-slowly. When a node lends ready tasks to another, each adds this multiple to its timeout for the loan."""
+"""Two deadlines allow for this multiple of the ledger's answer time (``answer_ms``), because a machine that is slow
+to answer is slow at other things, too. Under a rate, a claimed task must start soon or be given back, and gets at
+least this multiple for that (``start_within_ms``). And when a node lends ready tasks to another, both add it to
+their timeout for the loan."""
 FADING = 0.9
-"""The remembered longest answer time shrinks by this factor with each new answer."""
+"""With each new answer, ``answer_ms`` shrinks by this factor, but not below the time of that answer. So one slow
+answer is forgotten gradually."""
 CLOCKS_DIFFER_MS = 1_000
-"""A change of the wall clock by up to this is ignored (``set_clocks``). And a task's ready time, which may be by
-its client's clock, counts as at most this far in the future."""
+"""How far clocks may disagree. Sort keys ignore it if the wall clock moves against the monotonic one by up to this
+much (``set_clocks``). And a task's ready time, which may come from its client's clock, counts as at most this far
+in the future."""
 
 
 def declared_limits(handlers: Mapping[str, HandlerInfo]) -> dict[str, Limit]:
@@ -93,20 +96,26 @@ class LimitGate:
         self._unconfirmed: dict[str, PutLimit] = {}
         """By scope: the commands that set or remove the application's limits, until the ledger has answered."""
         self._new_handlers: Mapping[str, HandlerInfo] | None = None
-        """The application's handlers, from ``declare`` until the limits that they lack were looked up for removal;
-        else None. That waits for the next proposal: a node loads its code while its replica still catches up."""
+        """The handlers of the last ``declare``, while the node has yet to find out which limits in the ledger they
+        no longer declare; else None. ``declarations`` does that, and proposes to remove those limits. ``declare``
+        cannot, because a node loads its code while its replica is still catching up."""
         self._declaring: dict[str, PutLimit] = {}
-        """The commands of ``_unconfirmed`` as they were proposed, until the ledger answers; else empty."""
+        """The commands that were proposed and are not answered yet; else empty. It is the same object as
+        ``_unconfirmed``, unless ``declare`` has replaced that since. Then the new commands are proposed after the
+        answer."""
         self._session = 0
         """This node's session at the last ``begin``; 0: none yet."""
         self._now_ms = 0
         """The time of that call (monotonic clock)."""
         self._revision = -1
-        """The index of the ledger's last entry that had changed a limit when ``_weights`` and ``reserved`` were
-        read. 0: none had; -1: they were never read."""
+        """Which state of the limits ``_weights`` and ``reserved`` were copied from: the index of the ledger's last
+        entry that had changed a limit. ``begin`` copies them anew if that has changed. 0: no entry had; -1: they
+        were never copied."""
         self.answer_ms = 0.0
-        """How long the ledger's slowest recent answers to claims took (see FADING and ANSWER_TIME_FACTOR). On a
-        node without a disk a slot may stand idle that long, which then counts for its queue's share of the pool."""
+        """How long the ledger's slowest recent answer to a claim took (see FADING); 0 before the first. It
+        lengthens deadlines (ANSWER_TIME_FACTOR). Also, a node without a disk claims only for idle slots, so a slot
+        may stand idle that long for each task. That time then counts as used by the task's queue, when queues share
+        the pool."""
         self._weights: dict[str, int] = {}
         """For each queue that has settings in the ledger: its weight, by which queues share the workers' time.
         Others have 1."""
@@ -228,10 +237,11 @@ class LimitGate:
 
     def room(self, queue: str, handler: str, lane: int, sort_key: SortKey) -> int:
         """How many tasks of the handler and queue may be claimed now. ``lane``: the number of their lane.
-        ``sort_key``: that of the first task. The result is NO_LIMIT if they have no limit. It is 1 although nothing
-        is free if the lane needs a ticket: it has none, or one that ends within half of TICKET_MS, or one with a
-        higher sort key. The lane asks for no ticket while one of its claims for the same limits awaits its answer.
-        The result is always 0 while the ledger has not answered a declaration for the queue or handler."""
+        ``sort_key``: that of the first task. The result is NO_LIMIT if they have no limit. If nothing is free, it
+        is 1 all the same if the lane needs a new ticket. That is so if it has none, if its ticket ends within half
+        of TICKET_MS, or if its ticket is for a less urgent task than this one. The lane asks for no ticket while
+        one of its claims for the same limits awaits its answer. The result is always 0 while the ledger has not
+        answered a declaration for the queue or handler."""
         return self._room(queue, handler, lane, sort_key, queues_up=True)
 
     def free(self, queue: str, handler: str, lane: int, sort_key: SortKey) -> int:

@@ -1,15 +1,16 @@
 """Finds slots for the tasks that wait in a node's lanes, and so says which may be claimed now (no I/O).
 
-A *lane* is a pool of workers with the tasks that wait for it (lanes.py). The pool has a *slot* for each task that
-it can hold at once. Before a task runs, the node *claims* it in the *ledger* (the cluster's replicated record of
-tasks), and lane.py says how much may be claimed for a pool. The *gate* says how much the cluster's limits of rate
-and concurrency allow. A *piece* is some tasks that the node treats as one, and a *stream* the waiting tasks of one
-queue, handler and level of urgency (urgency.py).
+A *lane* is a pool of workers with the tasks that wait for it (node/coordinator/scheduling/lanes.py). The pool has a
+*slot* for each task that it can hold at once. Before a task runs, the node *claims* it in the *ledger* (the
+cluster's replicated record of tasks), and node/coordinator/scheduling/lane.py says how much may be claimed for a
+pool. The *gate* says how much the cluster's limits of rate and concurrency allow. A *piece* is some tasks that the
+node treats as one, and a *stream* the waiting tasks of one queue, handler and level of urgency
+(node/coordinator/scheduling/urgency.py).
 
-Tasks for which the node's own pool has no room go to remote workers, if there are any (fleet.py). The rest are
-*crowded*, and may be offered to the other nodes (node/coordinator/sharing/offering.py). Some tasks never count as
-crowded: those that a program outside of the cluster pulls, those of unknown handlers, and those in the lane APART,
-which run alone in a process.
+Tasks for which the node's own pool has no room go to remote workers, if there are any
+(node/coordinator/scheduling/fleet.py). The rest are *crowded*, and may be offered to the other nodes
+(node/coordinator/sharing/offering.py). Some tasks never count as crowded: those that a program outside of the
+cluster pulls, those of unknown handlers, and those in the lane APART, which run alone in a process.
 
 A *guest* is a task that this node has borrowed from another one; its ``epoch``, which otherwise tells under
 which assignment of its partition a piece was read, is GUEST. A *seat* names the remote worker that gets a task. A
@@ -36,7 +37,8 @@ from oncekeeper.worker.messages import APART
 
 class RemoteSlots(Enum):
     """Which slots of remote workers a node may take for some tasks. While other nodes lack room, a worker's slots
-    are divided among them and this one, and each node's part is its *share* (fleet.py)."""
+    are divided among them and this one, and each node's part is its *share*
+    (node/coordinator/scheduling/fleet.py)."""
 
     NONE = auto()
     SHARE = auto()  # free ones, but no more than its share while other nodes lack room, too
@@ -55,19 +57,19 @@ class SlotFinder:
         self.ready: dict[str, int] = {}
         """For each lane: how many of its slots are in processes that have started. The coordinator fills it only on
         a node without a disk. Such a node claims only for these slots, except for handlers with
-        ``on_doubt="rerun"`` (``_own_room`` says why). A lane without an entry claims for all its slots.
+        ``on_doubt="rerun"`` (``_own_room`` says why). A lane without an entry has no such bound.
 
         A node without a disk keeps the ledger in PostgreSQL. All counts are 0 while that refuses new logins: the
         node could not replace a lost connection, so it might fail to record how tasks end, and leave them *in
         doubt*, so that nobody knows whether they took effect. Handlers with ``on_doubt="rerun"`` go on, because
         their tasks would simply run again."""
         self.lack_workers: dict[str, None] = {}
-        """An ordered set of the lanes that would claim more if they had more ``ready`` slots. The coordinator takes
-        each out, and has a process started for it."""
+        """An ordered set of the names of the lanes that would claim more if they had more ``ready`` slots. The
+        coordinator takes each out, and has a process started for it."""
         self.crowded: dict[Kind, int] = {}
         """The pairs of queue and handler whose ready tasks found no slot when this node last chose what to claim.
-        Each has the time (monotonic clock) since which it has been crowded without any of its tasks being claimed
-        here. The wait before they are offered counts from then."""
+        The value is since when the pair has been crowded without any of its tasks being claimed here (monotonic
+        clock). Its tasks are offered to other nodes only after a wait, which counts from then."""
         self._was_crowded: dict[Kind, int] = {}
         """What ``crowded`` was one choice earlier. A pair that is still crowded keeps its time from here. When one
         of its tasks is claimed, the pair is removed from here, so that its time begins anew."""
@@ -78,9 +80,9 @@ class SlotFinder:
         """Takes out and yields what may be claimed now. If the caller claims a piece, it must call
         ``Lanes.claimed`` before it takes the next one.
 
-        The caller may add handlers to ``enough`` while it iterates, when it has got too many expired tasks.
-        After a piece of such a handler, its lane yields no more. So the handler keeps its place and the free slots
-        for the next call."""
+        The caller cancels expired tasks instead of claiming them, but only so many at once. When it has got that
+        many, it adds the last piece's handler to ``enough``, and that piece's lane yields no more. So other
+        handlers do not take the free slots, and this one goes on at the next call."""
         self._was_crowded = self.crowded
         self.crowded = {}
         for lane in self._lanes:
@@ -170,9 +172,9 @@ class SlotFinder:
         """Returns as many of the tasks that another node offers as there is room for, with their seat; None if
         there is none.
 
-        If each node reaches the remote workers of all others (``has_links``), the lending node finds idle ones by
-        itself. Then guests go to a remote worker only with ``is_urgent``: tasks of this node wait that could run,
-        and the offered ones are more urgent."""
+        With ``has_links``, every node reaches the same remote workers, so the offering node can give its tasks to
+        an idle one by itself. Then offered tasks get a seat at a remote worker only with ``is_urgent``, which says
+        that this node has waiting tasks that could run, and that the offered ones are more urgent than those."""
         remote = RemoteSlots.NONE if self._settings.has_links and not is_urgent else RemoteSlots.SHARE
         return self._seated(piece, gate, now_ms, remote)
 
@@ -242,11 +244,11 @@ class SlotFinder:
         """Whether this node's own workers may get the tasks. Not if only remote workers have the handler, or only
         they serve the queue.
 
-        If neither own nor remote workers serve the queue, the answer is True. node/coordinator/line_up.py keeps
-        such tasks out of the lanes, except those that this node must claim itself. One kind is so old that the
-        ledger may have forgotten its run. It would look new to another node, so it is claimed here, only to be put
-        in doubt. The other is in a Kafka partition of a queue that is served here, although its message names
-        another queue."""
+        If neither own nor remote workers serve the queue, the answer is True. That is because
+        node/coordinator/line_up.py lets such tasks into a lane only if this node must claim them itself, which it
+        must in two cases. A task may be so old that the ledger may have forgotten its run. It would look new to
+        another node, so it is claimed here, only to be put in doubt. Or a task is in a Kafka partition of a queue
+        that is served here, although its message names another queue."""
         if piece.batch.handler in self._lanes.remote:
             return False
         served = self._settings.served
