@@ -2,10 +2,11 @@
 session, and the places where tasks wait (no I/O).
 
 The *ledger* (the cluster's replicated record of tasks) grants the *claim* to run a task, and a *settlement* tells
-it how the attempt has ended. The *session* is this node's registration in the ledger, and its *lease* the time for
-which it is sure without a break that its session is live. The *store* is a table of waiting tasks beside the log.
-With the option ``per``, a task needs the ledger's *permit* for its *value*, such as one customer, and waits for it
-in the value's *line*. A *slice* is a part of one batch of tasks, or single tasks that the node has joined.
+it how the attempt has ended. The *session* is this node's registration in the ledger. The node has a *lease* while
+it is sure that this session is live. It loses the lease if the ledger confirms no heartbeat for too long, and may
+get a new one for the same session. The *store* is a table of waiting tasks beside the log. With the option ``per``,
+a task needs the ledger's *permit* for its *value*, such as one customer, and waits for it in the value's *line*. A
+*slice* is a part of one batch of tasks, or single tasks that the node has joined.
 """
 
 from __future__ import annotations
@@ -77,15 +78,15 @@ class CoordinatorState:
         self.session = 0
         """This node's session. 0: it has none, or no lease, although the ledger may still have the session."""
         self.leased_at = 0
-        """The index of the last entry that our replica had applied when the present lease began. The ledger may
-        have put an earlier claim in doubt while the node had no lease, so the node starts no task under such a
-        claim. 0 before the first lease."""
+        """The index of the ledger's last entry that our replica had applied when the present lease began; 0 before
+        the first lease. The node starts no task under a claim that this entry or an earlier one has granted: while
+        the node had no lease, the ledger may have ended that claim, and put its task in doubt."""
         self.draining = False
         """Whether the node is about to stop, and so claims nothing more. If the ledger still grants a claim, the
         node gives it back without starting the task."""
         self.paused: frozenset[str] = frozenset()
-        """The queues whose tasks this node does not claim now. Somebody has paused them. Or this node has read
-        tasks of them that neither it nor any owner of a partition serves."""
+        """The queues whose tasks this node does not claim now. A queue is here if somebody has paused it, or if
+        this node has read tasks of it, and neither this node nor any owner of a partition serves it."""
         self.effects: list[m.Effect] = []
         """The actions that were decided since the last event, and that the node has yet to get and perform."""
         self.numbers = itertools.count(1)
@@ -104,12 +105,12 @@ class CoordinatorState:
         self.gate = LimitGate(ledger)
         """How much the limits of rate and concurrency, of queues and handlers, let this node claim."""
         self.bodies = BodyRoom(settings.bodies_bytes_max)
-        """Bounds the memory of tasks with large arguments: of batches with over 1 KiB per task on average. When
-        there is no room, further such tasks stay on disk, and are read again later. Delayed ones and those with
-        ``per`` are taken from the log all the same."""
+        """Bounds the memory that batches with large arguments take (over 1 KiB per task on average). When there is
+        no room, further such tasks stay on disk, and are read again later. Delayed tasks and those with ``per`` are
+        not left in the log, even then."""
         self.copies = SecondCopies(ledger, self.partitions, self.numbers)
-        """Some logs store every submit of an idempotency key. This finds the later submits of a task that still
-        waits for its first claim."""
+        """Some logs (Kafka) store every submit of an idempotency key. This finds the later submits of a task that
+        still waits for its first claim, so that one without a delay, for example, does not start the task early."""
         self.backlog = Backlog(
             settings, ledger, self.lanes, self.gate, self.partitions, self.bodies, self.copies
         )
@@ -117,8 +118,9 @@ class CoordinatorState:
         self.later_submits = LaterSubmits(ledger)
         """Does the job of ``copies`` from the first claim on: keeps a later submit of an id from running in place
         of the first. For example, while the first waits for a retry, a later one with other arguments could take
-        that attempt. Even a log that refuses a second submit of a key needs this. A task without a key may have a
-        number as its id, and a producer other than Oncekeeper's client may choose one that another task has."""
+        that attempt. This is needed even in a log that refuses a second submit of a key, because a task without a
+        key may have a number as its id, and a producer other than Oncekeeper's client may choose a number that
+        another task has."""
         self.confirmations = Confirmations(self.numbers)
         """Our replica may lag, and show a task as dead although a person has retried it. So before the node acts on
         such a state, for example by skipping the task, the task waits here until the replica has all that the
@@ -129,14 +131,16 @@ class CoordinatorState:
         self.store_writer = StoreWriter(self.partitions, self.numbers, due, self.dependents, ledger)
         """Puts waiting tasks into the store."""
         self.look_ups = RowLookUps(self.partitions, self.numbers)
-        """Asks the store whether somebody has rescheduled tasks that were read from the log."""
+        """A person may *reschedule* a task. Its new due time is then in the store, and its message in the log stays
+        as it is. So this asks the store about delayed tasks and retries that were read from the log."""
         self.delays = Delays(self.partitions, due, self.dependents, self.store_writer, self.look_ups)
         """Gets tasks back from the store when they are due."""
         self.strays = Strays(ledger, self.partitions, self.numbers, self.dependents.flows)
         """If a value's tasks must start in order, submitters put them all into one partition. But one that lacks
         the handler's present ``per``, such as older code, may use any. Its tasks are *strays*. This keeps the order
         across partitions: of the first tasks of a value's lines, the one that was submitted earliest goes first.
-        ``dependents.flows`` tells whether a task has ended with all its descendants. A stray may wait for that."""
+        A stray may itself wait for a task and all that this task submits. ``dependents.flows`` tells whether that
+        wait is over."""
         self.lines = ValueLines(
             settings.values,
             ledger,
@@ -155,19 +159,23 @@ class CoordinatorState:
         """If very many tasks of one value come, whole batches of them wait at the end of its line. This moves them
         to the store, which frees memory and lets the partition's committed offset pass them."""
         self.line_cache = ValueCache(settings.values, ledger, self.bodies, self.lines)
-        """Decides which lines stay in memory, and whether each asks for a permit or loads tasks from the store."""
+        """Decides which lines stay in memory, and which move to the store. For a line in memory, it decides whether
+        that can ask for a permit now, or must first load its next tasks from the store."""
         self.line_loads = ValueLoads(
             settings.values, self.partitions, self.delays, self.lines, self.line_cache
         )
         """Loads lines from the store."""
         self.permit_watch = ValueHolders(settings.values, ledger, self.lanes, self.lines, self.delays)
-        """A task that has a permit should be on its way to a worker. But it may still sit in its line, if the
-        partition's former owner asked for the permit. Or it may sit in the store with too late a due time, for
-        example because a deploy has shortened its ``debounce`` (only a value's newest task runs, once none has come
-        for that long). It would keep its whole value waiting, so this fetches it. A permit also carries its
-        handler's *rule*: the settings of ``per``, such as a limit. If a deploy changes the rule's numbers or
-        ``if_dead`` (whether a dead letter holds up its value), this updates the permits of the tasks that are not
-        running."""
+        """Goes through the permits at intervals, and does two jobs.
+
+        It fetches tasks that have a permit but are stuck, and so would keep their whole value waiting. Such a task
+        may still sit in its line, if the partition's former owner asked for the permit. Or it may sit in the store
+        with too late a due time, for example because a deploy has shortened its ``debounce`` (only a value's newest
+        task runs, once none has come for that long).
+
+        It also updates the *rule* that each permit carries: the handler's settings of ``per``, such as a limit. If
+        a deploy changes the rule's numbers or ``if_dead`` (whether a dead letter holds up its value), the permits
+        of tasks that are not running get the new rule."""
         self.admissions = Admissions(settings.values, ledger, self.lines, self.line_cache)
         """Asks the ledger for permits."""
         self.forwarding = Forwarder(settings.served, self.numbers, self.fleet.serves)
@@ -189,9 +197,10 @@ class CoordinatorState:
         """The tasks that were handed to workers to run, or taken from ``orphans``, and not reported on yet."""
         self.orphans: Mailbox[TaskSlice] = Mailbox()
         """Tasks of our partitions whose claim a remote worker holds. The node that made the claim may be gone, or
-        may have stopped waiting for the report. So after the present events, the dispatcher takes them out, asks
-        the worker how they end, and puts them into ``working``. If it cannot ask, as when the worker is out of
-        reach, they wait in ``partitions`` and are looked at again."""
+        may have stopped waiting for the report. Then nobody would settle the claim. So after the present events,
+        the dispatcher takes these tasks out of this list, asks the worker for its report, and puts them into
+        ``working``. If it cannot ask, as when the worker is out of reach, they wait in ``partitions`` and are
+        looked at again later."""
         self.stops = Stops(ledger)
         """Claimed tasks that must not start any more, because somebody has cancelled them or their further
         attempts."""

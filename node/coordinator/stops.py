@@ -18,7 +18,8 @@ class Stops:
     def __init__(self, ledger: LedgerReads) -> None:
         self._ledger = ledger
         self._stopped: set[TaskId] = set()
-        """The cancelled tasks whose claim ``poll`` has not seen to end."""
+        """The ids of the tasks that must not start. Each stays here until ``poll`` finds that its claim has
+        ended."""
 
     def __bool__(self) -> bool:
         return bool(self._stopped)
@@ -27,14 +28,16 @@ class Stops:
         self._stopped.add(task_id)
 
     def holds(self, piece: TaskSlice) -> bool:
-        """Whether at least one of these tasks must not start. The caller then gives back the claim of the whole
-        piece. The ledger cancels the stopped tasks, and the others can be claimed again."""
+        """Whether at least one task of the piece (some tasks that the node handles as one) must not start. The
+        caller then gives back the claim of the whole piece. The ledger cancels the stopped tasks, and the others
+        can be claimed again."""
         return any(piece.holds(task_id) for task_id in self._stopped)
 
     def poll(self) -> None:
-        """Forgets the tasks whose claim has ended, so that the ledger no longer has them as HELD (claimed). Call it
-        at each event. A task is added only when our replica shows its cancel, so the replica has the claim by then,
-        even if the claim's answer has not come."""
+        """Forgets the tasks whose claim has ended: our replica of the ledger no longer has them as HELD (claimed).
+        Call it at each event. A lagging replica cannot make it forget a task too early. A task is added only when
+        our replica shows its cancel, so the replica shows the claim by then, even if the claim's answer has not
+        come."""
         self._stopped = {
             task_id
             for task_id in self._stopped

@@ -71,19 +71,21 @@ class _Doubt:
 
     piece: TaskSlice
     fence: int
-    """With ``attempt``: the claim that was lost. ``attempt``, ``began_ms``, ``past`` and ``is_stopped`` are only
-    placeholders until the first look reads them from the ledger."""
+    """The number of the claim that was lost."""
     attempt: int
+    """Which attempt of the tasks that claim was for, from 1. This field, ``began_ms``, ``past`` and ``is_stopped``
+    are only placeholders until the first look reads them from the ledger."""
     since_ms: int
     """When this node learned of the doubt. The wait for testimony counts from here, as does ``is_early``. On a node
     without a disk, so does the wait for a missing handler."""
     look_ms: int
-    """When this node next *looks* at the evidence. While a check runs, it keeps the time for which the look that
-    started the check was planned."""
+    """When this node next *looks* at the evidence. While a check runs, this is still the planned time of the look
+    that started it. So ``is_early`` judges the check by when it began, and not by when it answers."""
     may_be_old: bool
-    """Whether the tasks may be so old that the ledger has forgotten an earlier run."""
+    """Whether the tasks may be so old that the ledger has forgotten an earlier run. If so, a check must cover the
+    whole time since their submit, and not only the time since the lost claim (``_claimed_ms``)."""
     tries: int = 0
-    """How often the check could not tell."""
+    """How often the check could not tell. Each time doubles the delay before it is asked again (CHECK_AGAIN_MS)."""
     unsure_until_ms: int = 0
     """Until when a check that cannot tell is asked again. Then a person is asked. 0: no check has failed to tell
     yet."""
@@ -93,9 +95,11 @@ class _Doubt:
     reason: str = ""
     """Why a person must decide. Empty until the tasks are to be parked."""
     past: Past = NO_PAST
-    """What the ledger remembers of the tasks' earlier attempts."""
+    """What the ledger remembers of the tasks' attempts, such as how many earlier ones were lost, whether the tasks
+    need a process of their own, and until when an outside program may run them. NO_PAST: nothing."""
     is_stopped: bool = False
-    """Whether somebody has cancelled the tasks while they ran. A cancel that lets them finish does not count."""
+    """Whether somebody has cancelled the tasks while they ran. The policy ``skip`` then does not count them as
+    executed. It stays False for a cancel that lets the running attempt finish, and only forbids further ones."""
     is_apart: bool = False
     """Whether their check must run in a process of its own, because they or their check may have crashed a shared
     one."""
@@ -115,21 +119,22 @@ class _Ruling:
     fence: int  # the claim that was lost
     verdict: Verdict  # whether the tasks count as executed, may run again, or are held for a person
     by: str
-    """With ``reason``: who has decided, such as "check" or "policy:rerun", and why. People read both. With the
-    verdict HELD, the ledger also keeps ``by`` as ``Suspect.held_by``, from which nodes see that the task is
+    """Who has decided, such as "check" or "policy:rerun". ``reason`` says why, and people read both. With the
+    verdict HELD, the ledger also keeps this text as ``Suspect.held_by``, from which nodes see that the task is
     parked."""
     reason: str
     delay_ms: int = 0
     """How long the next attempt waits."""
     may_repeat: bool = False
-    """A frozen machine may wake, and finish the lost attempt after the ruling "not executed". The ledger then warns
-    people of a second effect, unless this is True: the handler may run twice ("rerun"), or it uses a ready-made
-    check that also rolls a second effect back (``stops_repeats``)."""
+    """Whether a second run of the task does no harm: the handler allows it ("rerun"), or it has a ready-made check,
+    such as ``checks.sql``, that rolls back the effect of a second attempt (``stops_repeats``). This matters if a
+    frozen machine wakes, and finishes the lost attempt after the ruling "not executed". With False, the ledger then
+    warns people of a second effect."""
 
 
 LOOK_MS = 50
-"""How soon to look again while testimony or the log's answer for ``_moved_keys`` is awaited, or after a check could
-not start."""
+"""How soon a doubt is looked at again while it waits for testimony, or for the log to say which handler has used
+its key in another queue (``_moved_keys``). Also the pause after a check that could not start."""
 AWAY_LOOK_MS = 500
 """How often to look while an outside program may still run the task, because it may report late."""
 # The delay before a check that could not tell is asked again. It doubles each time.
@@ -138,7 +143,7 @@ CHECK_AGAIN_MS_MAX = 30_000
 LOOKS_MAX = 500
 """The most doubts that one poll looks at. A bug may put thousands of tasks in doubt, and a long poll would block
 the event loop, which also sends the node's heartbeats."""
-RULINGS_MAX = 1_000  # of one proposal, which has room for 4,096 commands
+RULINGS_MAX = 1_000  # the most rulings in one proposal, which has room for 4,096 commands of all kinds
 
 
 def away_until_ms(piece: TaskSlice, suspect: Suspect, past: Past, info: HandlerInfo) -> int:
@@ -146,8 +151,8 @@ def away_until_ms(piece: TaskSlice, suspect: Suspect, past: Past, info: HandlerI
     0: none may."""
     until_ms = past.away_until_ms if past.away_fence == suspect.fence else 0
     if info.kind == "pulled" and suspect.why != "doubt":
-        # The doubt comes from a lost node, and not from a report. That node may have given the task to a program
-        # just before it was lost, so wait for the task's whole time limit.
+        # ``why`` is "doubt" if the claim's holder has itself reported the doubt. Here the holder was lost instead.
+        # It may have given the task to a program just before, so wait for the task's whole time limit (``ttr_ms``).
         until_ms = max(until_ms, suspect.since_ms + (piece.batch.ttr_ms or info.ttr_ms))
     return until_ms
 
@@ -167,7 +172,8 @@ class Suspects:
     handlers: Mapping[str, HandlerInfo] = field(factory=dict, init=False)
     """What the application registers, by name."""
     _undecided: dict[_Doubt, None] = field(factory=dict, init=False)
-    """An ordered set of the doubts with a task that has no ruling yet. Each of them is in one of the next three."""
+    """An ordered set of the doubts with a task that has no ruling yet. Each of them is also in ``_waiting``,
+    ``_parking`` or ``_checking``."""
     _waiting: list[tuple[int, int, _Doubt]] = field(factory=list, init=False)
     """A heap of those that wait for testimony, an outside program, an answer of the log, a node with their handler,
     or the next check. The entries are (``look_ms``, serial, doubt)."""
@@ -180,19 +186,22 @@ class Suspects:
     _rulings: deque[_Ruling] = field(factory=deque, init=False)
     """The decisions that were not proposed yet."""
     _submitted_ms: dict[int, int] = field(factory=dict, init=False)
-    """A check may need to know how far back the lost attempt can lie (``_claimed_ms``). The claim came after the
-    first submit of each of its tasks. A log like Kafka also stores repeated submits of an idempotency key, which
-    may be later than the claim. So for each fence, this is the earliest submit time among its tasks that this node
-    has read (wall clock), without those that may be repeats."""
+    """By fence: the earliest submit time (wall clock) among the tasks of that claim that this node has read; 0 if
+    one of their messages has no time. A claim comes after the first submit of each of its tasks, so this tells a
+    check how far back the lost attempt can lie (``_claimed_ms``). Messages that may be repeated submits of an
+    idempotency key, which a log like Kafka stores, do not count, because they may be later than the claim."""
     _forgotten: set[int] = field(factory=set, init=False)
-    """The fences with a task so old that the ledger may have forgotten its run. The log may also have a recent
-    repeat of that task's submit, which becomes a doubt with a check of its own. The shared fence tells that check
-    of the task's real age."""
+    """The fences of the lost claims that have a task so old that the ledger may have forgotten an earlier run.
+    If such a claim was for a first attempt, its checks are told to cover the forgotten attempts, too
+    (``covers_older``). This is noted by fence, and not in the doubt, because the log may also have a recent repeat
+    of that task's submit. The repeat looks young, and becomes a doubt of its own, but it has the same fence."""
     returned: Mailbox[TaskSlice] = field(factory=Mailbox, init=False)
-    """The pieces that are not suspects of that claim any more. The caller empties this list and the next three, and
-    acts on them."""
+    """The pieces that the ledger no longer has in doubt under their doubt's fence, for example because testimony
+    has closed it. The caller takes them out, and decides anew what becomes of them. It also empties ``to_park``,
+    ``held`` and ``unsure``."""
     to_park: Mailbox[tuple[TaskSlice, str, int]] = field(factory=Mailbox, init=False)
-    """The pieces that a person must decide about, each with the reason and the fence of the lost claim."""
+    """The pieces that a person must decide about, each with the reason and the fence of the lost claim. The caller
+    parks them, and then calls ``parked``."""
     held: Mailbox[TaskSlice] = field(factory=Mailbox, init=False)
     """The pieces that the ledger shows as held for a person. Their messages were parked before, so nobody need read
     them from the log again."""
@@ -258,8 +267,9 @@ class Suspects:
             elif is_parked(suspect.held_by):
                 self.held.append(part)
             elif suspect.held_by:
-                # It was held without its message, which a restored log lacked. Now we have read the message, as
-                # after a second submit of the task, so it can be parked.
+                # A restore from a backup has left the task to a person, but could not park it, because the log
+                # lacked its message. Now this node has read the message, for example from a second submit, so park
+                # it.
                 self._park(replace(doubt, piece=part), suspect.held_reason)
             else:
                 for alike in self._alike(doubt, part, suspect):
@@ -379,12 +389,14 @@ class Suspects:
         since the submit or a person's retry. Otherwise it is the time of the submit. ``covers_older``: the doubt is
         about attempts before this claim, which the ledger has forgotten, or lost in a *recovery* (a restore from a
         backup)."""
-        # A recovery claims thousands of tasks under one fence, so tasks whose ids are numbers count by their own
-        # submit time. The others (``is_keyed``) count by the earliest one of their fence.
+        # A task whose id is a number counts by its own submit time: a recovery claims thousands of tasks under one
+        # fence, so the fence's earliest time could be needlessly early. A task with an id of 16 bytes
+        # (``is_keyed``) counts by that earliest time, because its own message may be a later repeat of the submit.
         own_ms = None if is_keyed(doubt.piece) else doubt.piece.first_submit_ms
         submitted_ms = own_ms or self._submitted_ms.get(doubt.fence, 0)
         if covers_older:
-            # A recovery fires schedules again, so this submit may be later than the attempt.
+            # After a recovery, a schedule may submit its task again, later than the lost attempt. So if a schedule
+            # has submitted this task, go back to the time for which it was scheduled.
             return min(submitted_ms, scheduled_ms(doubt.piece.batch) or submitted_ms)
         if doubt.attempt > 1 or doubt.may_be_old or self._has_restored_step(doubt, info):
             return submitted_ms
@@ -395,9 +407,10 @@ class Suspects:
         info = self.handlers.get(doubt.piece.batch.handler)
         delay_ms = 0
         if verdict is Verdict.NOT_EXECUTED and info is not None and (past.lost or past.runs_apart):
-            # ``past.lost`` counts only the losses before this one.
-            # The delay has a random part. It is computed from the fence and not from the task, so that tasks of
-            # one claim can get the same delay, and share a command.
+            # The task may be the cause of its own loss: it has lost an attempt before this one (``past.lost``), or
+            # was in a shared process that crashed or was blocked (``past.runs_apart``). So it waits like a retry.
+            # The delay's random part is computed from the fence, and not from the task's id, so that tasks of one
+            # claim can get the same delay, and share a command.
             delay_ms = retry_delay_ms(Ids(((doubt.fence, 1),)), past.lost + 1, info)
         may_repeat = info is not None and (info.on_doubt == "rerun" or info.stops_repeats)
         self._rulings.append(_Ruling(doubt.piece, doubt.fence, verdict, by, reason, delay_ms, may_repeat))

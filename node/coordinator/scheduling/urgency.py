@@ -13,7 +13,8 @@ make the level, and the first one that differs decides:
 Queues of one level share the workers by their weights. Within a queue and level, the task that has been ready for
 longest is next. The key is a pair: the time at which the task became ready (monotonic clock), less LEVEL_MS for
 each level, and a number that breaks ties. So plain comparison of keys respects the levels. Where nodes queue up for
-a limit of rate or concurrency (raft/ledger/limit_queue.py), they first convert their keys to the wall clock.
+a limit of rate or concurrency (raft/ledger/limit_queue.py), they first convert their keys to the wall clock,
+because the monotonic clocks of two machines cannot be compared.
 
 Levels alone would let a steady stream of urgent tasks starve all others. So tasks that are passed again and again
 get a share of the workers (``Overtaking``). It is counted in *slot time*: how long tasks take up a worker's room.
@@ -32,19 +33,20 @@ LEVEL_MS: Final = 1 << 44
 """What one level subtracts from a key. It is more than twice any time of a clock, so level and time can be told
 apart again."""
 AS_NEW: Final[SortKey] = (LEVEL_MS // 4, -1)
-"""A placeholder for a retry's sort key, recognized by identity. When the task is queued, it gets the key of a task
-that is submitted at that moment. If it kept its age, or went ahead like a delayed task, tasks that poll by retrying
-would always be first."""
+"""A placeholder for a retry's sort key, recognized by identity. Its numbers are chosen so that it has level 0, and
+so does not go ahead. When the retry is queued, it gets the key of a task that is submitted at that moment. If
+retries kept their age, or went ahead like delayed tasks, a task that polls by retrying would always be first."""
 RANKS: Final = 64
 """How many ranks of queues there are. In a longer order, the last queues share the last rank."""
 PATIENCE_MS: Final = 10_000
-"""How long more urgent tasks may pass a task before it earns credit towards a *turn*, which raises it to their
-level. This time counts once for each step of priority between the two, and once if the others differ only in that
-they go ahead of the queue."""
+"""The unit of the *patience*: how long more urgent tasks may pass a waiting task before it begins to earn credit
+towards a *turn*, which raises it to their level. The patience is PATIENCE_MS times the difference of the two
+priorities. At equal priorities it is RANK_STEPS times PATIENCE_MS if the queues' ranks differ, and else just
+PATIENCE_MS: then the passing tasks only go ahead of the queue."""
 RANK_STEPS: Final = 10
-"""If only the rank of the queues differs, the patience is that for so many steps of priority. Celery's priorities
-are scaled up to ours, so that two neighbouring ones are as many steps apart, unless the queue has an
-``x-max-priority`` above 10."""
+"""If a task is passed only because of its queue's rank, its patience is as long as if the priorities differed by
+this much. That equals a difference of 1 in Celery's priorities, which Oncekeeper multiplies by 10 (by less if the
+queue has an ``x-max-priority`` above 10)."""
 PASSES: Final = 9
 """Once the patience is over, the urgent tasks get this many times as much slot time as the tasks that they pass."""
 
@@ -99,14 +101,15 @@ class Overtaking(msgspec.Struct):
     """
 
     first_ms: int
-    """Since when the first task that passed had been ready (monotonic clock)."""
+    """The time at which the first passing task became ready (monotonic clock). The patience counts from here."""
     credit: float
-    """In microseconds of slot time. The slot time of passing tasks is shared among all that they pass. The credit
-    begins at -PASSES times this task's first share, or times the slot time of the last turn (``after``). Once the
-    patience is over, each further share is added. From 0 on, the waiting task is owed a turn."""
+    """The waiting task's progress towards a turn, in microseconds of slot time. It begins below 0, and from 0 on
+    the turn is owed. When urgent tasks pass, their slot time is divided among all that they pass. Once the patience
+    is over, this task's share is added here. The credit begins at -PASSES times the first share, or, after a turn,
+    at -PASSES times the slot time of that turn (``after``)."""
     last: object = None
-    """Identifies the tasks that passed last; None: none yet. If a limit refuses these, they come back and pass
-    again, but must count only once."""
+    """The ``tasks`` of the last call of ``passed``; None: no call yet. If a limit of rate or concurrency refuses
+    the passing tasks, they are queued again, and pass again. This value keeps them from adding credit twice."""
 
     def passed(self, level: int, by: SortKey, slot_time: float, tasks: object) -> bool:
         """Returns whether the waiting task, which has ``level``, is owed a turn now. ``by``: the sort key of the

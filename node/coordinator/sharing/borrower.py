@@ -8,17 +8,17 @@ record of tasks) to run it. Nodes are named by their *session*, their registrati
 urgency. The level, which may be negative, comes from the priority, then from the order of queues in Celery's
 workers, and last from whether the task goes ahead of its queue, as a delayed one does when it is due.
 
-A borrowed task is a *guest*. This node asks for its claim within LOAN_MS of its arrival, or forgets it, and then
-its *owner*, the node that has read it from the log, takes it back by itself. This node runs a claimed guest,
-reports its result, and stores it if it becomes a dead letter. A retry is left to the owner, and so is a task of
-which nobody knows whether it took effect (node/coordinator/lender.py).
+A borrowed task is a *guest*. This node asks for its claim within LOAN_MS (300 ms) of its arrival, or forgets it,
+and then its *owner*, the node that has read it from the log, takes it back by itself. This node runs a claimed
+guest, reports its result, and stores it if it becomes a dead letter. A retry is left to the owner, and so is a task
+of which nobody knows whether it took effect (node/coordinator/lender.py).
 
 A free slot goes to the node's own tasks, unless another node's are more urgent. Within a queue, those need a higher
-level, or the same level and a wait that is OLDER_MS longer. Queues take turns at a pool, by their weights. So to go
-ahead of another queue, it must be their queue's turn, and they must have waited OLDER_MS. If Celery's workers let
-levels count between queues, a higher priority or an earlier queue in their order decides first, without that wait.
-While a wish waits for its answer, the slots for it count as taken. Slots that become free meanwhile are kept for
-the same offer, and after the answer one wish asks for all of them.
+level, or the same level and a wait that is OLDER_MS (1 s) longer. Queues take turns at a pool, by their weights. So
+to go ahead of another queue, it must be their queue's turn, and they must have waited OLDER_MS. If Celery's workers
+let levels count between queues, a higher priority or an earlier queue in their order decides first, without that
+wait. While a wish waits for its answer, the slots for it count as taken. Slots that become free meanwhile are kept
+for the same offer, and after the answer one wish asks for all of them.
 """
 
 from __future__ import annotations
@@ -56,8 +56,9 @@ from oncekeeper.raft.ledger.limit_queue import SortKey
 _NEVER: Final = 2**62  # a ``waited_ms`` that no offer reaches
 TINY_US: Final = 1_000
 TINY_LOOK_MS: Final = 20
-"""While tasks wait here, and all of them run for less than TINY_US, slots become free all the time. Going through
-the offers for each slot would cost more than the tasks, so it is done only once in this time."""
+"""While this node's own tasks wait, and all their handlers were measured to run for less than TINY_US, slots become
+free all the time. Going through the other nodes' offers for each free slot would cost more than running the tasks,
+so it is done only once in TINY_LOOK_MS."""
 
 
 @dataclass(slots=True)
@@ -68,10 +69,12 @@ class _Asking:
     session: int
     """This node's session when it asked. If that has changed by the answer, the loan is dropped."""
     asked_ms: int
-    """When it asked (monotonic clock). A loan that comes ASK_MS or more after that is dropped."""
+    """When this node sent the wish (monotonic clock). A loan that comes ASK_MS (2 s) or more after that is dropped,
+    and its owner takes the tasks back."""
     slots: list[TaskSlice]
-    """Made-up pieces that count as claimed, and so keep slots free for the wanted tasks. If the answer is late
-    (``_late_ms``), they are given up, and the list is empty."""
+    """Placeholders for the wanted tasks. The lanes count them as claimed, so no other task takes their slots. If
+    the answer is late (``_late_ms``), the slots are freed for other tasks, and this list becomes empty. The wish
+    itself stays open, and its loan may still come."""
 
 
 @define(eq=False, slots=False)
@@ -89,12 +92,12 @@ class Borrower:
     """What the other nodes offer."""
     _asking: dict[int, _Asking] = field(factory=dict, init=False)  # by ticket, the oldest first
     _guests: list[tuple[TaskSlice, int]] = field(factory=list, init=False)
-    """The guests that have come and are not claimed yet, each with the time (monotonic clock) at which it is
-    forgotten."""
+    """The guests that have come and are not claimed yet. Each has the time (monotonic clock), LOAN_MS after its
+    arrival, at which this node forgets it and leaves it to its owner."""
 
     _looked_ms: int = field(default=-TINY_LOOK_MS, init=False)
-    """When ``wishes`` last went through the offers without ``only_urgent`` (monotonic clock). TINY_LOOK_MS
-    counts from then."""
+    """When ``wishes`` last searched the offers for tasks of any urgency, so with ``only_urgent=False`` (monotonic
+    clock). The pause of TINY_LOOK_MS counts from then."""
 
     def __attrs_post_init__(self) -> None:
         self.heard = HeardOffers(self._ledger)
@@ -142,16 +145,16 @@ class Borrower:
             sort_key = _sort_key_of(kinds[kind][0][1], now_ms)
             places[kind] = lane.waiting.place_of(kind[0], sort_key), sort_key
         for kind in sorted(places, key=places.__getitem__):
-            # ``code`` covers the handler's parameters, its option ``per`` (an order or limit, as for each
-            # customer), and the format of tasks, but not the function's body. During a deploy these may differ, and
-            # then we could not run the other node's tasks.
+            # During a deploy, the two nodes may differ in the handler's parameters, in its option ``per`` (an order
+            # or limit, as for each customer), or in the format of tasks. Then this node must not run the other's
+            # tasks. ``code`` is a text that shows such a difference. It does not cover the function's body.
             code = code_of(self._lanes.handlers[kind[1]])
             for owner, offer in kinds[kind]:
                 if offer.code != code:
                     continue
                 least_ms = self._least_ms(lanes[kind], offer, paused, now_ms) if only_urgent else None
                 if least_ms is not None and offer.waited_ms < least_ms:
-                    break  # the further offers are less urgent, or within OLDER_MS of this one
+                    break  # sorted by urgency: no further offer beats this one by OLDER_MS or more
                 asking = self._asking_for(owner, kind)
                 if (count := _unasked(offer, asking)) <= 0:
                     continue
@@ -221,8 +224,8 @@ class Borrower:
         if not loan.tasks and left and (wish.waited_ms is None or left.waited_ms >= wish.waited_ms):
             # The owner has lent nothing, but still offers (``loan.left``) tasks that are urgent enough for the
             # wish. An offer counts all waiting tasks, and only at a wish does the owner check which it may lend.
-            # For example, it keeps those so old that the ledger may have forgotten their run. Asking again at once
-            # would bring nothing, so wait for its next offer.
+            # For example, it keeps tasks so old that the ledger may have forgotten their run. Asking again at once
+            # would bring nothing, so forget this offer until the owner sends it again.
             self.heard.forget(wish.session, kind)
         if session == asking.session and now_ms < asking.asked_ms + ASK_MS:
             self._guests += [(_guest(each, now_ms), now_ms + LOAN_MS) for each in loan.tasks]
@@ -272,7 +275,7 @@ def _guest(lent: LentTasks, now_ms: int) -> TaskSlice:
 
 def _unasked(offer: Offer, asking: _Asking | None) -> int:
     """Returns for how many more of the offered tasks slots may be kept. ``asking``: the unanswered wish for this
-    offer, if any. The result is 0 while its answer is late."""
+    offer, if any. The result is 0 while that wish's answer is late, so that a silent node blocks no slots."""
     count = min(offer.count, LOAN_TASKS_MAX)
     if asking is None:
         return count

@@ -29,8 +29,8 @@ class _Owner:
     """What is known of one other node that offers tasks."""
 
     number: int = 0
-    """The number of its newest ``Offers`` (all that it offers) that this node has got; 0: none yet. Older ones may
-    arrive later, and are ignored."""
+    """A node numbers its messages (``Offers``), each of which lists all that it offers. This is the highest number
+    that has come; 0: none yet. A message with a lower number may arrive later, and is ignored as outdated."""
     offers: dict[Kind, tuple[Offer, int]] = field(default_factory=dict)
     """Its offers, each with the time from which this node may ask for it (see WAVE_MS)."""
     failures: int = 0
@@ -47,10 +47,11 @@ class HeardOffers:
         """Counts the answers to this node's wishes. It rotates the order of equally urgent offers, so that the
         wishes do not all go to one node."""
         self.has_any = False
-        """Whether any node offers anything."""
+        """Whether any offer is known, even one for which this node may not ask yet."""
         self.look_ms: int | None = None
-        """When to go through the offers again: the last ``by_kind`` has skipped one that may be asked for only
-        then. The caller may also set this, when it puts off a call of ``by_kind``. None: there is no such time."""
+        """When the caller should call ``by_kind`` again. The last call sets it to the earliest time at which an
+        offer that it has left out may be asked for (see WAVE_MS and REST_MS); None if it has left out none. The
+        caller may also set it, when it puts off a call."""
 
     def offers_any(self, session: int) -> bool:
         return session in self._owners and bool(self._owners[session].offers)
@@ -97,8 +98,8 @@ class HeardOffers:
     def by_kind(self, own_session: int, now_ms: int) -> dict[Kind, list[tuple[int, Offer]]]:
         """Returns the offers that may be asked for now, with their sessions, the most urgent first.
 
-        Among offers of about equal urgency (within OLDER_MS), the order depends on this node's session, so that the
-        nodes do not all ask the same one."""
+        Among offers of about equal urgency (within OLDER_MS, which is 1 s), the order depends on this node's
+        session, so that the nodes do not all ask the same one."""
         self.look_ms = None
         found: dict[Kind, list[tuple[int, Offer]]] = {}
         for session, offer in self._open(own_session, now_ms):
@@ -112,8 +113,9 @@ class HeardOffers:
         return found
 
     def _open(self, own_session: int, now_ms: int) -> Iterator[tuple[int, Offer]]:
-        # While this node is not sure that its session is live, ``own_session`` is 0, and it takes its own offers
-        # for another node's. Drop these, and those of sessions that have ended.
+        # While this node is not sure that its session is live, ``own_session`` is 0. It cannot recognize its own
+        # offers then, and may have noted them as another node's. Drop these, and the offers of sessions that have
+        # ended.
         if self._owners.pop(own_session, None) or not self._owners.keys() <= self._ledger.sessions.keys():
             self._tidy()
         for session, owner in self._owners.items():

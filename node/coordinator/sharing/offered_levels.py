@@ -29,8 +29,8 @@ class OfferedLevels:
         self._in_queue: defaultdict[str, list[int]] = defaultdict(list)
         """The level of each offer, by queue, in rising order."""
         self._in_all: list[int] = []
-        """The same for all queues together, with the lowest bit cleared, because it counts only within a queue.
-        Empty unless levels count between queues."""
+        """The levels of the offers of all queues together, in rising order. Their lowest bit (the task goes ahead)
+        is cleared, because it counts only within a queue. Empty unless ``is_strict``."""
         for offer in sorted(offers, key=lambda each: each.waited_ms):
             level = _level_of(offer)
             self._in_queue[offer.queue].append(level)
@@ -42,7 +42,8 @@ class OfferedLevels:
         any. ``own_ms``: the urgency needed to go ahead of the asking node's own tasks; None: any will do."""
         needed = [] if own_ms is None else [own_ms]
         for levels in (self._in_queue[offer.queue], self._in_all):
-            # How many offers are at most as urgent. The last of them stands for this offer itself.
+            # ``count`` offers have at most this offer's level. The last of them stands for this offer itself, so
+            # the one before it, if there is one, is the next best.
             count = bisect_right(levels, _level_of(offer))
             if count > 1:
                 needed.append(least_waited_ms(levels[count - 2]))

@@ -1,15 +1,17 @@
 """Decides which ready tasks this node offers to the others, and when they must hear of it (no I/O).
 
 An *offer* names a *kind* of tasks (a queue and a handler) that is *crowded*: this node finds no room for them, at
-its own or at remote workers (``SlotFinder`` names the tasks that never count). Another node may then ask
-for a *loan* of some. A *lane* is one pool of this node's workers, with the tasks that wait for it, and the cluster
-has one *session* for each live node. Offers travel in the node's heartbeats. An offer that is new, or has become
-more urgent by over OLDER_MS, causes a heartbeat at once. An offer that has ended waits for the next regular
-heartbeat, unless the node notices the end when it answers a request for a loan. So a cluster in which no task waits
-sends nothing more than its heartbeats, and neither does one in which all nodes have a steady backlog.
+its own or at remote workers. Another node may then ask for a *loan* of some. Tasks of unknown handlers, those that
+an outside program pulls, and those that must run alone in a process are never offered. A *lane* is one pool of this
+node's workers, with the tasks that wait for it, and the cluster has one *session* for each live node. Offers travel
+in the node's heartbeats. An offer that is new, or has become more urgent by over OLDER_MS (1 s), causes a heartbeat
+at once. An offer that has ended waits for the next regular heartbeat, unless the node notices the end when it
+answers a request for a loan. So a cluster in which no task waits sends nothing more than its heartbeats, and
+neither does one in which all nodes have a steady backlog.
 
-A handler's tasks count as *short* or *long* by how long they run (node/coordinator/scheduling/learned_classes.py).
-They are also long if they are declared so, or while one of them is stuck at a worker.
+A handler's tasks count as *short* if they run for less than 50 ms on average, and as *long* above 100 ms. In
+between they usually keep their class (node/coordinator/scheduling/learned_classes.py). They are also long if they
+are declared so, or while one of them is stuck at a worker.
 
 To *claim* a task is to ask the cluster for the right to run it. An offer's ``waited_ms`` is its urgency: how long
 its first task has waited. Each *level* adds far more than any real wait, and a negative one subtracts as much. The
@@ -37,12 +39,13 @@ SHORT_WAIT_MS: Final = 150
 """Short tasks are offered only if their backlog would take longer than this, or this node has claimed none of them
 for so long. Otherwise their own node runs them sooner than a loan could."""
 SHORT_WAIT_ROUND_TRIPS: Final = 4
-"""If the cluster is slow to answer this node's requests to run tasks, the node takes none while it waits, although
-its workers have room. So the wait before short tasks are offered is at least so many of these round trips."""
+"""If the cluster is slow to answer claims, this node may claim nothing while it waits for an answer, although its
+workers have room. That is no reason to offer tasks. So short tasks that are offered because none was claimed wait
+at least so many times the usual time of such an answer."""
 LENT_US_MIN: Final = 100
 """Short tasks that run for less than this cost as much to lend as to run. So they are offered only if this node has
 claimed none of them for at least SHORT_WAIT_MS, however large their backlog is."""
-OFFERS_MAX: Final = 64  # in a heartbeat or a loan
+OFFERS_MAX: Final = 64  # the most offers that one heartbeat, or one answer to a request for a loan, carries
 LESS_URGENT_MS: Final = 5 * OLDER_MS
 """If the first waiting task is less urgent by this much than the last heartbeat has said, the offer is outdated:
 its urgent task has left. (OLDER_MS is the least difference in urgency that matters to a borrower.)"""
@@ -54,11 +57,13 @@ class Offering:
         self._lanes = lanes  # the pools, with the tasks that wait for them
         self._slot_finder = slot_finder  # knows which kinds are crowded: their ready tasks found no slot
         self._numbers = itertools.count(1)
-        """Numbers the offers, so that other nodes can tell which are newer."""
+        """Numbers each list of offers that this node sends. Heartbeats and loans may overtake each other, so the
+        other nodes keep the list with the highest number."""
         self._told: dict[Kind, int] = {}
-        """What the last heartbeat has offered, or the one that ``has_news`` has just asked for. Each kind has the
-        time since which its first task is ready (monotonic clock), made earlier by a higher level. So lower is more
-        urgent."""
+        """The offers that the other nodes know: those of the last heartbeat, or of the one that ``has_news`` has
+        just asked for. The present offers are compared with these to find news. Each kind has its urgency as a
+        point in time (monotonic clock): the time of the offer less its ``waited_ms``. So lower is more urgent, and
+        the value does not change merely because the task goes on waiting."""
         self._is_outdated = False
         """Whether ``for_loan`` has found the last heartbeat outdated: one of its offers has ended, or is less
         urgent by over LESS_URGENT_MS. Then ``has_news`` asks for a new heartbeat, which clears this."""

@@ -1,5 +1,5 @@
 """Asks the *ledger* (the cluster's replicated record of tasks) for permits, for the first tasks of the lines that
-may go on (value_lines.py; no I/O).
+may go on (node/coordinator/waiting/value_lines.py; no I/O).
 
 A *line* has the waiting tasks of one value of ``per``, such as one account. A task may start only with a *permit*
 for its value, and is *admitted* when it has one. The handler's *rule* says how many permits a value has. With
@@ -45,9 +45,10 @@ from oncekeeper.raft.ledger.value_table import PERMITS_MAX, SUBMITS_SINCE, VALUE
 TASKS_MAX = 4_096  # how many tasks ask for a permit in one proposal
 COMMANDS_MAX = 500  # once a proposal has so many Admit commands, no further group adds any
 PAUSED_PERMITS_MAX = PERMITS_MAX // 2
-"""While the ledger has so many permits, paused queues get no more. The usual bound on unclaimed permits holds for
-each partition, handler and queue by itself. Without this one, a large number of paused queues could together take
-all permits of the ledger, and stop every handler with ``per``."""
+"""While the ledger has this many permits in all (half of its maximum), tasks of paused queues get no new ones. Such
+tasks are not claimed, so they keep their permits. The usual bound on unclaimed permits does not help, because it
+holds for each partition, handler and queue by itself. Many paused queues together could take all permits of the
+ledger, and stop every handler with ``per``."""
 REST_MS = 100
 """After the ledger has refused a request for permits as a whole, the next one waits for so long."""
 
@@ -59,24 +60,25 @@ class Admitting(msgspec.Struct):
     handler: str
     rule: ValueRule  # the rule that the tasks obey: their handler's, or a stricter one in their message
     queue: str
-    """The queue for which their permits count, since each queue has its own bound on unclaimed permits. With
-    ``unique`` a line's tasks may differ in their queue, and only the first takes a permit, so it is that task's
-    queue."""
+    """The queue of their group. Their permits count against that queue's bound on unclaimed permits. With
+    ``unique``, later tasks of a line may have another queue, but they are merged, and take no permit."""
     named_queue: str
-    """The queue that the command names. With ``unique="waiting"`` it is each task's own, because the ledger does
-    not merge a task of a queue that is not paused into one that waits in a paused queue. With other rules it is
-    ``queue``, or "" if the ledger's version does not count permits by queue."""
+    """The queue that the command tells the ledger. Usually it is ``queue``, or "" if the ledger's version is too
+    old to count permits by queue. With ``unique="waiting"`` (a task is merged only into one that is not claimed
+    yet), it is the tasks' own queue, and tasks of different queues get separate commands. The ledger needs that,
+    because it must not merge a task into one that waits in a paused queue, unless its own queue is paused, too."""
     tasks: list[tuple[int, InLine]] = []
-    """Each task's offset, and its entry in its line."""
+    """Each task's offset in the partition, and its entry in its line, which has the piece with its message.
+    ``gather`` sorts them by offset."""
     lines: dict[int, ValueLine] = {}
     """The line of each task, by its offset."""
     pieces: list[TaskSlice] = []
     """The same tasks as *pieces* (neighbouring tasks of one batch), in the order of the command's ids."""
     counted: int = 0
-    """How much this command counts in ``Admissions._asked`` until the ledger answers: about the number of new
-    permits. A task that is merged into another one needs none."""
+    """About how many new permits this command takes; a task that is merged into another one takes none. The number
+    is part of ``Admissions._asked`` until the ledger answers, and is subtracted then."""
     is_claimed: bool = False
-    """Whether the same proposal claims them."""
+    """Whether the proposal that asks for the permits also claims these tasks. The caller of ``gather`` sets it."""
 
     @property
     def goes_first(self) -> bool:
@@ -154,8 +156,8 @@ class Admissions:
     _lines: ValueLines
     """The lines of this node's partitions. Its ``ready`` lists those whose first task would get a permit."""
     _cache: ValueCache
-    """Decides which lines stay in memory. Its ``examine`` makes a line ready if something has happened to it, and
-    its next task is now in memory and may get a permit."""
+    """Decides which lines stay in memory. Its ``examine`` goes through the lines that have changed (``_lines.wake``
+    marks them). It adds a line to ``_lines.ready`` if its next task is in memory and may get a permit."""
 
     rest_ms: int | None = None
     """After the ledger has refused a whole request: until when no other is made (monotonic clock). None: there is
@@ -286,7 +288,7 @@ class Admissions:
                 line = admitting.lines[offset]
                 line.state = OPEN
                 if not is_refused:
-                    line.active_ms = now_ms  # an idle line may have to leave the memory
+                    line.active_ms = now_ms  # a line that is inactive for long may be evicted from memory
                     line.finish(offset)
                 self._lines.wake(line)
         return answer.spans

@@ -2,8 +2,9 @@
 (no I/O).
 
 The replica may lag. It may show a task as dead, for example, although a person has retried it since. A *Confirm* is
-a request that is answered when the replica has all that the ledger decided before the request. So a *piece* (some
-tasks that the node handles as one) cannot share a Confirm that is under way already, and waits for the next one.
+a request that is answered when the replica has all that the ledger decided before the request. A Confirm that is
+under way already may miss the latest decisions. So a *piece* (some tasks that the node handles as one) always waits
+for the next one.
 """
 
 from __future__ import annotations
@@ -25,8 +26,10 @@ class Confirmations:
         """The pieces of the Confirm that is under way, by its ticket. A Confirm never fails: the node tries again
         until it has the answer."""
         self.unasked_tasks = 0
-        """How many tasks ``unasked`` has. If they are too many, further tasks that another node may have forwarded
-        go on without a Confirm (UNCONFIRMED_MAX in node/coordinator/line_up.py)."""
+        """How many tasks the pieces in ``unasked`` have. node/coordinator/line_up.py uses it to bound memory. Under
+        the option ``per``, a task needs its turn among the tasks of one customer, say. If another node may have
+        forwarded the task to this one, it may wait for a Confirm, because the replica may not show yet that it has
+        that turn. Once this count reaches UNCONFIRMED_MAX there, such tasks go on without one."""
 
     def wait(self, piece: TaskSlice) -> None:
         """Lets the piece wait for the next Confirm."""

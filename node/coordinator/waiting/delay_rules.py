@@ -10,18 +10,18 @@ not the clock, decides whether a task spends its delay in the store (``always_go
 reads such a message hands it on. If the store has a row for it already, that row keeps its time.
 
 A task that is due within HAND_ON_MS of its submit usually waits in memory. When its time has come, the node asks
-the store whether somebody has rescheduled it (row_look_ups.py).
+the store whether somebody has rescheduled it (node/coordinator/waiting/row_look_ups.py).
 
 A delayed task always goes to the store if its message has no submit time, or if it must keep an *order* (``per``
 with ``ordered`` or ``debounce``, as among one customer's tasks). Later tasks of that order may pass it only while
 it is not due, and the node learns that from the store. A *debounce* is a wait in which a newer task may replace the
 waiting one.
 
-In one case the handler decides, and not the message (node/coordinator/intake.py). A submit may have the option
-``when_due="enqueue"``. The store then appends a copy of the task to its queue when it is due. A task that has
-waited in memory runs without a copy. If a submitter did not know of the handler's order, the nodes must search the
-log for the tasks of that order, and this search lists only the copy. Without it, the task could overtake an earlier
-one. So if its handler keeps an order, such a task always goes to the store, even if its message names no order.
+In one more case a task goes to the store, however short its delay is: its handler keeps an order, and it was
+submitted with ``when_due="enqueue"``, which has the store append a copy of it to its queue when it is due. Its
+message may name no order, because the submitter did not know of it. The nodes then search the log for the tasks of
+that order, and this search lists only the copy. A task that waited in memory would run without a copy, and could
+overtake an earlier one. This case depends on the handler, so node/coordinator/intake.py decides it.
 """
 
 from __future__ import annotations
@@ -36,31 +36,33 @@ HAND_ON_MS = 2_000
 """A task that is due within this time after it was submitted waits in memory, unless it must keep an order. The
 store would cost two writes: to add its row, and to delete it."""
 RETRY_HAND_ON_MS = 60_000
-"""Retries with a longer delay go to the store. So do tasks with ``per`` that wait longer for a debounce or limit.
+"""Retries with a longer delay go to the store. So do tasks that wait longer for a debounce, or for a limit of
+``per``, such as a rate for each customer.
 
-The ledger (the cluster's replicated record of tasks) decides by its own clock whether a retry may run. The store
-knows only the wall clock, so if that was an hour fast when the retry was written, the retry runs an hour late. A
-retry with a shorter delay avoids this: it waits in memory, by the machine's monotonic clock. The price is that the
-position cannot pass it meanwhile. And a reschedule is usually refused, because it changes only a row, which cannot
-end a wait in memory (node/operations/reschedule.py has the exceptions).
+The bound is far above HAND_ON_MS, because the store knows only the wall clock. If that was an hour fast when the
+retry was written, the retry runs an hour late, although the ledger (the cluster's replicated record of tasks),
+which has its own clock, would allow it. In memory a retry waits by the machine's monotonic clock, and so avoids
+this. The price is that the position cannot pass it meanwhile. And a reschedule of it is usually refused, because
+that changes only a row, which cannot end a wait in memory (node/operations/reschedule.py has the exceptions).
 """
 DUE_LOOK_MS = 10_000
 """A task that waits in memory for its due time, or for a debounce or limit of ``per``, is looked at again after at
 most so long, because the wall clock may be set meanwhile.
 
-A task that the ledger refuses for more than RETRY_HAND_ON_MS usually goes to the store. But it may stay in memory
-if only a reschedule causes that wait (``_is_for_store`` in node/coordinator/intake.py). A row could then delay a
-task that is due, or let later tasks of its order overtake it. The node looks at such a task after DUE_LOOK_MS, too,
-because another reschedule may end its wait early."""
+It is also the time between looks in a rarer case. After or during a reschedule, the ledger may refuse to let a task
+run for more than RETRY_HAND_ON_MS. Such a long wait is usually spent in the store. But the task stays in memory if
+a row could wrongly delay it, or let later tasks of its order overtake it (``_is_for_store`` in
+node/coordinator/intake.py). The node keeps looking at it, because another reschedule may end its wait early."""
 EARLY_LOOK_MS = 50
-"""If the ledger says that it is too early for a task, such as a retry, the node's next look at it is rounded up to
-a multiple of this. So it handles many together.
+"""If the ledger says that it is too early for a task, such as a retry, the time of the node's next look at that
+task is rounded up to a multiple of this. So the node handles many such tasks together.
 
 The ledger decides by its own clock whether a retry is due, and that clock moves in steps of up to about a second.
 Without the rounding, a node would look at a retry again and again until the next step, even each millisecond.
 
-When a task's debounce is over, the node may know of further tasks of that customer, which the ledger has not seen
-yet. The task then waits EARLY_LOOK_MS, so that they can still replace it, unless ``debounce_max`` is over, too."""
+There is a second use. When a task's debounce is over, the node may have newer tasks of that customer, which the
+ledger has not seen yet. The task then waits EARLY_LOOK_MS longer, so that they can still replace it. It does not if
+``debounce_max``, the bound on the whole wait, is over, too."""
 
 
 def always_goes_to_store(batch: TaskBatch) -> bool:
@@ -101,8 +103,9 @@ def expires_from_ms(piece: TaskSlice, rescheduled_ms: int) -> int:
 
 def far_retry_end_ms(ledger: LedgerReads, task_id: TaskId, wall_ms: int) -> int:
     """Returns when the long delay of the retry for which this task waits ends or has ended (wall clock); 0 if it
-    waits for none. That is the time which its row has lost, if it had to wait for something else afterwards. The
-    ledger's clock may have stood still since, so the result may be too late, but no task is cancelled early."""
+    waits for none. A task's expiry may count from that time (``expires_from_ms``). But if the task has since had to
+    wait for something else, such as a paused queue, its row no longer has the time, so this computes it from the
+    ledger. If the ledger's clock has stood still meanwhile, the result is too late, which cancels no task early."""
     standing = ledger.describe(task_id)
     if standing.state != "waiting" or not is_far_retry(standing.due_ms - standing.since_ms):
         return 0

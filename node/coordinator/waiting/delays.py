@@ -8,9 +8,9 @@ when it is due: RUN here, or ENQUEUE at the end of the tasks' queue.
     read, not due --defer--> row --load, due, fetch--> piece --run, ended--> row dropped
                               ^-------move (a retry)-----'
 
-delay_rules.py says which tasks go to the store, and store_writer.py *defers* them (writes their row) or *moves*
-their row to another ``due_ms``. row_look_ups.py asks whether a task from the log has a row. ``Delays.poll`` yields
-the requests of those two along with its own.
+node/coordinator/waiting/delay_rules.py says which tasks go to the store. ``StoreWriter`` *defers* them (writes
+their row) or *moves* their row to another ``due_ms``. ``RowLookUps`` asks whether a task from the log has a row.
+``Delays.poll`` yields the requests of those two classes along with its own.
 
 **``due_ms`` is often not a time.** Numbers from 2**47 on (WHEN_RESUMED_MS) name what else the tasks wait for: a
 paused queue, other tasks, or their turn (a *permit*) among the tasks of their *value*, which is what ``per`` names,
@@ -48,7 +48,7 @@ from oncekeeper.node.coordinator.waiting.store_writer import StoreWriter
 DEFERRING_MAX = 32_768
 """How many tasks may be on their way to the store, or be looked up there. From this number on, reading the log
 pauses."""
-DEFERRING_SLICES_MAX = 4_096  # the same for the pieces that shall get a row, and whose write has not begun
+DEFERRING_SLICES_MAX = 4_096  # reading also pauses once so many pieces are queued for a new row
 RELOAD_MS = 15_000
 """How often the rows are loaded anew, in case this node has missed the news of a reschedule. The scan for rows
 without a time is repeated then, too."""
@@ -63,7 +63,8 @@ class DueEntry:
 
     row: WaitRow
     epoch: int
-    """Changes whenever this node gets the row's partition anew, so that tasks from before can be told apart."""
+    """A number that changes whenever this node gets the row's partition anew. If the partition has another one by
+    now, the node has lost the partition since the fetch, and the entry is outdated."""
     item: Fetched | Undecodable
 
 
@@ -84,10 +85,12 @@ class Delays:
     """Due rows that stay in the store, because their *stream* (the tasks of one queue, handler and priority, either
     delayed or not) has no room in memory."""
     _wanted: set[WaitRow] = field(factory=set, init=False)
-    """Rows from ``left`` that are being fetched again. Also emptied at each ``assign``, ``pause`` and periodic
-    reload."""
+    """The rows that ``fetch_left`` has taken from ``left``, and that have not arrived yet. It takes no further ones
+    until this is empty. A row may never arrive, as when its partition is lost or the wall clock is set back. So
+    each ``assign``, ``pause`` and periodic reload empties this, too."""
     _arrived: set[WaitRow] = field(factory=set, init=False)
-    """Those of them that the last fetch has brought."""
+    """The rows from ``_wanted`` that the last fetch has brought. Their tasks have waited for room already, so they
+    go ahead of the rows that are still in ``left`` (``was_wanted``)."""
     _scans: ResumedTasks = field(factory=ResumedTasks, init=False)
     """Scans the store for the rows whose ``due_ms`` is no time, such as those of a queue that was resumed."""
     _fetching: int = field(default=0, init=False)
@@ -95,10 +98,12 @@ class Delays:
     _reload_ms: int = field(default=0, init=False)
     """When the last periodic reload began (monotonic clock)."""
     _to_reload: list[int] = field(factory=list, init=False)
-    """The partitions that this reload has not reached yet."""
+    """The partitions that the periodic reload has not reached yet. It is spread over several polls
+    (RELOAD_ROWS)."""
     _is_open: bool = field(default=False, init=False)
     """Whether the node could take tasks at the last ``poll``: it had a session (its registration in the
-    cluster) and handlers, and was not stopping."""
+    cluster) and handlers, and was not stopping. If not, ``poll`` only writes to the store, so no timer is
+    needed."""
 
     # --- partitions -------------------------------------------------------------------------------------------
 
@@ -238,7 +243,8 @@ class Delays:
         return self._scans.hash_ranges.take()
 
     def hurry(self, row: WaitRow) -> None:
-        """Makes a row due now whose wait may be over, without waiting until a load reaches it."""
+        """The caller has found a row whose wait may be over. Makes that row due now, although no load has reached
+        it."""
         self._due_queue.hurry(row)
 
     def is_in_hand(self, partition: int, offset: int) -> bool:

@@ -34,7 +34,7 @@ the same proposal that reports the end of the task before (``take_next``). The l
 not accepted the report.
 
 A *flow* is a task with all that it submits, to any depth. A dependent of a whole flow waits in the same way, for an
-unfinished task that a *walk* (a search through the flow) has found (flows.py).
+unfinished task that a *walk* (a search through the flow) has found (node/coordinator/waiting/flows.py).
 
 The ledger does not store dependents, because a million of them would fill the memory and snapshots of all nodes,
 and each new rule about them would need a new ledger version. The node that runs a task does not submit the next one
@@ -74,26 +74,30 @@ HERE_MAX = 20_000
 cannot pass them while they are in memory."""
 ROWS_MAX = 200_000
 """How many rows of the store this node indexes by their awaited task, so that they are fetched as soon as it ends.
-The other rows are found only by a periodic scan of the store (resumed.py). Tasks that must keep an order are
-indexed beyond this bound, because later ones may overtake them only if the index shows that they still wait."""
+The other rows are found only by a periodic scan of the store (node/coordinator/waiting/resumed.py). Tasks that must
+keep an order are indexed beyond this bound, because later ones may overtake them only if the index shows that they
+still wait."""
 _STARTED = frozenset({"retry", "released", "testimony"})
-"""The values of ``TaskState.why`` that prove that a node has claimed the task to run it, so that the tasks before
-it had ended: an attempt failed, the claim was given back, or the node reported on it after a crash. "ruled"
-(it was in doubt whether the task had run, and that was decided as "not executed") is no proof, because a recovery
+"""The ledger's ``TaskState.why`` says why a task waits. These values prove that a node has once claimed the task to
+run it, and so that the tasks before it had ended: an attempt failed ("retry"), the claim was given back
+("released"), or the node reported on it after a crash ("testimony"). "ruled" is left out. It means that the task
+was *in doubt* (nobody knew whether it had run), and was declared not executed. That is no proof, because a recovery
 from a backup also puts dependents in doubt that never could start."""
 _NOT_WALKED = Before(0, None)
-"""Stands for the awaited task while a flow was not walked yet, or must be walked again. No task has this id."""
+"""What ``before`` returns while the dependent's flow was not walked yet, or must be walked again: it awaits the id
+0, which no task has, and no failed task is known."""
 
 
 def look_before(ledger: LedgerReads, batch: TaskBatch) -> Before:
     """Returns the task that the batch must wait for, and the last task before it that has failed. Each is None if
     there is none. With ``if_fails="cancel"``, nothing is awaited once a task has failed."""
     after = batch.after
-    # A recovery from a backup may have lost the record that a task in ``after`` was merged into another one, which
-    # runs in its place. So each such possible *lead* is awaited, too. The leads are left out if all these
-    # dependents were claimed before (``fence``: the number of the last claim; 0: none). Then a node has found them
-    # free to start, or the recovery has put them in doubt. The recovery leaves them to a person if a lead has not
-    # ended, because that lead may be waiting for them (node/recovery/lost_merges.py).
+    # With ``unique`` or ``debounce``, a task may be *merged* into another one, its *lead*, which runs in its place.
+    # A recovery from a backup may have lost that record for a task in ``after``, so its possible leads are awaited,
+    # too. They are not if all these dependents were claimed before (``fence``: the number of the last claim; 0:
+    # none). In that case a node has already found the dependents free to start, or the recovery has put them in
+    # doubt. If a lead has not ended, the recovery leaves such dependents to a person, because the lead may itself
+    # be waiting for them (node/recovery/lost_merges.py).
     if ledger.values.lost_leads and not all(ledger.describe(each).fence for each in batch.ids):
         after = with_lost_leads(ledger, after)
     still = failed = -1
@@ -164,9 +168,9 @@ class _Awaited(NamedTuple):
 
     id: TaskId
     end: Outcome | None
-    """How that task had ended when the row was indexed: dead, cancelled, or executed (only in a flow, if the node
-    cannot read which tasks it has submitted). None: it had not ended. If the ledger says otherwise by now, the wait
-    may be over."""
+    """How that task had ended when the row was indexed; None: it had not. A row may wait for a task that has ended:
+    for a dead or cancelled one until a person retries it, or, in a flow, for an executed one if the node cannot
+    read which tasks it has submitted. If the ledger says something else by now, the wait may be over."""
     is_only: bool
     """Whether only the end of this task lets the row's tasks go on. Otherwise the failure of another task or a
     change in their flow may do so, too, and the row is checked at intervals."""
@@ -188,7 +192,7 @@ class Dependents:
         self._rows: dict[int, dict[WaitRow, _Awaited]] = {}
         """The rows in the store that this node has indexed, by the key of the awaited task."""
         self._known = 0
-        """How many rows these are."""
+        """How many rows ``_rows`` has in all, to compare with ROWS_MAX."""
         self.due: Mailbox[WaitRow] = Mailbox()
         """The rows of the store whose wait may be over. The caller takes them out, and fetches their tasks."""
         self.freed: Mailbox[TaskSlice] = Mailbox()
@@ -201,19 +205,21 @@ class Dependents:
         """The partitions that the last ``assign`` was given. Each has its *epoch*, a number that changes whenever
         the node gets the partition anew. By it, the next ``assign`` sees which indexed rows are outdated."""
         self._chained = 0
-        """How many pieces of ``_here`` wait only for the tasks just before them in their partition. This node will
-        probably run those, too. If all pieces are such, and ``_rows`` is empty, the node need not hear quickly of
-        what ends on other nodes."""
+        """How many pieces of ``_here`` wait only for the batch just before them in their partition
+        (``is_chained``). This node will probably run that batch itself, and so see its end at once. If all pieces
+        are of this kind, and ``_rows`` is empty, the node needs no prompt news of tasks that end on other nodes
+        (``awaits_other_nodes``)."""
         self.tasks = 0
-        """How many tasks ``_here`` has. Those in ``flows`` and ``_cancels`` do not count."""
+        """How many tasks ``_here`` has, to compare with HERE_MAX. Those in ``flows`` and ``_cancels`` do not
+        count."""
 
     # --- what waits -------------------------------------------------------------------------------------------
 
     def alike(self, piece: TaskSlice) -> list[TaskSlice]:
         """Divides the piece into parts whose tasks wait for the same. Call it before ``holds`` and ``before``.
 
-        Dependents outside of a flow wait for those that are a part of it. If both stayed in one piece, that piece
-        would wait for itself."""
+        A dependent may itself be a part of the flow that it waits for. The other dependents of the flow then wait
+        for it, too. If it stayed in one piece with them, that piece would wait for itself."""
         if (flow := flow_of(piece.batch)) is None or (state := self.flows.state(flow)) is None:
             return [piece]
         return [part for part, _ in divided(piece, state.all_inner.spans(piece.ids))]
@@ -225,13 +231,14 @@ class Dependents:
             return Before(None, None)
         found = self._awaited_by(piece)
         if flow_of(piece.batch) is not None:
-            # Even if this dependent has started before: a person may since have retried a failed task of the flow,
-            # which may submit further ones.
+            # Unlike below, a dependent of a flow waits even if it has started before: a person may since have
+            # retried a failed task of the flow, which may submit further ones.
             return found
         if not isinstance(found.awaited, bytes) or self._ledger.describe(found.awaited).state != "new":
             return found
         # The awaited task is keyed, and the ledger calls it new. But the ledger forgets executed keyed tasks after
-        # some weeks. If this dependent has started before, that is what has happened, so it need not wait.
+        # some weeks. If this dependent has started before, the awaited task must have ended and been forgotten, so
+        # there is nothing to wait for.
         return Before(None, None) if self._has_started(piece) else found
 
     def _awaited_by(self, piece: TaskSlice) -> Before:

@@ -55,11 +55,12 @@ set forward meanwhile."""
 
 class DueSettings(msgspec.Struct, frozen=True):
     horizon_ms: int = 60_000
-    """How far ahead a load reaches. Once all rows up to there are loaded, the next load waits until the cursor is
-    less than half of this ahead."""
+    """A load brings the rows that are due within this time from now. Once all of them are loaded, the next load
+    waits until the cursor's time is less than half of this in the future."""
     rows_max: int = 5_000
-    """Loads fill the wheel up to this many rows of one partition, and go on when half of them are gone. Newly
-    stored rows come on top. Above twice this number, the partition is loaded anew."""
+    """Loads fill the wheel up to this many rows of one partition, and go on when half of them are gone. Rows that
+    this node stores before the cursor are added even beyond that. If they bring the partition above twice this
+    number, its rows are forgotten and loaded anew, so that only the soonest stay."""
     fetch_max: int = 4_096  # tasks of one FetchDue or EnqueueDue; its last row may exceed this
     fetch_rows_max: int = 256
     """Rows of one FetchDue. The event loop decodes their messages, and must not delay heartbeats."""
@@ -83,8 +84,8 @@ class _Loaded(msgspec.Struct):
     """Whether the next page is being loaded (UNDER_WAY) or not (NONE). OUTDATED: it is, but ``reload`` was called
     since, so it will be ignored."""
     load: LoadDue | None = None
-    """The last request for a page; None: none yet. The answer to any other is ignored: it is from another epoch, or
-    from before a pause that has dropped the loaded rows."""
+    """The last request for a page; None: none yet. An answer to any other request is ignored. Such a request is
+    from another epoch, or from before the partition was paused and its loaded rows were forgotten."""
     rows: set[WaitRow] = msgspec.field(default_factory=set)
     """The loaded rows that wait in the timing wheel."""
     late: list[WaitRow] = msgspec.field(default_factory=list)
@@ -172,11 +173,12 @@ class DueQueue:
         self._busy = _Busy()
         """The tasks that are due, and that this node has not finished with."""
         self._settled: list[WaitRow] = []
-        """The settled tasks. They stay busy until ``drops`` returns them, which saves needless fetches. A load may
-        still find their rows before the store has deleted them; the ledger then prevents a second run."""
+        """The tasks that ``settled`` was given, whose rows the store may delete. They stay busy until ``drops``
+        returns them, so that a load which finds their rows meanwhile causes no fetch. A later load may still find
+        the rows before the store has deleted them; the ledger then prevents a second run."""
         self._drops: list[LogPosition] = []
-        """The places in the log of the tasks that ``forget`` was given, until ``drops`` returns them. The store may
-        have no rows for them."""
+        """The places in the log (partition, offset, count) of tasks that have ended without being fetched from the
+        store (``forget``). ``drops`` returns them, so that the store deletes their rows, if it has any."""
 
     # --- partitions -----------------------------------------------------------------------------------------
 
@@ -323,8 +325,9 @@ class DueQueue:
                 self._due[RUN].extend(run)
 
     def hurry(self, row: WaitRow) -> None:
-        """Makes a row due before its page is loaded, because an ordered task in it holds back the later ones of its
-        value. The row's time has come, or the tasks that it waits for may have ended.
+        """Makes a row due now, without waiting until its page is loaded. The caller has found that the row's time
+        has come, or that the tasks which it waits for may have ended. It is urgent because the row has a task that
+        must run in order, and so holds back the later tasks of its value.
 
         Unlike ``resumed``, this also takes a row with a due time, and enqueues it if the row asks for that."""
         if row.partition in self._known:
@@ -339,7 +342,8 @@ class DueQueue:
 
     def take(self, row: WaitRow) -> None:
         """Makes tasks busy that another part of the coordinator has fetched. Does nothing if the partition is not
-        in ``_known``, as while it is paused, because ``assign`` would never remove them again."""
+        in ``_known``, as while it is paused. ``assign`` clears the busy tasks only of partitions in ``_known``, so
+        these would stay busy even after the node has lost the partition."""
         if row.partition in self._known:
             self._busy.add(row)
 

@@ -8,8 +8,9 @@ neighbouring dependents of one batch.
 
     a dependent is checked --flow's state unknown or out of date--> WalkFlows --> FlowsWalked --> checked again
 
-Once the state is known, such a dependent waits for one task of the flow, as other dependents do (dependents.py).
-The walks need the log, so they run outside of the coordinator (``FlowWalks``, node/effects/flow_reader.py).
+Once the state is known, such a dependent waits for one task of the flow, as other dependents do
+(node/coordinator/waiting/dependents.py). The walks need the log, so they run outside of the coordinator
+(``FlowWalks``, node/effects/flow_reader.py).
 """
 
 from __future__ import annotations
@@ -37,15 +38,16 @@ from oncekeeper.node.coordinator.base.slices import SliceState, TaskSlice
 from oncekeeper.raft.ledger.reads import LedgerReads
 
 FRESH_MS = 10_000
-"""A round stops when it has found STEP_IDS tasks that have not ended, and so may miss a failure. Only a *full*
-round is sure to look at all tasks. FRESH_MS has two uses:
+"""A round stops when it has found STEP_IDS (1,024) tasks that have not ended, and so may miss a failure. Only a
+*full* round is sure to look at all tasks. FRESH_MS has two uses:
 
 - A round is full if the flow's last full round is this old, or it has had none.
 - A dependent that is checked asks for a new round if the flow's last round, full or not, is this old. It does not
   if the flow is over without a failure.
 
-Dependents in the store of waiting tasks are checked every RELOAD_MS (delays.py), which is longer than FRESH_MS. So
-if nothing else causes a round, each such check causes a full one, which finds any failure."""
+Dependents in the store of waiting tasks are checked every 15 s (RELOAD_MS in node/coordinator/waiting/delays.py),
+which is longer than FRESH_MS. So if nothing else causes a round, each such check causes a full one, which finds any
+failure."""
 KEPT_MS = 60_000
 """If a flow has had no round for so long, its state and its walk are forgotten at the next WalkFlows."""
 FLOWS_AT_ONCE = 256  # in one WalkFlows
@@ -63,9 +65,10 @@ class Flows:
         """For each flow: when its last round was answered (monotonic clock), and what it found. The oldest is
         first."""
         self._to_walk: dict[Flow, list[TaskSlice]] = {}
-        """The flows for the next WalkFlows, each with the pieces that wait for it. A list is empty if only
-        strays.py has asked for the round. That file keeps ordered tasks in order across partitions, and lets one
-        overtake an earlier dependent only while that one's flow is not over."""
+        """The flows for the next WalkFlows, each with the pieces that wait for it. A list may be empty, because
+        node/coordinator/waiting/strays.py asks for rounds without adding a piece. That file keeps tasks in order
+        across partitions. A task may overtake an earlier dependent only while the dependent's flow is not over, so
+        it needs the flow's state."""
         self._walking: dict[Flow, list[TaskSlice]] = {}
         """The same for the WalkFlows that is under way."""
 
@@ -138,8 +141,8 @@ class FlowWalks:
     def __init__(self, ledger: LedgerReads) -> None:
         self._ledger = ledger
         self._kept: dict[Flow, _Kept] = {}
-        """The walks of the flows with a task that is not executed, even a failed one, which a person may retry. The
-        one that was used longest ago is first."""
+        """The walk of each flow that has a task which is not executed. A failed task counts, because a person may
+        retry it. The walk that was used longest ago is first, and is dropped after KEPT_MS."""
 
     def rounds(self, effect: WalkFlows, now_ms: int) -> Generator[Ids, Children, FlowsWalked]:
         """Makes a round of each flow. Yields tasks whose children it needs, and the caller sends back what the log
@@ -163,8 +166,8 @@ class FlowWalks:
         kept = self._kept.pop(flow, None) or _Kept(FlowWalk(flow), now_ms - FRESH_MS, now_ms)
         if is_full := now_ms - kept.full_ms >= FRESH_MS:
             kept.full_ms = now_ms
-        # A round may end without a read. This first yield lets ``rounds`` start each one with ``next`` all the
-        # same.
+        # ``rounds`` starts each round with ``next``, which would raise StopIteration if the round ended without
+        # yielding. So always yield first, asking for no tasks.
         yield NO_IDS
         state = yield from kept.walk.round(self._ledger, is_full)
         if state.executed < state.tasks:

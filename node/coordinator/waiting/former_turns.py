@@ -6,8 +6,9 @@ letter. The ledger finds a permit by the value's *key*, a hash of the value and 
 changes that name or ``per``, the same customer gets another key, and the ledger would give a second task its turn.
 The name is the text of ``ordered="name"``; with ``ordered=True`` it is made from ``per``.
 
-A permit is *former* if its rule has another ``per`` or order than the ordered rule that its handler has in this
-node's code. Other changes that can alter a key, such as a new default of an argument, are not noticed.
+Each permit records the *rule* (the settings of ``per``) under which it was given. It is *former* if its handler is
+ordered in this node's code, and the recorded rule has another ``per`` or order than the present one. Other changes
+that can alter a key, such as a new default of an argument, are not noticed.
 
 Before the first task of a *line* (the waiting tasks of one value) asks for a permit, the node computes the key that
 this task would have under each such rule. If a former permit has that key, the line waits. Other values go on.
@@ -69,8 +70,9 @@ class FormerTurns:
 
     _handlers: Mapping[str, HandlerInfo] = field(factory=dict, init=False)  # those of this node's code
     _present: set[tuple[str, ValueRule | None]] = field(factory=set, init=False)
-    """The name of each of these handlers, with its rule (None: it has none). Usually all permits in the ledger have
-    one of these pairs, and then no key need be computed."""
+    """The name of each handler in ``_handlers``, with its rule (None: it has no ``per``). Usually each permit in
+    the ledger has one of these pairs of handler and rule. Then none is former, and ``hold_back`` need compute no
+    key."""
     held: dict[bytes, dict[tuple[int, bytes], None]] = field(factory=dict, init=False)
     """By the key of a former permit: the lines that wait for it, as an ordered set of (partition, the line's own
     key). To save memory, a node may keep a line's tasks only in the *store*, a table of waiting tasks beside the

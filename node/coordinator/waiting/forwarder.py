@@ -36,14 +36,15 @@ class Forwarder:
         self._served = served  # the queues that this node's own workers serve; empty: all
         self._numbers = numbers  # gives out the tickets, by which answers name their writes
         self._rotation = itertools.count()
-        """Spreads the pieces over the partitions that may take them."""
+        """Counts the forwarded pieces, so that they go in turn to the partitions whose owners serve their queue."""
         self._owners: Mapping[int, frozenset[str]] = {}
         """For each partition of the cluster, the queues that its owner serves; an empty set: all. It has no entries
         on Kafka, where no task is forwarded, nor while this node takes no tasks."""
         self._choices: set[frozenset[str]] = set()
-        """The sets that ``_owners`` has ever had, without the empty one, for ``may_receive``. Old ones are kept,
-        because ``_owners`` may be wrong for a moment: after a snapshot of the cluster's state was loaded, each node
-        seems to serve all queues until its next heartbeat."""
+        """Each set of queues that an owner in ``_owners`` has ever served, except "all". From these,
+        ``may_receive`` tells whether some node may forward a queue's tasks. Sets are never removed, because
+        ``_owners`` may be wrong for a moment: after a snapshot of the cluster's state was loaded, each node seems
+        to serve all queues until its next heartbeat."""
         self._waiting: list[tuple[int, TaskSlice]] = []
         """The pieces for the next write, each with its new partition."""
         self._moving: dict[int, list[TaskSlice]] = {}

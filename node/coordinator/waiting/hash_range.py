@@ -38,26 +38,30 @@ class HashRange(msgspec.Struct):
     pause before the next sweep is the shortest one, however many lines there are, so that the line goes on soon
     after the key has come."""
     was_swept: bool = False
-    """Whether any sweep has begun since this object was made. If not, one begins when the node's periodic scan of
-    the store (resumed.py) meets a row of the range. The node drops the object when a sweep finds no line, unless
-    another sweep is due."""
+    """Whether any sweep has begun since this object was made. The node's periodic scan of the store
+    (node/coordinator/waiting/resumed.py) reports each range in which it meets a row. That sets ``is_due`` only
+    while this is False, because afterwards the periodic sweeps cover the range. If a sweep finds no line, and no
+    other is due, the node drops this object, so the next such report causes a sweep again."""
     lines: int = 0
-    """How many hashes the running or last sweep has found."""
+    """How many hashes, so about how many lines, the running or last sweep has found. The pause before the next
+    periodic sweep grows with it."""
     crowded: dict[tuple[str, str], bool] = {}
     """Each (handler, queue) whose lines have ever found no room in memory. The sweep slows down while one of these
-    pairs has no room, because it would only load more such lines. The flag chooses the test for room.
+    pairs has no room, because it would only load more such lines. A pair's flag says what "no room" means for it.
 
-    False: only the numbers of waiting lines and tasks count. True: the last line without room had large arguments,
-    and memory for those was short. Then the pair has no room while even one of its lines is queued to ask for a
-    *permit* (the right to run a task of its value), or one of its tasks has an unused permit. Those tasks run
-    sooner, so they need the memory first.
+    False: too many of its lines are queued in memory to ask for a *permit* (the right to run a task of their
+    value); one is too many while all the node's lines together have very many tasks. True: its last line without
+    room had large arguments, and memory for those was short. Then the test is stricter: the pair has no room while
+    even one of its lines is queued to ask, or one of its tasks has an unused permit. Those tasks run sooner, so
+    they need the memory first.
 
     ``ValueLoads`` sets all flags to False before each step of the sweep, because the shortage may be over. If it is
     not, the next line without room sets its flag again."""
     long_hashes: dict[int, dict[bytes, None]] = {}
-    """The hashes that have more rows than a sweep reads. Each has an ordered set of its values whose lines have
-    left the memory since the last sweep, and may have tasks in the store. A value is named by its *key*, a longer
-    hash. The next sweep brings these lines back by key, because it may not reach their rows."""
+    """The hashes that have more rows than a sweep reads of one hash. A sweep may not reach the rows of some of
+    their values. So each hash has an ordered set of the values whose lines have left the memory since the last
+    sweep, and may have tasks in the store. The next sweep brings these lines back. The set has each value's *key*,
+    a longer hash that tells it from the others."""
 
     def wants_sweep(self, now_ms: int) -> bool:
         return self.cursor is not None or self.is_due or now_ms >= self.next_sweep_ms

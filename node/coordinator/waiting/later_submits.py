@@ -2,12 +2,13 @@
 
 A task's id is a *number*, or 16 bytes (``is_keyed``): the hash of its idempotency *key*, or random. Most logs
 refuse a second submit of a key, but some (Kafka) store each one. Until a task is first *claimed*, which is when a
-node asks to run it, the log tells which of its submits is the first (second_copies.py). From then on the *ledger*
-(the cluster's replicated record of tasks) does, because the claim names a *fingerprint*: a checksum of the submit's
-handler, arguments and four options (time limit, priority, ``after`` and ``if_fails``). The ledger *binds* the id to
-the first fingerprint that it gets; only a person's retry may bind it anew. A later submit that differs only in
-these options is skipped, as the other logs would leave it out. One with another handler or other arguments becomes
-a dead letter, where those logs would raise KeyConflict, unless its submitter accepts that conflict.
+node asks to run it, the log tells which of its submits is the first (node/coordinator/waiting/second_copies.py).
+From then on the *ledger* (the cluster's replicated record of tasks) does, because the claim names a *fingerprint*:
+a checksum of the submit's handler, arguments and four options (time limit, priority, ``after`` and ``if_fails``).
+The ledger *binds* the id to the first fingerprint that it gets; only a person's retry may bind it anew. A later
+submit that differs only in these options is skipped, as the other logs would leave it out. One with another handler
+or other arguments becomes a dead letter, where those logs would raise KeyConflict, unless its submitter accepts
+that conflict.
 
 In any log, a *foreign* producer (one that is not Oncekeeper's client) may have invented a task's number. Then two
 unrelated tasks have one id, and the one that comes second becomes a dead letter. Tasks that Oncekeeper has numbered
@@ -49,14 +50,16 @@ class Fate(Enum):
     """It is treated like any task: it matches the first submit's fingerprint, or nothing shows that it is a later
     one. The ledger keeps an exact repeat from running twice."""
     SKIPPED = auto()
-    """It is dropped: it differs from the first only in its options, or the log shows that it repeats the first, or
-    its submitter accepts a conflict. So is a known later submit whose first one cannot be read, if it has a key or
+    """It is dropped, without a run or a dead letter. That happens if it differs from the first submit only in its
+    options, if the log shows that it repeats the first, or if its submitter accepts a conflict. It also happens to
+    a task that is known to be a later submit, but whose first submit cannot be read, provided that it has a key or
     Oncekeeper has numbered it."""
     REFUSED = auto()
     """It becomes a dead letter under a new id: it has another handler or other arguments than the first, or
     Oncekeeper has numbered it and a foreign task has used that number."""
     TO_COMPARE = auto()
-    """Only the log can tell whether it repeats the first task with its number."""
+    """It is foreign, and its number was used before, but there is no fingerprint to compare. It waits while the
+    node searches the log for the first task with that number. Then it is SKIPPED, REFUSED or INCOMPARABLE."""
     INCOMPARABLE = auto()
     """The ledger has forgotten the arguments of the first task with its number, or a search of the log has not
     found that task. So nobody can tell whether this is a repeat, and it becomes a dead letter under a new id, which
@@ -132,8 +135,10 @@ class LaterSubmits:
         return tuple([each for piece in pieces for each in self._needed_fingerprints(piece)])
 
     def _needed_fingerprints(self, piece: TaskSlice) -> Sequence[bytes]:
-        """Tasks that need no fingerprint get an empty one. Otherwise the ledger would note their numbers for good,
-        and a late copy of such a task would look like another task with its number."""
+        """Returns each task's fingerprint, or an empty one if the task needs none. If such a task named its
+        fingerprint, the ledger would note for good that its number was bound. Once the fingerprint itself is
+        forgotten, a late copy of the task would then look like another task with that number
+        (``_without_fingerprint``)."""
         if not self.needs_fingerprints(piece):
             return [b""] * piece.count
         members = piece.members if isinstance(piece, JoinedSlice) else [piece] * piece.count
@@ -183,12 +188,13 @@ class LaterSubmits:
         age_ms = wall_ms - task.ready_ms
         is_foreign = self._is_foreign(task.batch)
         if firsts.numbers.get(number):
-            # The number had a fingerprint once. If its task is not executed, the ledger has forgotten it, and
-            # this one goes on. After an execution the ledger keeps the fingerprint for at least RECENT_MS (a day),
-            # unless millions of such tasks follow. A record that is older than RECENT_MS may be the first submit
-            # itself, read again because somebody has set Kafka's consumer group back. It goes on, and is then
-            # dropped as executed. A newer one is taken for a later submit. If foreign, it may be a repeat. If
-            # Oncekeeper has numbered it, a foreign task has taken its number.
+            # The number had a fingerprint once, which the ledger has dropped. If the task is not executed, the
+            # ledger has forgotten the task, too, so this one goes on. If it is executed, that was probably over
+            # RECENT_MS (a day) ago: the ledger keeps the fingerprint so long, unless millions of such tasks follow.
+            # So a message older than RECENT_MS may be the first submit itself, read again because somebody has set
+            # Kafka's consumer group back. It goes on, and is then dropped as executed. A newer message is taken for
+            # a later submit. If it is foreign, nobody can tell any more whether it repeats the first. If Oncekeeper
+            # has numbered it, a foreign task has taken its number.
             if standing.state != "executed" or age_ms >= RECENT_MS:
                 return Fate.GOES_ON
             return Fate.INCOMPARABLE if is_foreign else Fate.REFUSED
@@ -207,8 +213,10 @@ class LaterSubmits:
             # their fingerprints: the ledger's version kept none, or a recovery from a backup made the claims.
             is_later = not 0 < task.ready_ms <= firsts.unknown_until_ms
         else:
-            # The same reasoning for any other state. ``fence`` is the index of the ledger's entry that granted the
-            # id's last claim (0: it has had none), and ``unknown_until`` is the same limit as an index.
+            # In any other state, too, an earlier claim without a fingerprint must have been another task's, unless
+            # it is from the time when claims could lack fingerprints. ``fence`` is the index of the ledger's entry
+            # that granted the id's last claim (0: it has had none), and ``unknown_until`` is the last index of that
+            # time.
             is_later = standing.fence > firsts.unknown_until
         return Fate.TO_COMPARE if is_later else Fate.GOES_ON
 

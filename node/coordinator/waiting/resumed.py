@@ -11,7 +11,7 @@ because a write of the partition's former owner may reach the store late. A scan
 other tasks (node/coordinator/waiting/dependents.py): their rows come after those of the queues. The rows that wait
 for a value of ``per``, such as one customer, come last. There may be millions, so a scan only finds out which
 ranges have some. In place of a due time, such a row has a hash of its value, and the hashes of one handler lie in
-one range. There are only 32 ranges, so several handlers may share one (hash_range.py).
+one range. There are only 32 ranges, so several handlers may share one (node/coordinator/waiting/hash_range.py).
 """
 
 from __future__ import annotations
@@ -39,7 +39,8 @@ class _Scan:
     epoch: int
     """Changes whenever this node gets the partition anew. A page of another epoch is ignored."""
     after: WaitRow
-    """The scan goes on behind this row. It need not exist in the store (``_before``)."""
+    """The cursor: the next page begins behind this row. It is the last row of the previous page, or a made-up one
+    that stands before all rows of some due time (``_before``)."""
     page: PageLoad = PageLoad.NONE
     """Whether the next page is being loaded. OUTDATED: it is, but the scan has begun again since, so it will be
     ignored."""
@@ -50,14 +51,15 @@ class ResumedTasks:
         self._scans: dict[int, _Scan] = {}
         """The scans that are under way, by partition."""
         self._epochs: dict[int, int] = {}
-        """Our partitions at the last ``assign``, each with its ``_Scan.epoch``, so that the next one sees which are
-        new. A partition that belongs to a single queue is left out if that queue was paused then. A pause or resume
-        does not change this field: ``pause`` starts its scans itself."""
+        """The partitions that the last ``assign`` was given, each with its epoch (see ``_Scan``). The next
+        ``assign`` starts scans only for those that are missing here, or have another epoch. Partitions that a
+        paused queue had to itself at that time are missing. A resume does not add them, because ``pause`` starts
+        the scans itself."""
         self._paused: list[int] = []
-        """The number that stands for each paused queue in place of a due time, ascending."""
+        """The number that stands for each paused queue in place of a due time, ascending. A scan skips these."""
         self.hash_ranges: Mailbox[tuple[int, int]] = Mailbox()
         """The ranges in which scans have met rows that wait for a value: (partition, first hash of the range). The
-        caller takes them out, and has their rows loaded (hash_range.py)."""
+        caller takes them out, and has their rows loaded (node/coordinator/waiting/hash_range.py)."""
 
     def pause(self, queues: Iterable[str], epochs: Mapping[int, int]) -> None:
         """Notes that exactly these queues are paused now, and scans anew. ``epochs``, here and below: the epoch of

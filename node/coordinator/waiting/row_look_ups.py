@@ -1,9 +1,10 @@
 """Asks the log's store whether somebody has rescheduled tasks that this node has read from the log (no I/O).
 
 The *store* is a table of waiting tasks beside the log. A person may *reschedule* a task. That gives it a *row* in
-the store, and leaves its message in the log as it is. So a task that has spent its delay in memory (up to
-HAND_ON_MS, delay_rules.py) is looked up there before it runs. So is a retry that was just read, which the
-partition's former owner may have stored. If the task has a row, that row says when it is due.
+the store, and leaves its message in the log as it is. So a task that has spent its delay in memory (up to 2 s:
+node/coordinator/waiting/delay_rules.py) is looked up there before it runs. So is a task that was just read from the
+log and waits for a retry, because the partition's former owner may have stored it. If the task has a row, that row
+says when it is due.
 
 A *piece* is a ``TaskSlice``: some tasks in memory that are in the same state. A partition's *position* is the
 offset at which its next owner would begin to read. A *ticket* is the number by which the store's answer names its
@@ -48,8 +49,9 @@ class RowLookUps:
         self.to_look = looked
 
     def add(self, piece: TaskSlice) -> None:
-        """Queues a look-up for a retry, or a task whose message names a due time that has come. STORING is its
-        state meanwhile. The piece is dropped if this node has lost its partition since reading it."""
+        """Queues a look-up for a retry, or for a task whose message names a due time that has come. Meanwhile the
+        piece has the state STORING, although nothing is written. The piece is dropped if this node has lost its
+        partition since reading it."""
         piece.enter(SliceState.STORING)
         if self._partitions.is_ours(piece):
             self.to_look.append(piece)

@@ -67,8 +67,8 @@ class _Read:
     """For each stream: the offset and the ids of each noted piece, in the order of the log. When the position
     may pass a piece, its ids are removed from the two dictionaries above."""
     left: int = 0
-    """About how many of the noted tasks still need their look-up in the store. These are the ones that were left in
-    the log."""
+    """About how many of the noted tasks were left in the log, for LEFT_IDS_MAX. A task is added when it is noted,
+    and subtracted when it gets room in memory, and is looked up in the store."""
 
     def forget(self, offset: int, ids: Ids) -> None:
         for at, task_id in enumerate(ids, offset):
@@ -102,7 +102,8 @@ class _Look:
     """The ids of ``pieces`` that have no earlier copy among the noted tasks of their partition. They are first
     copies, unless the answer has them in the store or in another partition."""
     fingerprints: dict[TaskId, bytes | None]
-    """For the other ids: the first copy's fingerprint; None if none is noted."""
+    """The ids of ``pieces`` that do have an earlier copy among the noted tasks, each with the first copy's
+    fingerprint. None: no fingerprint of it is noted, as for a number that Oncekeeper has given out."""
 
 
 def may_have_copies(piece: TaskSlice) -> bool:
@@ -127,7 +128,7 @@ class SecondCopies:
     _looks: dict[int, _Look] = field(factory=dict, init=False)
     """The questions that the store has not answered yet, by ticket."""
     _looking: Counter[tuple[StreamName, int]] = field(factory=Counter, init=False)
-    """How many tasks ``_looks`` has, by stream and partition."""
+    """How many tasks the questions in ``_looks`` ask about, by stream and partition."""
     _unconfirmed: dict[TaskSlice, Mapping[TaskId, bytes | None]] = field(factory=dict, init=False)
     """Possible second copies that wait until our replica of the ledger is up to date, each with the fingerprints of
     the first copies, by id. None: that fingerprint is unknown."""
@@ -177,9 +178,10 @@ class SecondCopies:
             if not pieces:
                 del read.pieces[stream]
         if not read.pieces:
-            # No task is noted, but ``left`` may not be 0. A task with a random id is added at its first read, and
-            # subtracted at its look-up, each time only if its batch has a key or a due time. If it was read again
-            # in between, it may be in another batch by then, because each read forms the batches anew.
+            # No task is noted, so ``left`` should be 0, but it may have drifted. A task without a key of its own
+            # counts only if its batch has a key or a due time, and each read forms the batches anew. So if the task
+            # was read twice, it may have been added at its first read and not subtracted at its look-up, or the
+            # reverse.
             read.left = 0
 
     def look_up(self, pieces: list[TaskSlice]) -> m.LookUp:
@@ -258,7 +260,9 @@ class SecondCopies:
         for task_id in ids:
             if (offset := read.first_offsets.get(task_id)) is not None:
                 read.forget(offset, ids_of([task_id]))
-        # For copies whose look-up is still open, no earlier one is noted now. So their own answer decides.
+        # Other look-ups of this partition may be under way for further copies of these ids. The earlier copy that
+        # they have seen is forgotten now. So count them among ``firsts``, and let the answer to their own look-up
+        # decide.
         for other in self._looks.values():
             if other.pieces[0].partition == number:
                 other.firsts |= ids.intersection(other.fingerprints)
