@@ -39,16 +39,18 @@ class _Running(msgspec.Struct):
     claimed_ms: int
     """When the tasks were handed over, or adopted (``Working.adopt``), by the wall clock."""
     handed_ms: int
-    """The same by the monotonic clock."""
+    """The moment of ``claimed_ms`` by the monotonic clock. ``Working.stuck`` measures the Work's age from it."""
     remaining: int
-    """How many of the tasks are still followed. At 0, the Work is not out any more."""
+    """How many of the tasks are still followed: they are neither reported nor given up (``Working.unfollow``). The
+    Work is *out* until this is 0, and is then forgotten."""
     is_overtaken: bool = False
-    """Whether ``Working.stuck`` has found this Work unfinished after a later one of its handler had come back. If
-    it is still out at the next call, it is stuck."""
+    """Whether ``Working.stuck`` has found this Work out for STUCK_MS, although the same worker has reported on a
+    later Work of its handler. If it is still out at the next call, it is stuck."""
 
     @property
     def stream(self) -> tuple[str, int]:
-        """Its handler, and the lease of its remote worker (0: this node's own workers)."""
+        """(its handler's name, the lease of its remote worker or 0 for this node's own workers). Only Works of the
+        same stream can overtake each other."""
         return self.piece.batch.handler, 0 if self.piece.seat is None else self.piece.seat.lease
 
 
@@ -63,7 +65,8 @@ class Working:
         """For each handler and remote worker (``_Running.stream``): the number of the newest Work of which a report
         has come. An older Work that is still out has been overtaken."""
         self._reported_ms: dict[str, int] = {}
-        """When the last report about each handler came (monotonic clock)."""
+        """By the handler's name: when the last report on any of its Works came (monotonic clock). No entry: none
+        has come."""
 
     def __bool__(self) -> bool:
         return bool(self._running)
@@ -72,8 +75,9 @@ class Working:
         self, piece: TaskSlice, whole: Work, session: int, chunk: int, now_ms: int, wall_ms: int
     ) -> Iterator[m.Dispatch]:
         """Splits a claimed piece into Works of up to ``chunk`` tasks, and yields the effect that sends each.
-        ``whole``: one Work for all of it. ``session``: as in ``_Running``. At a first attempt, the effect also
-        tells the metrics since when the tasks could run, if that is known (``piece.ready_ms`` is not 0)."""
+        ``whole``: a Work for the entire piece, of which each part is a copy with its own number and tasks.
+        ``session``: as in ``_Running``. At a first attempt, the effect also tells the metrics since when the tasks
+        could run, if that is known (``piece.ready_ms`` is not 0)."""
         for at in range(0, piece.count, chunk):
             part = piece.part(at, min(chunk, piece.count - at))
             part.enter(SliceState.RUNNING)

@@ -6,10 +6,10 @@
 A *holder* is the registration of a node (*session*) or of a remote worker (*lease*) in the *ledger*, the replicated
 record of tasks. It holds the *claims* to run tasks, and must be renewed before its ``expires_ms``. That is in
 *ledger time*, which is no wall clock: it begins at 0, and moves in steps as a node reports how much time has passed
-(sessions.py). The leader also measures each node's silence by its own clock, and then proposes the command
-``Lapse``, because ledger time would end the session a step or two late. That command can make a session absent or
-closed before its ``expires_ms``, and leaves ``expires_ms`` as it is. This is safe, because a node whose heartbeats
-are not confirmed has stopped starting tasks by then (node/leader/silent_nodes.py).
+(sessions.py). Those steps would end a silent session a step or two late. So the cluster's leader also measures each
+node's silence by its own clock, and proposes the command ``Lapse`` when the timeout is over. That can make a
+session absent or closed before its ``expires_ms``, which stays as it is. This is safe, because a node whose
+heartbeats are not confirmed has stopped starting tasks by then (node/leader/silent_nodes.py).
 
 An absent holder gets no claims and owns no partitions of the task log. But its tasks may still run, for a time that
 each claim carries: its *grace*, counted from ``expires_ms``. After that time, or when the holder is closed, the
@@ -32,12 +32,13 @@ from oncekeeper.raft.ledger.worker_codes import forget_codes
 GRACES_SINCE = 7
 """The first version of the ledger in which claims have a grace."""
 DRIFT_PARTS = 50
-"""The holder's clock may be slower than the leader's by one part in this many (2 %). The ledger waits that much
-longer than the grace, so that the holder has killed the task by then, unless its whole machine is frozen."""
+"""A holder that cannot reach the ledger kills its task when the grace is over by its own clock. That clock may be
+slower than the leader's by one part in this many (2 %). So the ledger waits that much longer before it puts the
+task in doubt. The task is dead by then, unless the holder's whole machine is frozen."""
 
 Holder = Session | WorkerLease
-"""In both, ``session`` is the holder's number, and ``node`` the name of the node or remote worker. That one's
-``incarnation`` grows each time that it registers anew."""
+"""Both classes have the same three fields: ``session`` is the holder's number, ``node`` is the name of the node or
+remote worker, and ``incarnation`` grows each time that this node or worker registers anew."""
 
 
 def deadline_ms(holder: Holder, claim: OpenClaim) -> int:
@@ -106,10 +107,11 @@ def close(state: LedgerState, holder: Holder, why: str) -> None:
         suspect_claim(state, holder, ids, claim, why)
     if left := state.open.pop(holder.session).count:
         raise LedgerCorrupt(f"session {holder.session} was closed with {left} claims that no map holds")
-    # This may have been the last remote worker with its *code* (its list of handlers). A cluster without workers
-    # must still know the handlers. A worker's access key says for which queues its code may declare handlers. So a
-    # code without a worker is forgotten only if one other code is allowed all of its queues, or while the ledger
-    # has more than 64 codes (CODES_MAX). The only code always stays.
+    # The ledger keeps each version of the remote workers' list of handlers (a *code*), and this may have been the
+    # last worker with its code. Such a code is not simply dropped, because nodes must know the handlers of a queue
+    # even while it has no worker. It is forgotten only if one other code covers all its queues (those that its
+    # worker's access key allows), or while the ledger has more than 64 codes (raft/ledger/worker_codes.py). So the
+    # only code always stays.
     if isinstance(holder, WorkerLease) and len(state.codes) > 1:
         forget_codes(state)
 

@@ -14,7 +14,7 @@ from oncekeeper.raft.ledger.input_checks import check_name, check_number, check_
 from oncekeeper.raft.ledger.records import Access
 from oncekeeper.raft.ledger.state import LedgerState
 
-ACCESS_MAX = 1000  # people and programs together, also those whose key has expired
+ACCESS_MAX = 1000  # the most people and programs together; one whose key has expired still counts
 ROLE_CHARS_MAX = 40  # the longest role before the ledger's version QUEUES_SINCE, in bytes of UTF-8
 QUEUES_SINCE = 6
 """A role is a text, such as "admin". From this version of the ledger's rules on, it may be long enough to list the

@@ -8,8 +8,9 @@ order. An answer about many ids is a list of ``Span``s: each gives one outcome f
 A *claim* is the right to run a task, and its *fence* is the index of the entry that granted it. Its *holder* is a
 node's *session* or a remote worker's *lease*; the field ``session`` has the number of either. A holder that has
 gone silent is *absent* while its tasks may still run. A *suspect* is a task in doubt, and *testimony* is its
-holder's report on it. A task's *value* is the arguments that its handler's option ``per`` names, and it needs a
-*permit* under that value's limits. Of *merged* tasks one runs, and *stands for* the others.
+holder's report on it. A task's *value* is the arguments that its handler's option ``per`` names, such as one
+customer. To start, the task needs a *permit* under that value's limits. Of *merged* tasks one runs, and *stands
+for* the others.
 
 A *range id* is a task's id that is a number; the others are 16 bytes. ``now_ms`` is the ledger's own clock (*ledger
 time*), which only the command ``Advance`` moves. "Version N" says from which version of the ledger's rules on an
@@ -37,29 +38,32 @@ class Outcome(IntEnum):
     claim gets the same answer. A repeated claim for a lease gets HELD."""
     EXECUTED = 2  # it, or the task that stood for it, was executed
     HELD = 3
-    """A session or lease has claimed it, even an absent one; detail = its number. Two other cases have detail = 0.
-    To an ``Admit``: a newer task of the value would stand for this one (a debounce), but was cancelled while it
-    runs, so this one must wait for its end. To a ``Hold``: another reschedule of the task is at work."""
-    SUSPECT = 4  # fence = the lost claim's fence
+    """The task is claimed; detail = the number of the session or lease that holds the claim, which may be absent.
+    In two other cases detail = 0. To a ``Hold``: another reschedule of the task has the turn. To an ``Admit`` with
+    a debounce (the newest task of a value stands for the older ones): a newer task would stand for this one, but
+    was cancelled while it runs, so this one must wait for its end."""
+    SUSPECT = 4  # nobody knows whether its attempt took effect; fence = that of the attempt's claim
     CANCELLED = 5
-    """Also a task that has expired, or a dead letter that was closed (given up for good). To a ``Revive`` with
-    ``reopens``: also a dead letter that has ended later than the command's proposer had seen."""
+    """The task was cancelled, has expired, or is a dead letter that was closed (given up for good). A ``Revive``
+    with ``reopens`` (it revives closed dead letters, too) also gets this for a dead letter that has ended later
+    than its proposer had seen. That task is not revived."""
     DEAD = 6  # it is a dead letter: it has failed, and gets no further attempt
     STALE = 7
     """The task is at another attempt than the claim names; detail = the right one. Or the id was submitted more
     than once, and belongs to a submit with other arguments or options (``Claim.fingerprints``); detail = 0. To a
     ``Hold``: this reschedule has lost its turn."""
     EARLY = 8
-    """The task is not due, or this same entry has granted and freed it, so that a second claim would get the same
-    fence; detail = ms to wait."""
+    """The task is not due. Or the entry with this claim has already granted the task and freed it again, so that a
+    second grant would have the same fence. detail = ms to wait."""
     UNALLOCATED = 9  # a range id that the command ``AllocateIds`` has not given out yet
     LAPSED = 10
-    """To a Claim: the holder, or the session that claims for it, is not live. To a Settle: the holder is closed, so
-    this counts as testimony."""
+    """To a Claim: nothing is granted, because the claiming session, or the lease for which it claims, is absent or
+    closed. To a Settle (a holder's report on how its tasks ended): the holder is closed, and the task is a suspect.
+    The report was taken as testimony."""
     FENCED = 11  # the command is about another claim than the ledger has, or contradicts an earlier report
     SETTLED = 12
-    """What the command asks for is done, now or by an earlier command. To a ``Hold``: fence = the reschedule's
-    turn; 0 if the ``Hold`` takes no turn, as in a recovery from a backup."""
+    """What the command asks for is done, now or by an earlier command. To an ``Admit``: the task has its permit. To
+    a ``Hold``: fence = the reschedule's turn; 0 if the ``Hold`` takes no turn, as in a recovery from a backup."""
     NEW = 13
     """To a read: the task is new, or waits and is due. To a command: the task has no state that the command could
     change."""
@@ -128,11 +132,16 @@ class Done(msgspec.Struct, frozen=True, array_like=True, tag="d"):
 class Stale(msgspec.Struct, frozen=True, array_like=True, tag="f"):
     """A command about a schedule has changed nothing, because the proposer's view of it is outdated.
 
-    The schedule has *fired* (decided to submit its task) for this or a later time already, or (version 7) its last
-    time is not the one that the command names. Or it was deleted, paused or changed meanwhile. A leader's change to
-    the schedules that the code declares gets this if the leader has not seen the last change to any of them. After
-    a jump of the wall clock, the leader may move a schedule back to before its last firing. That command also gets
-    this answer while a fired task is still on its way to the task log."""
+    A schedule *fires* when it decides to submit its task for a certain time. A command to fire gets this answer if
+    the schedule has passed that time already, or was deleted, paused or changed meanwhile; from version 7 on, also
+    if its last time is not the one that the command names.
+
+    A leader's change to the schedules that the code declares gets it if the leader has not seen the last change to
+    any of them.
+
+    After a jump of the wall clock, the leader may move a schedule's last time. That command gets it if the schedule
+    has changed or gone on meanwhile, or would go back to before its last firing while a fired task is still on its
+    way to the task log."""
 
 
 class Rejected(msgspec.Struct, frozen=True, array_like=True, tag="r"):

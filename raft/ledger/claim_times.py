@@ -4,7 +4,8 @@ A *claim* is the right to run some tasks. Its *fence* is the index of the Raft e
 can write a *mark* into a table of the user's database, in one transaction with its effect. If the node that runs
 the task is lost, a missing mark proves "no effect", but only if the table has kept all marks since the attempt
 began. An attempt begins after its claim. So the claim's time can show that the table is old enough, even if the
-task was submitted before the table was made. Nodes use it so only for a task's first attempt.
+task was submitted before the table was made. Nodes rely on that only for a task's first attempt. After several
+attempts, the table must reach back to the submit.
 
 A *note* is a fence with such a time. Snapshots of the replicated state lack the notes, so a node knows only the
 claims whose Raft entries it has applied itself.
@@ -18,11 +19,13 @@ from operator import itemgetter
 from typing import Final
 
 STEP_MS: Final = 20
-"""A claim whose time is less than this after the last note's gets no note of its own. One with an earlier time
-always does."""
+"""To save memory, a claim whose time is less than this after the last note's gets no note of its own: that note's
+time is a close enough lower bound. A claim with an earlier time, as from a node with a slower clock, always gets
+one."""
 NOTES_MAX: Final = 8192
-"""Older notes are dropped. With synchronised clocks, these cover about 160 seconds of constant claims. A note is
-needed until a lost node's tasks have been checked for an effect. Without the note, the submit's time counts."""
+"""The most notes that are kept; the oldest go first. With synchronised clocks, they cover about 160 seconds of
+constant claims. A note is needed until a lost node's tasks have been checked for an effect. If it is gone by then,
+the table of marks must reach back to the task's submit."""
 
 
 class ClaimTimes:
@@ -30,13 +33,14 @@ class ClaimTimes:
         self._notes: deque[tuple[int, int]] = deque(maxlen=NOTES_MAX)
         """(fence, wall clock in ms), sorted by fence. The time is a lower bound for all claims from this fence up
         to the next note's; 0: unknown."""
-        self._last_fence = 0  # of the last claim, noted or not
+        self._last_fence = 0  # the fence of the last claim, even if that got no note
 
     def note(self, fence: int, wall_ms: int) -> None:
-        """``wall_ms``: the clock of the node that asks for the claim; 0: unknown. A recovery from a backup passes
-        0, too, because it claims tasks whose attempts began earlier. That 0 also tells nodes that a claim may be a
-        recovery's (node/coordinator/base/older_attempts.py). Fences must not decrease."""
-        is_same_entry = fence == self._last_fence  # then the earliest of its claims counts
+        """Records a claim. Fences must not decrease from call to call. ``wall_ms``: the wall clock of the node that
+        asks for the claim; 0: unknown. A recovery from a backup passes 0, because it claims tasks whose attempts
+        began earlier. Nodes take that 0 as a sign that a claim may be a recovery's
+        (node/coordinator/base/older_attempts.py)."""
+        is_same_entry = fence == self._last_fence  # of an entry's claims, the earliest time counts
         self._last_fence = fence
         if self._notes:
             _, last_ms = self._notes[-1]

@@ -35,7 +35,8 @@ id twice: if it has granted and freed the id, the next claim gets EARLY. So the 
 settle closes only the claim whose fence and session it names. If that claim has become a suspect meanwhile, the
 settle counts as *testimony*, its holder's report of what happened (raft/ledger/suspects.py).
 
-Old entries must replay as they did, so later rules ask for the ledger's version. Version 2 brought the limits.
+A replica that applies old entries again must get the same results. So a rule that was added later holds only from a
+certain ``state.version`` on: 2 for the limits, and a constant named ``..._SINCE`` for the others.
 """
 
 from __future__ import annotations
@@ -64,21 +65,24 @@ from oncekeeper.raft.ledger.suspects import HolderReport, standing, take_report
 from oncekeeper.raft.ledger.value_table import VALUES_SINCE
 
 AFTER_SINCE = 7
-"""From this version on, a claim can name tasks that must be executed (``Claim.after``). So a node can settle a task
-and claim the one that waits for it in the same entry."""
+"""From this version on, a claim can name other tasks (``Claim.after``), and is rejected unless all of them are
+executed. So a node can safely put a task's settle, and the claim of a task that waits for it, into one entry,
+before it knows that the settle is accepted."""
 _REPORTS = {
     Result.DONE: HolderReport(Fact.FINISHED),
     Result.RELEASED: HolderReport(Fact.NEVER_STARTED),
     Result.DEAD: HolderReport(Fact.FAILED, dead=True),
 }
-"""What a settlement says about the attempt if it comes after the claim has become a suspect. ``_report_of`` adds
-DOUBT and RETRY."""
+"""For each result of a settlement: the testimony that it counts as if it comes after the claim has become a
+suspect. ``dead``: the task must get no further attempt. ``_report_of`` handles DOUBT and RETRY, whose testimony
+depends on further fields of the settlement."""
 
 
 def claim(state: LedgerState, command: Claim) -> Answered:
     # A cluster may keep its ledger in PostgreSQL. Then the ledger's clock stops while no node can write there, and
-    # catches up at its next step. After ``note_work``, that step adds only the time since this command. Otherwise
-    # it would cut short a rate's window or a retry's delay that the command begins.
+    # jumps ahead at its next step to catch up. If this command came between the outage and that step, the jump
+    # would cut short a rate's window or a retry's delay that the command begins. ``note_work`` limits the jump to
+    # the time since this command.
     state.note_work()
     ids = command.ids
     total = state.check_ids("ids", ids)
@@ -114,12 +118,14 @@ def claim(state: LedgerState, command: Claim) -> Answered:
         # The node may start the tasks this long after it has asked, so a rate counts them for that much longer.
         check_number("start_within_ms", command.start_within_ms, 0, START_WITHIN_MS_MAX)
     if command.revision == ANY_REVISION and state.version >= FIRSTS_SINCE:
-        # A program that submits without Oncekeeper's client may choose a numeric id that is taken. Nodes claim such
-        # a program's tasks with a checksum (*fingerprint*, see ``_claim_parts``). So if a node reads one whose id
-        # was claimed without a fingerprint, it concludes that another task had the id first. It skips the new task
-        # if both are alike, and else makes it a dead letter. But a *recovery*, which rebuilds a lost ledger and
-        # alone names ANY_REVISION, claims all tasks without fingerprints. So note this index and time: nodes draw
-        # that conclusion only from later claims.
+        # A program that submits without Oncekeeper's client may choose a numeric id that is taken. Nodes always
+        # claim such a program's tasks with a checksum (*fingerprint*, see ``_claim_parts``). So if the id of such a
+        # task was claimed without one, a node concludes that another task had the id first. It skips the new task
+        # if both are alike, and else makes it a dead letter.
+        #
+        # That conclusion is wrong for the claims of a *recovery*, which rebuilds a lost ledger, and claims all
+        # tasks without fingerprints. Only a recovery names ANY_REVISION. So note this claim's index and time: nodes
+        # draw the conclusion only from later claims.
         state.firsts.note_unknown(state.index, state.wall_ms)
     # A check of a suspect may find no record of its effect. That proves something only if the records are complete
     # since the attempt, so note the claim's time. A recovery's claim stands for earlier attempts, so it notes 0
@@ -133,9 +139,10 @@ def claim(state: LedgerState, command: Claim) -> Answered:
 
 
 def _claim_limited(state: LedgerState, command: Claim, spans: list[Span]) -> None:
-    """Claims under limits. Sessions that were refused wait in one queue, by their tasks' priority and age. A
-    ``Waiter`` is one pool of workers (``lane``) of a session, and its ``LimitTicket`` is its place in the queue.
-    The ticket expires unless the session claims again within TICKET_MS after the wait that LIMITED has named."""
+    """Claims under limits. Sessions that were refused wait in one queue, sorted by their tasks' priority and age
+    (``sort_key``). What waits there is a ``Waiter``: one pool of workers (``lane``) of a session. Its
+    ``LimitTicket`` is its place in the queue. To keep that place, the session must claim again within
+    ``budget.wait_ms`` plus TICKET_MS."""
     limits = state.limits
     if any(scope not in limits.by_scope for scope in command.scopes):
         reject("scopes must have a limit each")
@@ -164,9 +171,9 @@ class _Budget:
     """How long until the limits' rates (starts per time) allow a start. 0: no rate was used up before this
     claim."""
     granted: int = 0
-    """How many ids were granted under limits; 0 for a claim without scopes. A session that got only some of its ids
-    loses its place in the queue for the limits, and waits behind those of equal priority and age (before version 6:
-    behind all)."""
+    """How many ids were granted under limits; always 0 for a claim without scopes. It matters if others were
+    refused: a session that got any ids has had its turn. It loses its place in the queue for the limits, and waits
+    behind those of equal priority and age (before version 6: behind all)."""
     refused: int = 0
     """How many ids the limits have refused. Those that ``per`` holds back do not count."""
 
@@ -226,8 +233,9 @@ def _grant_within(
 def _claim_parts(state: LedgerState, command: Claim, budget: _Budget, spans: list[Span]) -> None:
     """Answers for each id. Some ids may have several submits in the task log, as when Kafka stores an idempotency
     key twice, and only one of them may run. For those, a claim names a checksum (*fingerprint*) of each task. The
-    first fingerprint *binds* the id, and a claim with another one is answered STALE. Most other claims name none:
-    with an empty ``command.fingerprints`` a bound id is STALE, too, and with None nothing is compared."""
+    first fingerprint *binds* the id, and a claim with another one is answered STALE. A claim may also name no
+    fingerprints, in two ways. ``command.fingerprints`` is empty: the node has computed none, so each id that is
+    bound gets STALE. It is None: nothing is compared."""
     # A short cut if all ids are new, have fingerprints, and are 16 bytes rather than numbers.
     if command.attempt <= 1 and bind_all_new(state, command.ids, command.fingerprints):
         _grant(state, command, budget, (command.ids, len(command.ids)), None, spans)
@@ -253,8 +261,9 @@ def _claim_ids(state: LedgerState, command: Claim, ids: Ids, budget: _Budget, sp
         outcome, shown, detail = _claimable(state, command, value)
         if outcome is Outcome.GRANTED and isinstance(value, Waiting):
             # A person may have rescheduled the task. That time is by the wall clock, unlike the ``due_ms`` that
-            # ``_claimable`` has checked, which is by the ledger's own clock. It does not hold for a recovery,
-            # which alone names ANY_REVISION, and claims tasks only to put them in doubt or to end them.
+            # ``_claimable`` has checked, which is by the ledger's own clock. A recovery from a backup (only that
+            # names ANY_REVISION) ignores the new time, because it claims tasks only to put them in doubt or to end
+            # them. ``wall_ms`` 0 turns the test off.
             wall_ms = 0 if command.revision == ANY_REVISION else state.wall_ms
             for some, number, early_ms in state.steering.early(part, count, wall_ms):
                 if early_ms:
@@ -401,8 +410,9 @@ def _doubt(state: LedgerState, settlement: Settlement, ids: Ids, count: int, cla
         attempt=claim.attempt,
         why="doubt",
         since_ms=state.now_ms,
-        # The DOUBT is the testimony of the holder's present *incarnation*, which lasts until it registers anew.
-        # Each incarnation may testify once, and a later one may learn more from what the workers have left on disk.
+        # A holder's *incarnation* is a number that grows each time that it registers anew, as after a restart. Each
+        # incarnation may testify once, and this DOUBT counts as the present one's testimony. A later one may learn
+        # more from what the workers have left on disk.
         testified=(session.incarnation,),
     )
     state.move(ids, count, claim, suspect)
@@ -428,8 +438,8 @@ def _report_of(state: LedgerState, settlement: Settlement) -> HolderReport:
 
 
 def _remember_doubt(state: LedgerState, settlement: Settlement, ids: Ids) -> None:
-    # The task died in a process that it SHARED with other tasks. It may be the cause, so from now on it runs apart,
-    # in a process of its own.
+    # The task was lost with a process that it SHARED with other tasks, so nobody knows which of them is to blame.
+    # From now on it runs apart, in a process of its own.
     if settlement.lost is Lost.SHARED:
         state.remember(ids, lambda past: replace(past, runs_apart=True))
     if settlement.delay_ms:  # with DOUBT: how long an outside program may still run the task

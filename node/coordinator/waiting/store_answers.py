@@ -1,10 +1,13 @@
 """Performs the coordinator's effects on the store of waiting tasks, and makes the events that answer them.
 
 The *store* is a table beside the log. A task's *place* is its partition and offset in the log. A *row* has tasks at
-neighbouring places that are due at the same time. An *effect* is a request that the coordinator returns.
+neighbouring places that are due at the same time. The *coordinator* decides what a node does with its tasks, but
+does no I/O. It returns requests (*effects*), and gets each answer as an *event*, which repeats the request or its
+number (*ticket*).
 
-The coordinator never calls these functions, because they wait for the store. The node calls them in a thread. But
-it reads on its event loop if the rows are local: in the embedded log, or in its own index of the rows in Kafka.
+The coordinator never calls these functions, because they wait for the store. The node calls them in a thread. Only
+reads that need no network run on its event loop: those of the embedded log, and of the node's own index of the rows
+in Kafka.
 """
 
 from __future__ import annotations
@@ -37,13 +40,15 @@ def answer_of_store(
         case m.Defer(ticket, tasks):
             store.defer(tasks)
             return m.Deferred(ticket)
-        # Give rows the due time ``due_ms``, but only those that still have ``was_ms``.
+        # Give the rows at these places the due time ``due_ms``, but only if they still have ``was_ms``. So a time
+        # that somebody else has set meanwhile, as by a reschedule, is not overwritten.
         case m.MoveDelayed(ticket, moves):
             for places, due_ms, was_ms in moves:
                 store.move(places, due_ms, was_ms)
             return m.DelayedMoved(ticket)
-        # Append due tasks to their queues, and drop their rows. Those that remain could not be decoded then, but
-        # may be readable when they are fetched here, for example if their encryption key has come in between.
+        # Append due tasks to the end of their queues, and delete their rows. A task that cannot be decoded is not
+        # appended, and keeps its row. So the rows are fetched again, and the answer has those that are left. Such a
+        # task may be readable by then, for example if its encryption key has just come.
         case m.EnqueueDue(rows):
             appended = store.enqueue(rows)
             partitions = frozenset(place.partition for place in appended)
@@ -57,24 +62,28 @@ def answer_of_store(
             return m.DueFetched(FetchDue(rows[:count]), tuple(found), rows[count:])
         case m.LoadLines():
             return load_lines(store, effect)
-        # Were these ids submitted before, so that they have rows at any place? Also name all rows from the first
-        # task's offset to the last's, even those of other tasks, which a former Kafka topic may have left. If the
-        # store is later to keep our task at such an offset, it appends it to the log again to get a free one. So
-        # the coordinator forgets that it has read the tasks at the rows' offsets, and does not skip that copy as a
-        # repeated submit (node/coordinator/waiting/second_copies.py).
+        # Find repeated submits: which ids of the tasks just ``read`` from the log have a row already, at any place?
+        #
+        # The answer also has all rows from the first task's offset to the last's, whichever tasks they hold. A
+        # Kafka topic that was made anew begins at offset 0 again, so a task of the old topic may occupy the offset
+        # of one of ours. If ours must go to the store, it is then appended to the log again to get a free offset.
+        # That copy would look like a repeated submit, and be skipped. To prevent this, the coordinator forgets that
+        # it has read the tasks at these rows' offsets (node/coordinator/waiting/second_copies.py).
         case m.LookUp(ticket, read, by_id=True):
             whole = LogPosition(read[0].partition, read[0].base, read[-1].end - read[0].base)
             stored = store.having_rows([task_id for tasks in read for task_id in tasks.batch.ids])
             return m.LookedUp(ticket, tuple(store.standing(whole)), fingerprints_in(store, stored))
-        # Do these tasks have rows at their own places? Changing a due time writes a row, and not the log.
+        # Do the tasks just ``read`` from the log have rows at their own places? If so, the row's due time counts: a
+        # reschedule writes a row, and leaves the message in the log as it is.
         case m.LookUp(ticket, read):
             return m.LookedUp(ticket, tuple(row for tasks in read for row in _standing(store, tasks)))
 
 
 def fingerprints_in(store: WaitStore, ids: Collection[TaskId]) -> dict[TaskId, bytes | None]:
-    """Returns a checksum of each task's handler, arguments and some options, from its row. It is None if the row is
-    gone or cannot be decoded. For more than FETCHED_BY_ID_MAX tasks all are None, and the node then asks for them
-    in parts."""
+    """Returns for each id a checksum (*fingerprint*) of the stored task's handler, arguments and some options. It
+    shows whether a later submit of that id differs. None: the row is gone or cannot be decoded. With more than
+    FETCHED_BY_ID_MAX ids nothing is fetched and all are None; the node then calls this again with fewer at a
+    time."""
     found: dict[TaskId, bytes | None] = dict.fromkeys(ids)
     if not ids or len(ids) > FETCHED_BY_ID_MAX:
         return found

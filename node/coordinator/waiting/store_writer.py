@@ -2,15 +2,16 @@
 
 A *piece* is a ``TaskSlice``: some tasks in memory that are in the same state. The *store* is a table beside the
 log. It has a *row* for some neighbouring tasks, with their ``due_ms``. To *hand on* a piece is to write its row
-(*defer*), or to change the ``due_ms`` of the row that it has (*move*). Once there is a row, the partition's
-*position*, the offset at which its next owner would begin to read, may pass the tasks. A row's *way* (the field
-``then``) says what happens when it is due: RUN here, or ENQUEUE at the end of the tasks' queue.
+(*defer*), or to change the ``due_ms`` of the row from which it was fetched (*move*; ``piece.row`` is that row, and
+None for a piece from the log). Once there is a row, the partition's *position*, the offset at which its next owner
+would begin to read, may pass the tasks. A row's *way* (the field ``then``) says what happens when it is due: RUN
+here, or ENQUEUE at the end of the tasks' queue.
 
 **``due_ms`` is often not a time.** Numbers from WHEN_RESUMED_MS on name what else the tasks wait for: a paused
 queue (``until_resumed``), other tasks (``until_executed``), or their turn (a *permit*) among the tasks of their
 *value*, which is what ``per`` names, such as one customer (``until_admitted``). ``waits_for`` tells which. The
-permit comes from the *ledger* (the cluster's replicated record of tasks). In memory all these would take the room
-of other tasks, and hold up their partition's position.
+permit comes from the *ledger* (the cluster's replicated record of tasks). All these tasks go to the store because,
+in memory, they would take the room of others, and hold up their partition's position.
 
 Here a *ticket* is the number by which the store's answer names its request.
 """
@@ -44,7 +45,9 @@ from oncekeeper.raft.ledger.answers import Outcome
 
 DEFER_ROWS_MAX = 512
 """The most new rows in one write to the store. They are made on the event loop, where Raft waits meanwhile."""
-MOVE_STEP_MS = 100  # a moved row's time is rounded up to a multiple of this, so that many share one write
+MOVE_STEP_MS = 100
+"""A row that is moved to a real time gets that time rounded up to a multiple of this. So many rows get the same
+time, and the store can move them together."""
 _LATEST_MS = WHEN_RESUMED_MS - MOVE_STEP_MS
 """A message from another producer may name any year, so its due time is cut to this. Even rounded up, it then stays
 below WHEN_RESUMED_MS, from which on a number means that a task waits for something else."""
@@ -59,16 +62,19 @@ class StoreWriter:
     _numbers: Iterator[int]
     """Gives out the tickets."""
     _due_queue: DueQueue
-    """Keeps the rows in memory that are due soon. It is told which rows this class writes, and which may be
+    """Has the rows that are due soon in memory, and has their tasks fetched when they are due. It is told of the
+    rows that this class writes, because it may have loaded that span of time already, and of those that may be
     deleted."""
     _dependents: Dependents
     """Knows which rows wait for other tasks, and says when to look at them again."""
     _ledger: m.LedgerReads
-    """This node's replica of the ledger, which may lag."""
+    """This node's replica of the ledger, which may lag. It shows whether a task that has just got a row has
+    ended."""
 
     tasks: int = field(default=0, init=False)
-    """How many tasks are being deferred. They count until the position may pass them. Moves do not count. The more
-    there are, the less the node reads from the log, so that it does not outrun the store."""
+    """How many tasks are in ``to_defer``, ``_deferring`` and ``unconfirmed``: they get a new row, and the position
+    may not pass them yet. The more there are, the less the node reads from the log, so that it does not outrun the
+    store."""
     written_for_values: Mailbox[TaskSlice] = field(factory=Mailbox, init=False)
     """Pieces of ``until_admitted`` whose rows were just written. The caller of ``deferred`` and ``moved`` takes
     them out, and tells the *lines* (each has the waiting tasks of one value) that they are in the store now."""
@@ -97,8 +103,8 @@ class StoreWriter:
 
     def hand_on(self, piece: TaskSlice, due_ms: int) -> None:
         """Lets the piece wait in the store until ``due_ms`` (wall clock). If this node has lost the partition, it
-        writes nothing: the new owner reads and stores the tasks. If the piece is from the log (``piece.row`` is
-        None), and the store has a row for it already, that row keeps its time."""
+        writes nothing: the new owner reads and stores the tasks. A piece from the log may turn out to have a row
+        already. That row keeps its time, because a person may have rescheduled the tasks."""
         piece.enter(SliceState.STORING)
         if not self._partitions.is_ours(piece):
             return
@@ -109,8 +115,8 @@ class StoreWriter:
             self._move(piece, -(-due_ms // MOVE_STEP_MS) * MOVE_STEP_MS)
 
     def _move(self, piece: TaskSlice, due_ms: int) -> None:
-        # A piece may have been joined from tasks that were submitted one by one. A row has only neighbours of one
-        # batch, so split the piece again.
+        # To save work, the node may have joined tasks of several submits into one piece. A row holds only
+        # neighbours of one submitted batch, so split such a piece again.
         self.to_move += [(part, due_ms) for part in piece.unjoined()]
 
     def _defer(self, piece: TaskSlice, due_ms: int) -> None:
@@ -121,9 +127,10 @@ class StoreWriter:
         """Lets the piece wait in the store until its queue is resumed. If the queue is not paused, the row is due
         at once; tasks for which there is no room in memory wait in this way.
 
-        ``may_have_run``: the tasks are so old that they may have run, and the ledger has forgotten it. The row must
-        record that now, because after a long pause all tasks are old, also those that surely have not run. So it
-        gets the queue's ``due_ms``, an even number made from a hash of its name, plus 1.
+        ``may_have_run``: the tasks are so old that the ledger may have forgotten an earlier run. Such a task is put
+        in doubt and not simply started. After a long pause all tasks are that old, also those that surely have not
+        run, so the row must record now which kind it has. Its ``due_ms`` is an even number made from a hash of the
+        queue's name, plus 1 if ``may_have_run``.
         """
         self._without_time(piece, when_resumed(piece.batch.queue) + int(may_have_run))
 
@@ -146,7 +153,8 @@ class StoreWriter:
             self._defer(piece, due_ms)
         elif piece.row.due_ms == due_ms:
             # The row has the right ``due_ms`` already, for example because the queue was resumed and is paused
-            # again. So only forget that the tasks are in memory, and tell ``_dependents`` as after a write.
+            # again. So nothing is written. ``release`` lets the row be fetched again later. If it waits for other
+            # tasks, ``_dependents`` must learn that, as after a write.
             for offset, count in piece.places():
                 self._due_queue.release(piece.row, offset, count)
             self._note_dependents([(piece, due_ms)])
@@ -176,9 +184,10 @@ class StoreWriter:
             yield m.MoveDelayed(ticket, moves)
 
     def _written(self, written: list[_Write]) -> None:
-        """Tells the parts that look after rows without a time that these rows are written. Rows of a queue that is
-        not paused become due at once: the scan for such rows (resumed.py) may have run before the write, and missed
-        them."""
+        """Reports new or moved rows that wait for no time: those that wait for other tasks to ``_dependents``, and
+        those that wait for a permit through ``written_for_values``. Rows that wait for a queue which is not paused
+        become due at once. The scan that finds the rows of resumed queues (node/coordinator/waiting/resumed.py) may
+        have run before the write, and missed them."""
         self._note_dependents(written)
         self.written_for_values += [
             piece
@@ -206,9 +215,9 @@ class StoreWriter:
         which may be never, so ``confirmed`` deletes it. A lagging replica cannot decide that: it may lack the
         cancel, or show a task as cancelled that a person has retried since.
 
-        Pieces that wait for a permit or for room in memory skip this step, unless the replica shows that one of
-        their tasks has ended. The node loads their rows again when their turn comes. It then sees the cancel, and
-        deletes the row.
+        A piece that waits for a permit or for room in memory is not returned, and the position may pass it at once,
+        unless the replica shows that one of their tasks has ended. The node loads their rows again when their turn
+        comes. It then sees the cancel, and deletes the row.
         """
         unsure: list[TaskSlice] = []
         written = self._deferring.pop(ticket)
@@ -216,7 +225,8 @@ class StoreWriter:
             if not self._partitions.is_ours(piece):
                 self.tasks -= piece.count
                 continue
-            # This ignores a row that waits for anything but a time, so the way given here does not matter for it.
+            # A row that waits for anything but a time was written with the way RUN, and ``_way`` may differ from
+            # that. This does no harm, because ``_due_queue.stored`` ignores such rows.
             self._due_queue.stored(
                 (WaitRow(due_ms, piece.partition, piece.offset, piece.count, _way(piece.batch)),)
             )
@@ -285,6 +295,7 @@ def _way(batch: TaskBatch) -> str:
 
 
 def _deferral(piece: TaskSlice, due_ms: int) -> Deferral:
-    # A task that waits for anything but a time has waited in its queue already, so it is not enqueued again.
+    # ENQUEUE sends a delayed task to the end of its queue when its time has come. A task that waits for anything
+    # but a time has waited in its queue already, so it gets RUN.
     way = RUN if waits_for(due_ms) is not WaitsFor.TIME else _way(piece.batch)
     return Deferral(piece.partition, piece.offset, due_ms, way, piece.own_batch)

@@ -10,8 +10,9 @@ index is needed while there are *strays*: tasks of an order whose submitter did 
 may have put them into any partition, also the right one. A task that waits for a time or for other tasks is kept
 aside, and takes its place when that wait is over.
 
-Waiting tasks may have *rows* in the *store*, a table beside the log. A person may *reschedule* a delayed task,
-which *moves* its due time. Its row then has the new time, but its message does not.
+A *search* reads the waiting tasks, and adds them here. They may have *rows* in the *store*, a table beside the log.
+A person may *reschedule* a delayed task, which *moves* its due time. Its row then has the new time, but its message
+does not.
 """
 
 from __future__ import annotations
@@ -36,9 +37,9 @@ from oncekeeper.node.coordinator.waiting.dependents import look_before
 from oncekeeper.node.coordinator.waiting.flows import Flows, flow_of
 
 TIDY_KEPT_MAX = 8
-"""``tidy`` stops going through ``_strayed`` or ``_values`` after so many values that still have tasks, plus
-``_newly_added``. Otherwise it would go through a long backlog again and again, and leave the node little time to
-run it."""
+"""``tidy`` stops going through ``_strayed`` or ``_values`` once it has met so many values that it must keep because
+their tasks still wait (more after tasks were added: ``_newly_added``). Otherwise it would go through a long backlog
+again and again, and leave the node little time to run those tasks."""
 
 
 class _Neighbours(msgspec.Struct, frozen=True, gc=False):
@@ -48,18 +49,19 @@ class _Neighbours(msgspec.Struct, frozen=True, gc=False):
     offset: int
     """With ``partition``: where the first of them stands."""
     submitted_ms: int
-    """By the submitter's wall clock. If a message has no such time, the search has taken it apart, and has given
-    each task the time at which the log stored it."""
+    """When they were submitted, by the submitter's wall clock. Another Kafka producer may leave that out. Then each
+    task has a ``_Neighbours`` of its own, with the time at which the log stored it; 0 if that is unknown, too."""
     ids: Ids
     strayed_from: str
     """For strays: the name of their order, which handlers may share (``ordered="name"``); with a debounce, the
     handler's name. Else "". Tasks that a node has put into the store under another rule count as strays, too."""
     dependent: TaskBatch | None
-    """Their message without the arguments, if they may be waiting for other tasks. Else None."""
+    """If they may be waiting for other tasks: their message without the arguments, which says for which. Else
+    None."""
     due_ms: int  # by the wall clock; 0: they wait for no time
     read_after: int | None
-    """The count ``StrayIndex.reschedules`` when the search began that has read ``due_ms``. None: they had no delay,
-    so nobody can move them."""
+    """What ``StrayIndex.reschedules`` was at the start of the search that has read ``due_ms``. Once that count is
+    higher, ``due_ms`` may be wrong. None: the tasks never had a due time, so no reschedule can change it."""
 
     @property
     def place(self) -> LogPosition:
@@ -78,8 +80,8 @@ class FirstOfValue(NamedTuple):
 
     submitted_ms: int  # as in ``_Neighbours``
     serial: int
-    """From the task's id. It sorts the tasks that one program has submitted in the same millisecond, if their ids
-    are all numbers or all random. For a task with an idempotency key, it is arbitrary."""
+    """Breaks ties of ``submitted_ms``. It is taken from the task's id, and grows with each submit of one program,
+    if that program's ids are all numbers or all random. For a task with an idempotency key, it is arbitrary."""
     partition: int
     offset: int
     id: TaskId
@@ -94,16 +96,17 @@ class _Value(msgspec.Struct, gc=False):
     dependents: list[_Neighbours] = []
     """The tasks whose time has come, and that wait for other tasks."""
     confirmed: dict[int, TaskId] = {}
-    """A line may overtake the ``dependents`` only if they really still wait, and a lagging replica of the ledger
-    cannot tell. For each partition, this is the line's first task at the time when our replica was last found to be
-    up to date. That task may overtake them."""
+    """For each partition: the first task of its line, if that task may overtake the ``dependents``. It may only if
+    they really still wait, which a lagging replica of the ledger cannot tell. So a task is entered here after the
+    node has made sure that its replica is up to date. The line's next task needs a new check."""
 
 
 def needs_permit(ledger: LedgerReads, task_id: TaskId) -> bool:
     """Whether the task is still waiting for its first turn.
 
-    "unallocated": this replica has not seen a client reserve the id. "held": somebody has rescheduled the task
-    before its first run, or is doing so now."""
+    It is if it has no permit, and the ledger has one of three states for it. "new": nothing has happened to it.
+    "unallocated": its id is a number that this replica has not seen a client reserve. "waiting" because "held":
+    somebody has rescheduled it before its first run, or is doing so now."""
     if task_id in ledger.values.permits:
         return False
     known = ledger.describe(task_id)
@@ -112,7 +115,7 @@ def needs_permit(ledger: LedgerReads, task_id: TaskId) -> bool:
 
 def _waits_of(entry: Entry) -> tuple[int, bool]:
     """Returns the tasks' due time or 0, and whether they may be waiting for other tasks. If they have a row in the
-    store of waiting tasks, that counts, and not their message."""
+    store, the row says what they wait for now; the message says only how they were submitted."""
     batch = entry.item.batch
     row = entry.row
     if row is None:
@@ -123,8 +126,9 @@ def _waits_of(entry: Entry) -> tuple[int, bool]:
 
 
 def _by_rows(tasks: _Neighbours, rows: list[WaitRow], read_after: int) -> Iterator[_Neighbours]:
-    """Yields the tasks in parts, with the waits that these rows give them. A reschedule always writes a row, so a
-    task without one keeps its time."""
+    """Splits the tasks at the borders of their ``rows``, which were just read from the store. Each part gets its
+    row's wait, and the new ``read_after``. A reschedule always writes a row, so a task without one keeps its
+    time."""
     starting = {row.offset: row for row in rows}
     borders = {tasks.offset, tasks.offset + len(tasks.ids), *starting, *(row.end for row in rows)}
     for start, end in pairwise(sorted(borders)):
@@ -143,17 +147,21 @@ class StrayIndex:
         self._ledger = ledger
         self._flows = flows  # knows what the walks of flows have found
         self.strays = Counter[str]()
-        """For each order: how many of its ``_Neighbours`` are strays. While there are any, the index is needed."""
+        """By the name of an order: how many ``_Neighbours`` entries (not tasks) of the index are its strays. An
+        order without any has no key. While there are any, the index is needed."""
         self.tasks = 0
         """How many tasks the index has, also those that have had their turn and are not forgotten yet. If a line
-        waits very long, the node makes the index anew. That is slow for a large one, so it is done less often."""
+        waits very long, the node suspects a stale entry, and makes the index anew. That takes longer with more
+        tasks, so the higher this number is, the longer the node keeps the old index first."""
         self._newly_added = 0
-        """Tasks that were added since the last ``tidy``. To keep up, the next one adds this to TIDY_KEPT_MAX."""
+        """How many tasks were added since the last ``tidy``. The next ``tidy`` may pass that many more values than
+        TIDY_KEPT_MAX, so that it keeps up with the searches."""
         self.reschedules = 0
         """How often the node has heard, since this index was begun, that any tasks may have been rescheduled. The
         caller counts them. A due time that was read before the last of them is *unsure*."""
         self._values: OrderedDict[bytes, _Value] = OrderedDict()
-        """The tasks of each value, by its key. ``tidy`` takes values from the front, and moves them to the end."""
+        """The tasks of each value, by its key. ``tidy`` moves each value that it has looked at from the front to
+        the end, so that all get their turn."""
         self._strayed: OrderedDict[bytes, None] = OrderedDict()
         """The keys of those values that have had a stray. ``tidy`` looks at them first, because the index
         is needed until all strays are forgotten."""
@@ -265,15 +273,17 @@ class StrayIndex:
         ]
 
     def unsure_before(self, key: bytes, head: FirstOfValue, reschedules: int) -> list[LogPosition]:
-        """Returns the places of the earlier tasks that ``head`` would overtake or wait for, and whose due times
-        were read before the index had counted so many ``reschedules``. ``head``: the first task of a line."""
+        """Returns the places in the log of the tasks whose due times must be read again before ``head``, the first
+        task of a line, may go on. These are the earlier tasks of its value, which it would overtake or wait for, if
+        their times were read while the index had counted fewer reschedules than ``reschedules``."""
         if not reschedules or (value := self._values.get(key)) is None:
             return []
         firsts = [heap[0] for heap in value.ready.values() if heap]
-        # For each partition: the offset of the task for which the head waits. If the submitters' clocks differ, a
-        # delayed task with a later submit time than the head's may stand before that one. If it was moved to the
-        # present, it is first in its line, and waits for the head. So its time must be read again, too, or the
-        # two lines would wait for each other.
+        # For each partition: the offset of its first task, if that was submitted no later than the head, which so
+        # may have to wait for it. Delayed tasks at lower offsets count as earlier, too, even with a later submit
+        # time than the head's (the submitters' clocks may differ). If such a task was moved to the present, it is
+        # first in its line, and waits for the head. Unless its time is read again, the two lines wait for each
+        # other.
         awaited = {each.partition: each.offset for each in firsts if each.submitted_ms <= head.submitted_ms}
         return [
             tasks.place
@@ -294,7 +304,8 @@ class StrayIndex:
 
     def correct(self, key: bytes, rows: Mapping[LogPosition, list[WaitRow]], read_after: int) -> None:
         """Gives the value's tasks at these places the times of their rows. The places are from ``unsure_before``.
-        Tasks whose place has changed since then, because some have started, stay unsure."""
+        ``read_after``: as in ``_Neighbours``. If some tasks of an entry have had their turn since, the entry has
+        shrunk, and no longer matches its place in ``rows``. It then stays unsure."""
         if (value := self._values.get(key)) is None:
             return
         found = [tasks for _, tasks in value.timed if tasks.place in rows]
@@ -320,9 +331,9 @@ class StrayIndex:
             value.confirmed[partition] = first
 
     def tidy(self, values_max: int, wall_ms: int) -> None:
-        """Forgets the tasks that need no turn any more, of up to ``values_max`` values, and of as many that have
-        had strays. ``firsts`` does that, too, but no line calls it for a value whose lines are all on other
-        nodes."""
+        """Forgets tasks that need no turn any more. It looks at up to ``values_max`` values of ``_strayed``, and
+        then as many of ``_values``. ``firsts`` forgets them, too, but only for a value that a line of this node
+        asks about. The tasks of other nodes' values would otherwise stay for ever."""
         for keys in self._strayed, self._values:
             kept = 0
             for key in [*islice(keys, values_max)]:

@@ -36,7 +36,8 @@ class StrayIndexer:
     tasks of its value may overtake it."""
 
     orders: Mapping[str, DeclaredOrder] = field(factory=dict, init=False)
-    """What each handler with ``ordered`` or ``debounce`` declares, by its name. Both count as orders."""
+    """By the handler's name: the order's name, the rule and the queue of each handler that has an order. That is
+    one with ``ordered``, or with ``debounce`` (a newer task of a value replaces a waiting one)."""
     index: StrayIndex | None = None
     """The waiting tasks of all partitions, by value; empty unless ``_has_met_stray``. None before the first
     search, and after the index was dropped because it is outdated or no longer needed."""
@@ -44,8 +45,12 @@ class StrayIndexer:
     """For each partition, also those of other nodes: the offset up to which searches have read it for this index.
     Without an entry, the next search begins at the *committed offset*, where a new owner would begin to read. All
     waiting tasks below it are in the store."""
-    _has_store = False  # whether a search for this index has also read the store
-    _has_met_stray = False  # whether a search for this index has met or expected a stray, and so fills it
+    _has_store = False
+    """Whether a finished search for this index has also read the store. Later searches need not go through it
+    again, unless one meets the first stray, and so starts over."""
+    _has_met_stray = False
+    """Whether a search for this index has met or expected a stray. From then on, searches list all tasks of the
+    orders in the index. Before, they only test whether each task is a stray, which is much cheaper."""
     _covered: dict[int, int] = field(factory=dict, init=False)
     """For each partition of this node: the tasks below this offset were in the log before the last finished search
     began, so it has covered them. Later tasks need another search, and so do all tasks of a partition without an
@@ -59,10 +64,12 @@ class StrayIndexer:
     """How many reschedules the index had counted when the running search began. Once that count is higher, the due
     times that this search has read may be wrong."""
     _next_step: StraySearch | None = None
-    """The step of the search that was not given to the caller yet, if any."""
+    """The search's next step, until ``steps`` gives it to the caller. None: a step is being performed, or no search
+    is under way."""
     _wanted: dict[int, int] = field(factory=dict, init=False)
-    """For each partition: the next search must cover the tasks below this offset. A task from the store may lie
-    beyond what this node has read of the log. Any entry, even 0, makes a search begin."""
+    """The requests for the next search: for each partition, the offset below which it must cover the tasks. A
+    search covers all that this node has read of the log anyway, but a task from the store may lie beyond that. Any
+    entry, even 0, makes a search begin."""
     is_outdated = False
     """Whether the index must not be used any more: the orders have changed, or the caller suspects a stale entry,
     because a task that others wait for does not start. The caller drops it before the next search begins."""
@@ -101,11 +108,14 @@ class StrayIndexer:
     def begin(self, needs_store: bool, expects_strays: bool, look_ups: Mapping[LogPosition, bytes]) -> None:
         """Begins a search. No other may be under way.
 
+        ``needs_store``: read the store, too, unless a search for this index has done so. ``look_ups``: as
+        ``_look_ups``.
+
         ``expects_strays``: fill the index even if the search meets no stray. Just after a deploy, a node with the
         old code may be about to store or start a task under the old rule. If that task's message has the new rule,
         the search would not recognize it as a stray."""
         if expects_strays and not self._has_met_stray:
-            self.drop()  # the index is empty, and all must be read again
+            self.drop()  # earlier searches have listed nothing, so all must be read again
             self._has_met_stray = True
         self.index = self.index or StrayIndex(self._ledger, self._flows)
         self._covering = {
@@ -150,8 +160,8 @@ class StrayIndexer:
     def _list(self, entry: Entry) -> None:
         batch = entry.item.batch
         order = self.orders.get(batch.handler)
-        # A delayed task with ENQUEUE is appended to the log again when it is due. Only that copy has a place in the
-        # order, so this one is not listed.
+        # A delayed task that was submitted with ``when_due="enqueue"`` (ENQUEUE) is appended to the log again when
+        # it is due. Only that copy has a place in the order, so this one is not listed.
         if order is None or self.index is None or batch.then == ENQUEUE:
             return
         keys = value_keys(order.rule_of(batch), batch.handler, batch.bodies)

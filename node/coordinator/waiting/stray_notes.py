@@ -43,20 +43,25 @@ class StrayNotes:
     _ledger: LedgerReads
 
     commands: Mailbox[NoteStrays] = field(factory=Mailbox, init=False)
-    """Commands for the node's next message to the ledger. Each says for how many milliseconds from now an order
-    may have strays. If they are lost, they are made again."""
+    """Commands for the node's next message to the ledger. Each says for how many milliseconds from now an order may
+    have strays, and which rules its handlers have here. ``poll`` replaces them all by what the ledger still lacks,
+    so a lost one is made again."""
     _met_ms: dict[str, int] = field(factory=dict, init=False)
     """For each order whose strays this node has met within half of NOTED_MS: when it met the last one (monotonic
     clock). The node keeps renewing the notes of these orders."""
     _note_ms = 0
     """When ``commands`` are next made (monotonic clock); 0: at the next ``poll``."""
     _rules: dict[str, dict[str, str]] = field(factory=dict, init=False)
-    """For each order: its handlers in this node's code, each with a text of its ``per`` and the order's name. Other
-    parts of a rule, such as limits, make no strays."""
-    _unordered: set[str] = field(factory=set, init=False)  # the other handlers of this node's code
+    """By the name of the order, and then of each of its handlers in this node's code: that handler's ``per`` and
+    ``ordered`` as one text. The ledger's ``noted_rules`` has such a text for each handler, to compare with. Other
+    parts of a rule, such as limits, are left out, because a change of them makes no strays."""
+    _unordered: set[str] = field(factory=set, init=False)
+    """The names of this node's handlers that have no order. If the ledger still has a rule for one, a deploy has
+    removed its order, and ``poll`` notes that."""
 
     def know(self, handlers: Iterable[str], orders: Mapping[str, DeclaredOrder]) -> None:
-        """``orders``: what those of the ``handlers`` declare that are ordered or debounced."""
+        """Takes the names of all handlers in this node's code. ``orders`` has those that are ordered or debounced,
+        by the handler's name, each with its order's name and its rule."""
         self._unordered = {handler for handler in handlers if handler not in orders}
         self._rules = {}
         for handler, order in orders.items():
@@ -103,13 +108,15 @@ class StrayNotes:
         return self.is_noted(order) or order in self._met_ms
 
     def may_have_strays(self, order: str) -> bool:
-        """Whether strays are expected, or no search has been reported yet under the rules of our code."""
+        """Whether strays are expected, or the ledger lacks a note of the order with the rules of our code. Without
+        that note, no search under these rules is on record, so unknown strays may be waiting."""
         return self.expects_strays(order) or not self._has_our_rules(order)
 
     def poll(self, now_ms: int, found: Iterable[str], searched: Iterable[str]) -> None:
-        """Makes the commands, if it is time. ``found``: the orders of which searches have found strays that still
-        wait. While a slow search runs, it also has all orders with an unexpired note, so that none expires before
-        the search has ended. ``searched``: the orders of which searches have read all waiting tasks."""
+        """Makes the commands, if it is time. ``found``: the orders whose notes must not expire. Those are the ones
+        of which searches have found strays that still wait, and during a slow search all with an unexpired note,
+        because it may yet find their strays. ``searched``: the orders of which searches have read all waiting
+        tasks, in the log and the store."""
         if now_ms < self._note_ms:
             return
         self._note_ms = now_ms + NOTE_AGAIN_MS
@@ -125,7 +132,8 @@ class StrayNotes:
         self.commands[:] = [
             NoteStrays(name, ms, tuple(self._rules.get(name, {}).items())) for name, ms in notes.items()
         ]
-        # A handler that has lost its order gets the rule "". Its own name stands in for that of an order.
+        # A deploy has removed this handler's order. Note the rule "" for it, so that nodes see a changed rule, and
+        # search, if the order comes back. The command must name an order, so it names the handler.
         for handler, rule in self._ledger.values.noted_rules.items():
             if rule and handler in self._unordered:
                 self.commands.append(NoteStrays(handler, 0, ((handler, ""),)))

@@ -1,15 +1,17 @@
-"""Has the due times that matter to a line read again after a reschedule (strays.py; no I/O).
+"""After a reschedule, decides which due times must be read again to keep an order (no I/O).
 
 The tasks of a *value*, such as one customer, may have to start in order although they stand in several partitions.
-Those of one partition are a *line*, and the first is its *head*. The *index* (stray_index.py) lists them all, with
-their due times. A head waits for an earlier task that is due, and passes one that is not. Within a partition,
-*earlier* goes by the offset; between partitions, by the time of the submit on the submitter's wall clock.
+Those of one partition are a *line*, and the first is its *head*. The *index*
+(node/coordinator/waiting/stray_index.py) lists them all, with their due times. A head waits for an earlier task
+that is due, and passes one that is not. Within a partition, *earlier* goes by the offset; between partitions, by
+the time of the submit on the submitter's wall clock.
 
-A node hears that tasks were rescheduled, but not which. Building a new index would hold up all lines that need it.
-So a line gets a *check* instead. The next *searches*, the reads that fill the index, look up the delayed tasks
-before its head in the table of waiting tasks, and correct the index. After a check has ended, the head may rely on
-these times, even if another reschedule came during the check. A stream of reschedules would otherwise hold it back
-for ever.
+A person may *reschedule* a delayed task: give it another due time. A node hears that this has happened, but not to
+which tasks, so any time in the index may be wrong. Building a new index would hold up all lines that need it. So a
+line gets a *check* instead. The next *searches*, the reads that fill the index, look up the delayed tasks before
+its head in the table of waiting tasks, and correct the index. After a check has ended, the head may rely on these
+times, even if another reschedule came during the check. A stream of reschedules would otherwise hold it back for
+ever.
 """
 
 from __future__ import annotations
@@ -49,11 +51,12 @@ class StrayTimes:
     got the *permit* that it needs to run."""
 
     _open: OrderedDict[_Line, _Check] = field(factory=OrderedDict, init=False)
-    """The checks that have not ended. The next search serves the first ones."""
+    """The checks that have not ended, by line. The next search *serves* the first ones: it looks up their due
+    times. A check that needs a further search goes to the end."""
     _served: list[_Line] = field(factory=list, init=False)  # the lines that the running search serves
     _checked: OrderedDict[_Line, FirstOfValue] = field(factory=OrderedDict, init=False)
-    """The heads whose checks have ended since the last reschedule. Those that no longer wait are removed a few at a
-    time."""
+    """By line: the head whose check has ended since the last reschedule, and which so may rely on the index. Heads
+    that no longer wait are removed a few at a time, as other checks end (``_forget_started``)."""
 
     @property
     def lines(self) -> Collection[_Line]:
@@ -61,8 +64,9 @@ class StrayTimes:
         return self._open
 
     def check(self, index: StrayIndex, key: bytes, head: FirstOfValue) -> bool:
-        """Returns whether the head may rely on the times in the index. If a reschedule may have changed one before
-        the head, the line gets a check. The head may then rely on them only if it is in ``_checked`` already."""
+        """Returns whether the head may rely on the due times in the index. It may if none before it was read before
+        the last reschedule. Otherwise this begins a check for the line, unless one is open, and returns True only
+        if an earlier check of this same head has ended (``_checked``)."""
         line = head.partition, key
         if not index.unsure_before(key, head, index.reschedules):
             return True
@@ -74,11 +78,11 @@ class StrayTimes:
             self._open[line] = _Check(head, index.reschedules)
 
     def rescheduled(self, index: StrayIndex) -> None:
-        """Repeats the checks that have ended.
+        """Call it after a reschedule. Begins a new check at once for each head in ``_checked``.
 
-        Lines take turns to ask the ledger for the permit to run their head (``ValueLines.ready``), and that queue
-        may be long. A line that still needs a check when its turn comes must queue again. So if it were checked
-        only then, it would lose its place after every reschedule."""
+        Lines queue to ask the ledger for the permit to run their head, and that queue may be long. A line that
+        still needs a check when it reaches the front must queue again. So if its check began only then, it would
+        lose its place after every reschedule."""
         for line, head in self._checked.items():
             self._begin(index, line, head)
         self._checked.clear()

@@ -51,15 +51,18 @@ from oncekeeper.raft.ledger.value_table import SUBMITS_SINCE
 from oncekeeper.worker.messages import HandlerInfo
 
 KEEP_INDEX_MS = 2_000
-"""For at least so long after an index was made, it is kept even if a line has waited for ``Strays._renew_ms``.
-Otherwise the node might spend most of its time on new indexes."""
+"""A line that waits too long for an earlier task has the index made anew (RENEW_MS_MIN). But an index is kept for
+at least this long after it was made, or the node might spend most of its time on new ones."""
 SLOW_SEARCH_MS = 10_000
-"""A search that has run so long may outlast the ledger's notes of strays, so the node renews them. Short searches
-must not do that: the notes cause searches, so the searching would never stop."""
+"""Once a search has run for this long, the node renews all unexpired notes of its orders, so that none expires
+before the search has found the strays. Short searches must not do that: a note causes searches, which would renew
+the note, and so on for ever."""
 LOOK_MS = 50
 """How often the node checks the lines that wait for an earlier task, and *tidies* the index: it removes the tasks
 that need no permit any more."""
-LOOK_VALUES = 256  # lines in one check, or values in one tidying; the event loop does nothing else meanwhile
+LOOK_VALUES = 256
+"""The most lines that the node checks each LOOK_MS, and the bound on the values of one tidying. Few, because the
+event loop does nothing else meanwhile."""
 
 # The bounds of ``Strays._renew_ms``. If a line waits so long for an earlier task, the index is made anew, because
 # its entry for that task may be outdated. For example, a node that does not run the task's queue may have appended
@@ -79,8 +82,9 @@ class _HeldLine(NamedTuple):
     head: FirstOfValue  # the line's first task
     awaited: TaskId  # the earlier task for which it waits
     since_ms: int
-    """When this wait began, or the line's value was last seen *in use*: with a permit, or a start that still counts
-    for its limit of starts in a window of time (monotonic clock)."""
+    """From when the wait counts towards ``Strays._renew_ms`` (monotonic clock). At first it is when the wait began.
+    It is set to the present whenever the value is seen *in use*: one of its tasks has a permit, or a recent start
+    still counts for its rate limit. That explains the wait, so the index is not suspected."""
 
 
 @define(eq=False, slots=False)
@@ -93,14 +97,15 @@ class Strays:
     """Finds out whether a *flow*, a task with all its descendants, is over. Finding that out is a *walk*."""
 
     _noted: StrayNotes = field(init=False)  # knows which orders may have strays
-    _indexer: StrayIndexer = field(
-        init=False
-    )  # has the index, and knows whether a search that began after a task was read has ended (*covered* it)
+    _indexer: StrayIndexer = field(init=False)
+    """Runs the searches, and has the index. It knows which tasks are *covered*: a search that began after the task
+    was read has ended, so no earlier stray is unknown."""
     _started_ms = 0
     """When this node first knew its handlers (wall clock); 0: not yet. Older tasks may be strays that no node has
     read and noted, so they need one search."""
     _has_searched = False
-    """Whether any search has ended since then."""
+    """Whether any search has ended since ``_started_ms``. If so, tasks from before that time need no search just
+    because of their age."""
     _search_began_ms = 0
     """When the latest search began (monotonic clock)."""
     _awaiting_task: OrderedDict[tuple[int, bytes], _HeldLine] = field(factory=OrderedDict, init=False)
@@ -119,7 +124,8 @@ class Strays:
     """The lines that would overtake a task which waits for other tasks, each with its first task. A lagging replica
     of the ledger may not show that this wait is over, so they wait until ours is surely up to date."""
     confirming: dict[int, dict[tuple[int, bytes], TaskId]] = field(factory=dict, init=False)
-    """The same lines, once the node has begun to check its replica (``Confirm``), by the ticket of that check."""
+    """The lines move here from ``_awaiting_confirm`` when the node asks to have its replica brought up to date (a
+    ``Confirm``). The outer key is the ticket of that request. Its answer wakes them (``confirmed``)."""
     _now_ms = 0
     """The monotonic clock at the last ``poll``."""
     _look_ms = 0
@@ -162,8 +168,9 @@ class Strays:
         self._started_ms = self._started_ms or wall_ms
 
     def meet(self, batch: TaskBatch) -> None:
-        """These tasks enter a line. Notes it if they are strays. Ledgers before the version SUBMITS_SINCE cannot
-        record strays, so there this class does nothing."""
+        """These tasks enter a line. If they are strays, has that noted in the ledger, so that all nodes search.
+        While the ledger's rules are older than the version SUBMITS_SINCE, it cannot keep such notes. Then no stray
+        is noted, and no line is held back."""
         order = self._orders.get(batch.handler)
         if order is not None and order.is_stray(batch) and self._ledger.version >= SUBMITS_SINCE:
             self._noted.meet(order.name, self._now_ms)
@@ -229,8 +236,8 @@ class Strays:
         firsts = index.firsts(key, wall_ms)
         submitted_ms = piece.batch.submitted_ms or index.stored_ms(key, partition, offset)
         head = FirstOfValue(submitted_ms, serial_of(task_id), partition, offset, task_id)
-        # Find out first which flows are over. Until then the index assumes that the tasks which wait for them still
-        # do, so two lines of the value might disagree on which task is first.
+        # A task of this value waits for a flow that may be over. Until a walk has shown that, the index counts the
+        # task as still waiting, and two lines of the value might disagree on which task is first. So walk first.
         if flows := index.unknown_flows(key):
             for flow in flows:
                 self._flows.ask_for(flow)
@@ -243,8 +250,9 @@ class Strays:
             if known is None or (known.head, known.awaited) != (head, awaited):
                 self._awaiting_task[partition, key] = _HeldLine(head, awaited, self._now_ms)
             return True
-        # The task that the line awaited may have been rescheduled to later. It then still needs its permit, so
-        # ``_look_at_held`` would keep the entry, and in the end have the index made anew.
+        # The line waits for no task now, so remove its entry. ``_look_at_held`` does that only once the awaited
+        # task needs no permit. If that task was rescheduled to later instead, the entry would stay, and in the end
+        # have the index made anew for nothing.
         self._awaiting_task.pop((partition, key), None)
         if not has_sure_times:
             return True
@@ -269,7 +277,9 @@ class Strays:
         self._awaiting_walk.clear()
 
     def has_other_lines(self, key: bytes) -> bool:
-        """Whether the value may have tasks that are due in several partitions."""
+        """Whether the value has due tasks in several partitions, or a delayed task that may have been rescheduled
+        to the present. With a debounce, the caller then lets only one task ask for a permit at a time, because the
+        next one may be elsewhere."""
         index = self._index
         return index is not None and (len(index.firsts(key, self._wall_ms)) > 1 or index.has_unsure_wait(key))
 
@@ -343,8 +353,9 @@ class Strays:
             return
         self._look_ms = now_ms + LOOK_MS
         self._look_at_held(wake)
-        # Ask only here, so that a stream of reschedules does not keep the node searching without a pause.
-        # With the offset 0, ``want`` only makes a search begin.
+        # Some lines wait until due times were read again, which takes a search. Ask for it only here, once in
+        # LOOK_MS, so that a stream of reschedules does not keep the node searching without a pause. With the offset
+        # 0, ``want`` only makes a search begin.
         if line := next(iter(self._times.lines), None):
             self._indexer.want(line[0], 0)
         if self._index is None or self._indexer.is_searching:
@@ -382,7 +393,9 @@ class Strays:
                 self._indexer.want(partition, 0)
 
     def _look_at_held(self, wake: _Wake) -> None:
-        """Wakes the lines whose awaited task needs no permit any more, or that have waited for ``_renew_ms``."""
+        """Wakes the lines whose awaited task needs no permit any more, or that have waited for ``_renew_ms``. In
+        the second case the index may be stale, so it is marked to be made anew, if it is old enough
+        (``_may_renew``)."""
         for _ in range(min(LOOK_VALUES, len(self._awaiting_task))):
             line, held = self._awaiting_task.popitem(last=False)
             if not needs_permit(self._ledger, held.awaited):
@@ -406,9 +419,10 @@ def _earlier(head: FirstOfValue, firsts: Mapping[int, FirstOfValue], has_waited:
     ``has_waited``: the head was submitted to wait for a time or for other tasks."""
     own = firsts.get(head.partition)
     if own is not None and own.offset <= head.offset:
-        # If the index has an earlier task in the head's own partition, wait for that one. The line may not know it:
-        # a task that waits in the store for a time or for other tasks has its place in the line reserved only if it
-        # was submitted with the rule.
+        # If the index has the head as its partition's first task, the earliest of all first tasks goes on. If it
+        # has an earlier task in that partition, wait for that one. The line itself may not know of it: while a task
+        # waits in the store for a time or for other tasks, its line keeps a place for it only if its submitter knew
+        # the rule.
         earliest = min(firsts.values()) if own.id == head.id else own
         return None if earliest.id == head.id else earliest.id
     if not has_waited:

@@ -11,8 +11,9 @@ highest group in which its due time differs from the wheel's time, so that
   task may have (48 bits of milliseconds since the epoch, beyond the year 10000).
 
 The wheel's time never goes back. A new timer is due at or before it if the timer is overdue, or the wall clock was
-set back. Such timers wait in a heap beside the wheel, and fire once the *clock* has reached their due time. So no
-timer fires early by the clock. A due time that was computed while the clock was fast fires late by the same amount.
+set back. Such timers wait in a heap beside the wheel, and fire once the wall clock (the ``now_ms`` of ``advance``)
+has reached their due time. So no timer fires early by that clock. If a due time was computed while the clock was a
+minute fast, and the clock is then corrected, the timer fires a minute later than was meant.
 """
 
 from __future__ import annotations
@@ -38,12 +39,12 @@ class TimingWheel[T: Hashable]:
         """The wheel's time: the latest that it was advanced to."""
         self._due: dict[T, int] = {}
         """The due time of each item."""
-        # A slot is an ordered set. All that is in a slot is due after ``_at``.
         self._slots: list[dict[T, None] | None] = [None] * (_LEVELS * _SLOTS)
-        """The slots of all levels, level after level. None: the slot is empty."""
+        """The slots of all levels, at the index ``level * _SLOTS + slot``. Each is an ordered set of items, which
+        are all due after ``_at``. None: the slot is empty."""
         self._occupied = [0] * _LEVELS  # for each level: a bit mask of its slots that are not empty
-        # A heap of the items that are due at or before ``_at``: (due time, serial, item). It may still have entries
-        # of cancelled items.
+        # A heap of the items that are due at or before ``_at``: (due time, serial, item). An entry stays when its
+        # item is cancelled or moved, and is skipped if ``_due`` no longer has that time for the item.
         self._behind: list[tuple[int, int, T]] = []
         self._serials = itertools.count()
         """Keeps the items of one millisecond in ``_behind`` in the order of their insertion."""
@@ -107,8 +108,9 @@ class TimingWheel[T: Hashable]:
     def next_due_ms(self) -> int | None:
         """Returns a time before which nothing is due, or None if the wheel is empty.
 
-        It is exact if the next item is in level 0, or in ``_behind``. Otherwise it may be too early by the width of
-        a slot; then the caller finds nothing due at that time, and asks again.
+        It is exact if the next item is in level 0, or in ``_behind``. Otherwise it is the start of that item's
+        slot, and so may be too early by up to the slot's width; then the caller finds nothing due at that time, and
+        asks again.
         """
         if not self._due:
             return None

@@ -49,13 +49,13 @@ from oncekeeper.node.coordinator.waiting.value_line import (
 from oncekeeper.node.coordinator.waiting.value_lines import LineGroup, OwnedLines, ValueLines
 
 ALL_GROUPS_FACTOR = 4
-"""``tasks_max`` is a soft bound on the tasks in memory in all lines. Beyond so many times that, only one line of
-each group may wait to ask, in place of ``ready_max``. Lines that a sweep has brought still get their extra room
-(``_is_crowded``)."""
+"""The setting ``tasks_max`` bounds the tasks in memory in all lines, but each line that waits to ask keeps one task
+even beyond it. Once the tasks exceed this many times ``tasks_max``, only one line of each group may wait to ask,
+and no longer ``ready_max``. Lines that a sweep has brought may still exceed that bound (``_is_crowded``)."""
 READY_IDLE = 120
-"""A line that only waits for its group's turn to ask stays in memory this many times as long as a blocked one
-(``idle_ms``), unless memory for its heavy tasks is short. Both times count from when the line was made, or one of
-its tasks last got a permit or needed none (``active_ms``)."""
+"""A blocked line is evicted after ``idle_ms`` without progress. A line that only waits for its turn to ask may stay
+this many times as long, unless its group's tasks are heavy and memory is short. Both times count from the line's
+``active_ms``: when it was made, or the ledger last gave one of its tasks a permit, or said that it needs none."""
 LEAVING_MAX = 1_024  # the most idle lines that are evicted at once, without giving way to the event loop
 
 
@@ -71,15 +71,17 @@ class ValueCache:
     ``free < total`` means that more than half is used."""
     _lines: ValueLines
     """All lines in memory. ``ready`` has by group those that wait to ask. A line is ASKING from then until the
-    ledger's answer, and OPEN while it neither asks nor leaves. ``line.tasks`` has its offsets, and ``line.count``
-    says of how many it has the message. ``known_to == ALL``: the store has no further task of the line."""
+    ledger's answer, and OPEN while it neither asks nor leaves. ``line.tasks`` lists the offsets of its tasks, and
+    ``line.count`` says of how many of these the line has the message. ``line.known_to == ALL``: the store has no
+    further task of the line."""
 
     _idle_check_ms = 0
     """When to look for idle lines again (monotonic clock)."""
 
     def examine(self) -> None:
-        """Decides for each line that has changed what it does next, and how much of it stays in memory. A line that
-        lists tasks without their messages goes into ``incomplete``, so that the node checks where those are."""
+        """Decides for each line that has changed what it does next, and how much of it stays in memory. A line may
+        list tasks whose messages are elsewhere, for example on their way to the store. It then goes into
+        ``incomplete``, where the node keeps checking whether it must load them."""
         lines = self._lines
         changed = lines.changed
         lines.changed = {}
@@ -119,8 +121,9 @@ class ValueCache:
             owned.wanted[line.key] = line
 
     def _is_crowded(self, line: ValueLine, first: InLine, group: LineGroup) -> bool:
-        """Whether the line must leave the memory, because too many lines of its group wait to ask. In that case
-        this also slows down the sweep, which would only bring more."""
+        """Whether the line must leave the memory, because its group has no room for another line that waits to ask.
+        A group without room is also entered in ``crowded``. That slows down the sweep, which would only bring more
+        lines."""
         _, handler, queue, adds = group
         is_heavy = first.piece.weight > 0 and adds and self._lacks_bytes(first)
         if self.has_room(group, is_heavy) or not self._lines.may_store:
@@ -130,13 +133,15 @@ class ValueCache:
         return not (line.is_swept and self.has_room(group, is_heavy, 2 * self._settings.sweep_rows))
 
     def has_room(self, group: LineGroup, is_heavy: bool, more: int = 0) -> bool:
-        """Whether a further line of the group may wait in memory to ask. ``more``: lines beyond the usual bound.
-        ``is_heavy``: its tasks are heavy, and memory is short. Then it may only if no line of its group waits, and
-        no task of its partition, handler and queue has a permit that it has not used yet."""
+        """Whether a further line of the group may wait in memory to ask. ``more``: how many lines are allowed
+        beyond the usual bound. ``is_heavy``: the line's tasks are heavy, and memory is short. Then there is room
+        only if no line of the group waits, and no task of its partition, handler and queue has an unused permit.
+        Those tasks run sooner, so they need the memory first."""
         waiting = len(self._lines.ready.get(group, ()))
         if is_heavy:
             return not (waiting or self._ledger.values.unclaimed_in(*group[:3]))
-        # A waiting line keeps a task, so many full groups would exceed ``tasks_max`` without any bound.
+        # Each waiting line keeps at least one task in memory, and ``ready_max`` holds for each group by itself. So
+        # with many groups the total would have no bound (see ALL_GROUPS_FACTOR).
         is_full = self._lines.tasks > ALL_GROUPS_FACTOR * self._settings.tasks_max
         return waiting < (1 if is_full else self._settings.ready_max) + more
 
@@ -166,11 +171,11 @@ class ValueCache:
             self._lines.store(line, slices_of(self._lines.take(line, [*islice(line.present(), kept, None)])))
 
     def evict(self, line: ValueLine, needs_sweep: bool) -> None:
-        """Sends the line's tasks to the store. ``needs_sweep``: no permit that becomes free will bring the line
-        back, so a sweep must."""
+        """Sends the line's tasks to the store. A blocked line is usually loaded again when a permit of its value
+        becomes free. ``needs_sweep``: that may never happen for this line, so a sweep must bring it back."""
         if self._lines.may_store:
             self._cut(line, 0)
-            if line.state is not ASKING:  # such a line is examined again when it has asked
+            if line.state is not ASKING:  # an ASKING line is examined again after its answer
                 line.state = LineState.LEAVING_FOR_SWEEP if needs_sweep else LineState.LEAVING
             self._lines.owned[line.partition].wanted.pop(line.key, None)
             self._lines.changed[line] = None
@@ -183,14 +188,16 @@ class ValueCache:
             lines.pop(line.key, None)
         if line.known_to != ALL:
             hash_range = self.hash_range(line.partition, line.short_hash)
-            # If the value has a permit, or a start that still counts for its limit of starts in a window of time,
-            # the ledger reports when that ends. The node then loads the line again, if its key is in ``blocked``.
+            # The store may have tasks of this line. If the value has a permit, or a recent start that still counts
+            # for its rate limit, the ledger reports when that ends. The key in ``blocked`` makes the node load the
+            # line again then.
             if self._ledger.values.is_in_use(line.key):
                 owned.blocked.add(line.key)
             # Ask for the sweep only now that the line is in the store. An earlier one could have missed it.
             if line.state is LineState.LEAVING_FOR_SWEEP:
                 hash_range.is_due = True
-            # A *long* hash has more rows than a sweep reads, so the sweep must bring this line back by its key.
+            # A sweep reads only the first rows of each hash. If the hash has more (it is *long*), those may all be
+            # another value's. So note the line's key, by which the next sweep brings it back.
             if line.short_hash in hash_range.long_hashes:
                 hash_range.long_hashes[line.short_hash][line.key] = None
 
@@ -219,8 +226,8 @@ class ValueCache:
         lines = self._lines
         idle_ms = self._settings.idle_ms
         for waiting in filter(None, lines.ready.values()):
-            # If memory for heavy tasks is short, evict their lines as soon as blocked ones. Tasks that already have
-            # a permit may be waiting in the store for the memory that these lines take.
+            # If memory for heavy tasks is short, their lines may stay only for ``idle_ms``, like blocked ones.
+            # Tasks that already have a permit may be waiting in the store for the memory that these lines take.
             since_ms = lines.now_ms - (1 if self._lacks_bytes(_first(waiting[0])) else READY_IDLE) * idle_ms
             while waiting and waiting[0].active_ms < since_ms:
                 yield waiting.popleft(), True
@@ -249,8 +256,10 @@ class ValueCache:
     def _take_wrongly_paused(self) -> Iterator[ValueLine]:
         """Takes lines out of the groups of paused queues, if their next task may now be in a running queue.
 
-        Usually a line learns that its first task was cancelled when it asks for a permit. But an ordered line does
-        not ask during a pause. So it is evicted, and the load that brings it back finds its next task."""
+        A line waits in the group of its first task's queue. Usually it learns that this task was cancelled when it
+        asks for a permit. But an ordered line does not ask while that queue is paused, so its next task would wait
+        for a pause that is not its own. The caller therefore evicts the line, and the load that brings it back
+        finds its next task."""
         lines = self._lines
         paused = self._ledger.paused_queues()
         # Ordered handlers may share an *order*: their tasks of one value then stand in one line, even if their

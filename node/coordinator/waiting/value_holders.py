@@ -59,11 +59,12 @@ class ValueHolders:
     _rest: list[Permit] = field(factory=list, init=False)
     """The permits that this round has not reached yet."""
     _sought: dict[TaskId, tuple[int, int]] = field(factory=dict, init=False)
-    """For each holder that this round has found overdue (``_could_go_on``): when the node first looked for it, and
-    when last (monotonic clock). The pauses between looks double, because most holders are not lost, but run or wait
-    for a worker."""
+    """For each holder that this round has found overdue (``_could_go_on``): (when the node first looked for it,
+    when it last did), by the monotonic clock. The next look waits as long as these two lie apart. So the pauses
+    double, because most such holders are not lost, but run or wait for a worker."""
     _sought_before: dict[TaskId, tuple[int, int]] = field(factory=dict, init=False)
-    """The same for the round before. An entry that this round does not take over is forgotten."""
+    """``_sought`` of the round before. ``_seek`` copies a holder's times from here. So a holder that is no longer
+    overdue, or has lost its permit, is forgotten after one round."""
 
     def next_look_ms(self) -> int | None:
         """Returns when the running round's next step is due. None between rounds: a round sets no timer for
@@ -92,8 +93,9 @@ class ValueHolders:
 
     def _waiting_for(self, permit: Permit) -> list[OwnedLines]:
         """Returns our partitions in which the holder may be: the one that the permit names, and each one with a
-        line of its value, in memory or moved to the store (``blocked``). The holder may have been forwarded to such
-        a partition, because its owner serves the holder's queue."""
+        line of its value, in memory or moved to the store (``blocked``). A node that does not run a task's queue
+        appends the task to a partition of a node that does. So the holder may have left the partition that its
+        permit names."""
         key = permit.key
         owned = self._lines.owned.values()
         # A value's *key* is a hash of it. If a deploy has changed the rule, the same value has a new key, and its
@@ -104,8 +106,10 @@ class ValueHolders:
         ]
 
     def _new_rule(self, permit: Permit) -> ValueRule | None:
-        """Returns the handler's rule if the permit must get it. Before its version IN_TURNS_SINCE, the ledger
-        cannot change a permit's rule."""
+        """Returns the handler's present rule if the permit must get it, else None. It must if its task is not
+        running, and its rule differs from the handler's, but not in ``per``, ``ordered``, ``unique``, or whether it
+        debounces (``is_like``). While the ledger's rules are older than the version IN_TURNS_SINCE, it cannot make
+        that change."""
         info = self._lanes.handlers.get(permit.handler)
         if info is None or permit.is_running or self._ledger.version < IN_TURNS_SINCE:
             return None
@@ -122,8 +126,8 @@ class ValueHolders:
         return permit.was_claimed or not self._ledger.values.wait_ms(permit)
 
     def _seek(self, permit: Permit, now_ms: int) -> None:
-        """Looks for the holder if the pause since the last look is over. Not if it is dead, or waits for a
-        retry's delay or a running reschedule (EARLY)."""
+        """Looks for the holder if the pause since the last look is over. It does not look for one that is rightly
+        waiting: it has failed for good (DEAD), or waits for a retry's delay or an unfinished reschedule (EARLY)."""
         first_ms, last_ms = self._sought[permit.id] = self._sought_before.get(permit.id, (now_ms, now_ms))
         if now_ms - last_ms < last_ms - first_ms:
             return
@@ -145,12 +149,15 @@ class ValueHolders:
                 self._lines.wake(line)
                 return
         if owned.partition != permit.partition or not self._store.is_in_hand(permit.partition, permit.offset):
-            # The next loads from the store look for ``missing_holders`` by id. A row with a due time is fetched
-            # only if it is due by the time that is set here. With ``unique`` or ``debounce`` (``merges``), a node
-            # has chosen the row's time, perhaps wrongly, so any time will do (ALL). But a person may have chosen
-            # the time of a retry, or of a task with another rule. There the limit is the end of the permit's
-            # debounce (``permit.due_ms``), plus the step to which rows' times are rounded up. Without a debounce
-            # that end is 0, and the row is left to wait.
+            # Have the next loads look for the holder in the store, by id. A row that waits for a time is fetched
+            # only if that time is at most the limit set here (wall clock).
+            #
+            # With ``unique`` or ``debounce`` (``merges``), and unless the holder waits for a retry, a node has
+            # chosen the row's time, perhaps wrongly. So there is no limit (ALL).
+            #
+            # Otherwise a retry's delay or a person may have chosen the time, and it must stay. So the limit is the
+            # end of the permit's debounce (``permit.due_ms``), plus the step to which rows' times are rounded up.
+            # Without a debounce that end is 0, so no such row is fetched.
             is_our_time = permit.rule.merges and self._ledger.describe(permit.id).why != "retry"
             owned.missing_holders[permit.id] = ALL if is_our_time else permit.due_ms + MOVE_STEP_MS
-            self._lines.has_met_rules = True  # without it, the node makes no such loads
+            self._lines.has_met_rules = True  # while this is False, the node makes no loads for lines

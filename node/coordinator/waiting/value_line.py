@@ -47,13 +47,14 @@ class LineState(Enum):
     ASKING = auto()
     """It is queued to ask the ledger for a permit, or has asked and has no answer yet."""
     LEAVING = auto()
-    """Its tasks are moving to the store. Either its next row there cannot be decrypted. Or its first task cannot
-    get a permit now, while memory is short or the line is idle (``active_ms``). Then the line is forgotten, until
-    its value has a free permit, or a periodic search through the store (a *sweep*) finds it."""
+    """Its tasks are moving to the store, and then the node forgets the line. This happens if its first task cannot
+    get a permit now, and memory is short or the line is idle (``active_ms``); or if its next row in the store
+    cannot be decrypted. It comes back when its value has a free permit, or a periodic search through the store (a
+    *sweep*) finds it."""
     LEAVING_FOR_SWEEP = auto()
-    """The same, but its first task might get a permit. The line leaves because memory is short, too many lines wait
-    to ask, it is idle, or it is queued under a paused queue that its next task may not be in. Perhaps no permit
-    will become free to bring it back, so the store must be swept soon."""
+    """As LEAVING, but its first task might get a permit. The line leaves because memory is short, too many lines
+    wait to ask, it is idle, or it is queued under a paused queue that its next task may not be in. Perhaps no
+    permit will become free to bring it back, so the store must be swept soon."""
 
 
 # These are read for each task, and Python finds a global faster than a member of an enum.
@@ -65,14 +66,15 @@ class InLine(msgspec.Struct, eq=False, gc=False):
     """A task that is present in its line. In an overflow it stands for all tasks of its piece."""
 
     piece: TaskSlice
-    """Neighbouring tasks of one batch: this one, and usually tasks of other lines, too. The line knows which one by
-    its offset, and ``slices_of`` cuts it out."""
+    """Neighbouring tasks of one batch: this one, and usually tasks of other lines, too. They share one InLine. The
+    key in ``ValueLine.tasks``, an offset, says which task is meant, and ``slices_of`` cuts it out."""
     rule: ValueRule
     """The limits or the order that hold for each value: the handler's rule, or a stricter one in the message."""
 
 
 def slices_of(tasks: Iterable[tuple[int, InLine]]) -> Iterator[TaskSlice]:
-    """Yields the tasks at these offsets, in the same order. Neighbours stay in one slice."""
+    """Yields pieces that have exactly the tasks at these offsets, in the same order. Neighbours from one piece stay
+    together."""
     piece = None
     first = 0
     end = 0
@@ -121,12 +123,13 @@ class ValueLine(msgspec.Struct, eq=False, gc=False):
     tasks: dict[int, InLine | None] = {}
     """The listed tasks, by offset. None: the task is absent, for example on its way to the store."""
     overflow: list[InLine] = []
-    """Batches that have only this value, in order. The first may be the rest of one. Their offsets are listed when
-    they leave the overflow."""
+    """Batches that have only this value, in the order of their offsets. Tasks are taken from the front, so the
+    first entry may be only the rest of a batch. Their offsets enter ``tasks`` only then."""
     count: int = 0
     """How many tasks are present. The overflow does not count."""
     end: int = 0
-    """An offset above all that the line has had, also those of the overflow; 0: it has had no task."""
+    """One more than the highest offset that the line has ever listed, or had in its overflow; 0: it has had no
+    task."""
     is_sorted: bool = True
     """Whether ``tasks`` is in the order of the offsets. It is sorted only when that is needed."""
     passed: tuple[Reservation, ...] = ()
@@ -176,9 +179,9 @@ class ValueLine(msgspec.Struct, eq=False, gc=False):
         return self.known_to >= self.overflow[0].piece.offset
 
     def needs_load(self) -> bool:
-        """Whether the store must be asked before the line can know its next task. Deal with ``needs_overflow``
-        first. If the first listed task is absent, the line waits for it anyway, and loads only if the store may
-        have an earlier one (``known_to``)."""
+        """Whether the store must be asked before the line can know its next task. If ``needs_overflow`` is true,
+        take tasks from the overflow first. If the first listed task is absent, the line waits for it anyway, and
+        loads only if the store may have an earlier one (``known_to``)."""
         for offset, entry in self.in_order():
             return offset > self.known_to if entry is None else self.head() is None
         return self.known_to != ALL
@@ -186,9 +189,9 @@ class ValueLine(msgspec.Struct, eq=False, gc=False):
     def put(self, offset: int, entry: InLine | None) -> InLine | None:
         """Lists a task; as absent if ``entry`` is None. A task that is present stays so.
 
-        The node may get a task twice, from the log and from the store (then ``piece.row`` is set). The line keeps
-        the copy from the store, and returns the other one, which the caller must put away. Otherwise returns
-        None."""
+        The node may get a task twice, from the log and from the store (then ``piece.row`` is set). If the task is
+        present already, the line keeps one copy: the new one if that is from the store, else the old one. It
+        returns the other, which the caller sends to the store. Otherwise returns None."""
         if offset >= self.end:
             self.end = offset + 1
         elif offset not in self.tasks:
@@ -269,9 +272,10 @@ class ValueLine(msgspec.Struct, eq=False, gc=False):
 def _kind_of(entry: InLine) -> object:
     """Returns what tasks must have in common to ask together.
 
-    An id is a number, or 16 bytes (``is_keyed``: the hash of an idempotency key, or random). The two kinds ask in
-    two commands, in any order. With a debounce, each task replaces the one that asked before it, so there they must
-    not ask together.
+    An id is a number, or 16 bytes (``is_keyed``: the hash of an idempotency key, or random). The node sends the two
+    kinds to the ledger in separate commands, which may lose the order between them. With a debounce, each task
+    replaces the one that asked before it, so an older task could replace a newer one. There the two kinds must not
+    ask together.
 
     Each queue has its own bound on permits, so tasks of different queues ask apart. With ``unique`` they need not,
     because only the first task takes a permit, and the others are merged into it."""

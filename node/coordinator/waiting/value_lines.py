@@ -70,8 +70,8 @@ LineGroup = tuple[int, str, str, bool]
 queue of their next task, and whether that task needs a permit of its own. One that will be merged into another task
 does not. Each queue has its own groups, so that a paused one holds back no other."""
 
-# About what a task in an overflow takes in memory beside its body: if its id is a number, and if it is 16 bytes
-# (the hash of an idempotency key, or random).
+# About how many bytes of memory a task in an overflow takes beside its arguments. TASK_BYTES: if its id is a
+# number. KEYED_TASK_BYTES: if its id is 16 bytes (the hash of an idempotency key, or random).
 TASK_BYTES = 64
 KEYED_TASK_BYTES = 256
 
@@ -88,9 +88,9 @@ class OwnedLines(msgspec.Struct, eq=False):
     lines: dict[bytes, ValueLine] = {}
     """The lines in memory, by the key of their value."""
     blocked: set[bytes] = set()
-    """The keys of the lines that were moved to the store while their value had a permit, or a start that still
-    counted for its limit of starts in a window of time. When the ledger says that such a value may have a free
-    permit, its line is loaded again at once. A key is removed when its line is back in memory."""
+    """The keys of the lines that were moved to the store while their value had a permit, or a recent start that
+    still counted for its rate limit. When the ledger says that such a value may have a free permit, its line is
+    loaded again at once. A key is removed when its line is back in memory."""
     hash_ranges: dict[int, HashRange] = {}
     """The ranges in which the store may have lines that are not in memory, by their first hash. Sweeps go through
     these."""
@@ -102,9 +102,10 @@ class OwnedLines(msgspec.Struct, eq=False):
     loading: dict[int, ValueLine] | None = None
     """The lines of the load that is under way, by their short hash. None: no load is under way."""
     missed: dict[bytes, int] = {}
-    """By key: the offset from which a line must not trust the load that is under way. It is the lowest offset among
-    two kinds of tasks. Some went to the store during the load, so the load may have missed them. Others were found
-    by the load, but lie beyond what this node has read of the log. Emptied once the load's answer is handled."""
+    """By key: the offset from which a line must not take the running load as complete, and so must load again. It
+    is the lowest offset of a task that went to the store during the load, which may have missed it; or of a task
+    that the load has found beyond what this node has read of the log (see ``found_ahead_to``). Emptied once the
+    load's answer is handled."""
     writing: dict[TaskSlice, bytes] = {}
     """The pieces that are on their way to the store, each with the key of its value."""
     incomplete: dict[bytes, ValueLine] = {}
@@ -116,14 +117,16 @@ class OwnedLines(msgspec.Struct, eq=False):
     may find tasks at offsets to which this node has not read yet. They wait until it has. This offset is above all
     such tasks; 0: none was found."""
     finds_rows: bool = True
-    """Whether the last load found more than LINES_MAX / 4 rows (value_loads.py). If not, loads are cheap, and the
-    next one asks about more lines at once."""
+    """Whether the last load found more than 16 pieces (a quarter of LINES_MAX in
+    node/coordinator/waiting/value_loads.py); True before the first load. If not, loads are cheap, and the next one
+    asks about more lines at once."""
     missing_holders: dict[TaskId, int] = {}
     """A task may hold its value's permit while this node does not have it in memory, for example because a former
     owner asked for that permit. The whole value might then wait for ever. So the next loads look for these tasks in
-    the store, by id. Each has a time (wall clock): a row that is due later stays there, because a person may have
-    chosen its time. That limit is about the end of the permit's debounce, or near 0 without a debounce. It is ALL
-    (no limit) if the node itself has chosen the row's time. value_holders.py sets it."""
+    the store, by id. The number beside each id is the latest due time (wall clock) with which its row is fetched. A
+    row that is due later stays, because a person may have chosen its time. The number is about the end of the
+    permit's debounce, or near 0 without a debounce. It is ALL (no limit) if a node has chosen the row's time
+    (node/coordinator/waiting/value_holders.py)."""
     to_read_whole: deque[int] = msgspec.field(default_factory=deque)
     """Two values can have the same short hash, and a sweep reads only the first tasks of each hash. If the value of
     those tasks is stuck, the other value would never be found. So these hashes, which have more rows than a sweep
@@ -131,7 +134,7 @@ class OwnedLines(msgspec.Struct, eq=False):
     overflow_tasks: int = 0
     """How many tasks the overflows of all lines have."""
     overflow_bytes: int = 0
-    """About how much memory these take."""
+    """About how many bytes of memory the tasks of all overflows take."""
 
 
 @define(eq=False, slots=False)
@@ -145,7 +148,7 @@ class ValueLines:
     _store: StoreWriter
     """Writes pieces to the log's store."""
     _rule_of: Callable[[TaskSlice], ValueRule | None]
-    """Returns the rule for the value of a piece's tasks, if they have one."""
+    """Returns the rule of ``per`` that a piece's tasks obey; None if they have none, and so need no line."""
     strays: Strays
     """Holds an ordered or debounced line back while its value may have an earlier task that the line does not list,
     usually in another partition."""
@@ -162,7 +165,7 @@ class ValueLines:
     count several times, and one that joins an overflow does not count. That work takes time. So if one read of the
     log raises this total by half of ``_settings.read_max`` or more, the node makes its next read smaller."""
     now_ms = 0
-    """With ``wall_ms``: the monotonic clock and the wall clock at the present event."""
+    """The monotonic clock at the event that the node is handling. ``wall_ms`` is the wall clock at that moment."""
     wall_ms = 0
     owned: dict[int, OwnedLines] = field(factory=dict, init=False)
     """The lines of each partition that this node owns."""
@@ -256,15 +259,17 @@ class ValueLines:
         for offset, key, permit in zip(piece.offsets, keys, permits, strict=True):
             if permit is not None:
                 holders.append((piece.part(offset - piece.offset, 1), permit))
-                # Our replica may lag, and show a permit from before a cancel and a retry. Then keep the place.
+                # If the task was cancelled and retried, it has lost this permit, but a lagging replica still shows
+                # it. If that may be so, list the task as absent, so that no later one overtakes it.
                 if may_be_stale(permit, piece, offset):
                     self.open(owned, key).put(offset, None)
                 else:
                     self._finish(owned, key, offset)
                 continue
             line = self.open(owned, key)
-            # A spare goes to the store. It is a task with ``joins_in_store``, or the copy that the line does not
-            # keep if the node has got a task twice, as from the log and from the store.
+            # ``spare`` is what the line does not keep in memory, and sends to the store: a task with
+            # ``joins_in_store``, or the second copy of a task that the node has got twice, as from the log and from
+            # the store. None: the task has become present.
             spare = line.put(offset, None) or entry if joins_in_store else line.put(offset, entry)
             if spare is None:
                 self.tasks += 1
@@ -322,7 +327,8 @@ class ValueLines:
         return tasks
 
     def take_all(self) -> list[TaskSlice]:
-        """Takes out all present tasks, because their rules may have changed. Overflows stay (``use_overflow``)."""
+        """Makes all present tasks absent and returns them, so that the caller can sort them into lines anew after
+        the handlers' rules may have changed. Overflows stay, because ``use_overflow`` checks their rule later."""
         self.freed(None)
         return [piece for line in self.all() for piece in slices_of(self.take(line, [*line.present()]))]
 
@@ -332,8 +338,9 @@ class ValueLines:
         return self._ledger.version >= VALUES_SINCE
 
     def store(self, line: ValueLine, pieces: Iterable[TaskSlice]) -> None:
-        """Sends absent tasks of the line to the store, under the line's short hash. That hash is even. Tasks that
-        may have run so long ago that the ledger has forgotten it are marked by adding 1."""
+        """Sends tasks that the line lists as absent to the store, under the line's short hash, which is even. If
+        they are so old that the ledger may have forgotten an earlier run, 1 is added. Such a task is later put in
+        doubt, and not simply started."""
         for piece in pieces:
             may_have_run = self._partitions.may_have_run(piece)
             if self._store.until_admitted(piece, line.short_hash + may_have_run):
@@ -452,9 +459,9 @@ class ValueLines:
         ``debounce`` it is at most 1, and then any number of tasks may ask. It is 0 while ``former`` or ``strays``
         holds the line back."""
         values = self._ledger.values
-        # Usually the line may count on the permits that this proposal frees (``ending``). Not if it would overtake
-        # a task that waits for a time or for other tasks (``line.passed``): that one may wait for the very task
-        # that ends now, and would then be first.
+        # Usually the line may count on the permits that the same proposal frees (``ending``). Not if it is
+        # overtaking an earlier task that waits for a time or for other tasks (``line.passed``). That earlier task
+        # may be waiting for the very task that ends now, and must then get the permit first.
         free = values.free(line.key, head.rule, 0 if line.passed else self.ending.get(line.key, 0))
         offset = next(iter(line.tasks))
         if free and head.rule.ordered and self.former.hold_back(line.key, head.piece, offset):
@@ -481,9 +488,10 @@ class ValueLines:
         values = self._ledger.values
         batch = head.piece.batch
         permit = values.open_permit(line.key) if head.rule.merges else None
-        # ``permit`` is that of the task with which the head would be merged. A debounced head takes it over. But
-        # each queue has a bound on permits whose tasks have not started (``merging_max``). So if the permit counts
-        # for another queue, the head needs room in its own, as for a new permit.
+        # ``adds``: whether the head counts as needing a permit of its own. Usually it does not if it would be
+        # merged with a task that has one (``permit``). A debounced head takes that permit over. But each queue has
+        # a bound on permits whose tasks have not started (``merging_max``). So if the permit counts for another
+        # queue, the head needs room in its own, as for a new permit.
         adds = permit is None or (
             head.rule.debounce_ms > 0 and values.unclaimed_queues.get(permit.id, batch.queue) != batch.queue
         )

@@ -45,15 +45,18 @@ from oncekeeper.node.coordinator.waiting.value_lines import OwnedLines, ValueLin
 from oncekeeper.node.coordinator.waiting.value_store import FIRST_TASKS
 
 LINES_MAX = 64
-"""Lines in one load. The event loop may have to decode a batch for each."""
-EMPTY_LINES_MAX = 512  # the same while the last load found few rows, so that loads are cheap
+"""The most lines in one load. Few, because the event loop may have to decode a batch for each."""
+EMPTY_LINES_MAX = 512
+"""Replaces LINES_MAX if the partition's last load found at most LINES_MAX / 4 pieces of tasks. The next one is then
+likely to have little to decode, too."""
 HOLDERS_MAX = 16
 """How many tasks one load looks for by id, because they have a permit but are not in memory (value_holders.py)."""
 ABSENT_MS = 10  # how often lines are checked for absent tasks that have left the node
 ABSENT_LINES = 128  # how many lines of each partition one such check looks at
 CROWDED_SWEEP_MS = 1_000
-"""A sweep pauses while a handler of its range has no room for more lines in memory. The node still makes one step
-in this time, for all such sweeps together, because other handlers or queues may share the range."""
+"""A sweep pauses while a handler of its range has no room for more lines in memory. But other handlers or queues
+may share the range, and their lines must still be found. So once in this time, one of the node's paused sweeps
+makes a step all the same."""
 
 
 @define(eq=False, slots=False)
@@ -77,7 +80,8 @@ class ValueLoads:
     """When the node next checks whether it still has the absent tasks (monotonic clock)."""
 
     def _running(self) -> list[OwnedLines]:
-        """Returns the partitions that have any work on lines, except those that a paused queue has to itself."""
+        """Returns the partitions that have lines in memory, or something to look for in the store. A partition that
+        holds only one queue, as on Kafka, is left out while that queue is paused."""
         used = (
             each
             for each in self._lines.owned.values()
@@ -118,8 +122,9 @@ class ValueLoads:
                     owned.incomplete[line.key] = line
 
     def _has_left(self, owned: OwnedLines, offset: int) -> bool:
-        """Whether the node no longer has this absent task, and will not get it by reading the log. Loads have found
-        tasks in the unread part of the log only below ``found_ahead_to``."""
+        """Whether the node no longer has this absent task, and will not get it by reading the log. An absent task
+        between the offset that this node has read to and ``found_ahead_to`` is one that a load has found ahead of
+        the reads. Its line keeps waiting until the log is read that far."""
         is_unread = self._partitions.read_to(owned.partition) <= offset < owned.found_ahead_to
         return not (is_unread or self._store.is_in_hand(owned.partition, offset))
 
@@ -147,8 +152,8 @@ class ValueLoads:
         """The store has lines in the range of this hash, perhaps written by a former owner. So the range must be
         swept, unless this node has begun a sweep of it since it last found the range empty.
 
-        The news comes from resumed.py, which scans the rows that wait for anything but a time: a paused queue, room
-        in memory, other tasks or a permit. Only the last kind belongs to lines, and is reported here."""
+        node/coordinator/waiting/resumed.py scans the store for rows that wait for anything but a time. This is
+        called when such a scan meets a row that waits for a permit."""
         self._lines.has_met_rules = True  # until this is set, the node makes no loads or sweeps
         hash_range = self._cache.hash_range(partition, short_hash)
         hash_range.is_due |= not hash_range.was_swept
@@ -198,12 +203,15 @@ class ValueLoads:
         for first, hash_range in owned.hash_ranges.items():
             if not hash_range.wants_sweep(now_ms):
                 continue
-            # ``crowded`` has each (handler, queue) whose lines have ever lacked room in memory. ``heavy``: the last
-            # such line came since the last step, and memory for its large arguments was short. Usually there is
-            # room while fewer than ``ready_max`` lines wait to ask; with ``heavy``, only while none waits and no
-            # permit is unused. The True selects the lines whose next task needs a permit of its own. Only those
-            # wait for the bound on unused permits. The others are merged with a task that has one (``unique``,
-            # ``debounce``), so they can ask at once.
+            # The sweep pauses unless each (handler, queue) in ``crowded`` has room now. These are the pairs whose
+            # lines have ever lacked room in memory. Usually there is room while fewer than ``ready_max`` lines wait
+            # to ask for a permit. ``heavy`` is set if, since the last step, the latest line without room had large
+            # arguments while memory for those was short. Then there is room only while no line waits and no permit
+            # is unused.
+            #
+            # The True counts only the lines whose next task needs a permit of its own. The other lines do not pile
+            # up: their task is merged with one that has a permit (``unique``, ``debounce``), so they can ask at
+            # once.
             if not all(
                 has_room((owned.partition, *names, True), heavy)
                 for names, heavy in hash_range.crowded.items()
@@ -211,8 +219,9 @@ class ValueLoads:
                 if now_ms < self._crowded_sweep_ms:
                     continue
                 self._crowded_sweep_ms = now_ms + CROWDED_SWEEP_MS
-                # The partitions take turns for these steps. If queues share partitions, a paused queue's lines may
-                # leave each of them without room until the queue is resumed.
+                # Move this partition to the end, so that the next such step goes to another. If queues share
+                # partitions, a paused queue's lines may leave all partitions without room until it is resumed, and
+                # the first would get every step.
                 self._lines.owned[owned.partition] = self._lines.owned.pop(owned.partition)
             hash_range.crowded = dict.fromkeys(hash_range.crowded, False)
             owned.hash_ranges[first] = owned.hash_ranges.pop(first)  # the hash ranges take turns
@@ -233,8 +242,8 @@ class ValueLoads:
         owned = self._lines.owned[event.load.partition]
         wanted = owned.loading or {}
         old_lines = len(owned.lines)
-        # *Bare*: the store has nothing for any line, so a new line needs no first load. ``missed`` has lines that
-        # may have got rows meanwhile.
+        # *Bare*: the store has nothing for any line, so a new line needs no first load. That is not sure if
+        # ``missed`` has an entry, because that line may have got rows during the load.
         owned.is_bare = event.is_bare and not owned.missed
         owned.finds_rows = len(found) > LINES_MAX // 4
         unread = range(self._partitions.read_to(owned.partition) + 1, event.log_end)
@@ -249,8 +258,8 @@ class ValueLoads:
             if line.short_hash in event.swept:
                 line.is_swept = True
                 ends[line] = event.swept[line.short_hash]
-        # By hash: the offset of the first row whose encryption key is missing. A line that is stuck there leaves
-        # the memory.
+        # A row is *locked* if its encryption key is missing. This has the offset of each hash's first locked row. A
+        # line that needs that row next cannot go on, so it leaves the memory.
         locked = {row.line: row.offset for row in event.locked}
         for line, end in ends.items():
             self._list_reservations(
@@ -259,8 +268,9 @@ class ValueLoads:
             lines.changed[line] = None
             if line.known_to == locked.get(line.short_hash) and line.needs_load():
                 self._cache.evict(line, needs_sweep=False)
-        # Sweep for a locked hash again soon, because its encryption key may come. Leave out a row that the load
-        # has only looked up by id (HOLDERS_MAX): its task has a permit, and so is in no line.
+        # Sweep for a locked hash again soon, because its encryption key may come. The ``&`` keeps only the hashes
+        # of loaded or swept lines. Any other locked row was looked up by id (HOLDERS_MAX): its task has a permit,
+        # and so is in no line.
         for short_hash in locked.keys() & (event.ends | event.swept):
             hash_range = self._cache.hash_range(owned.partition, short_hash)
             hash_range.next_sweep_ms = min(hash_range.next_sweep_ms, lines.now_ms + self._settings.sweep_ms)
@@ -287,8 +297,9 @@ class ValueLoads:
             row = part_of(each.row, each.offset, 1)
             if row.reason is WaitsFor.VALUE:
                 if is_ours and each.offset not in line.tasks and any(self._store.not_in_hand([row])):
-                    # The task's wait is over, and its row has the line's hash now, perhaps written by a former
-                    # owner. This load lacks it, so the line must load again from there.
+                    # The task's wait is over, and it has been moved to this line's rows, perhaps by a former owner.
+                    # But neither this load has brought it, nor is it in memory. So the line must load again from
+                    # its offset.
                     known_to = min(known_to, each.offset)
             elif self._lines.is_waiting(each) or event.load.until_ms < each.row.due_ms < WHEN_RESUMED_MS:
                 # At the load it still waited, for its time or for other tasks. Before the line asks for a permit,

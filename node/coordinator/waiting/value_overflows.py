@@ -3,7 +3,8 @@
 A *line* has the waiting tasks of one value of ``per``, such as one customer. If very many of them come, they fill
 whole batches. These wait in the line as they were read, as its *overflow*, so the node soon reaches the other
 values behind them. A line takes tasks from its overflow when it needs them. The rest must go to the *store*, a
-table of waiting tasks beside the log. Until then the partition's committed offset cannot pass them.
+table of waiting tasks beside the log. Until then they hold back the partition's committed offset, at which its next
+owner would begin to read.
 
 On Kafka the store needs a copy of each task, which every node indexes. That is much slower than reading, so only a
 few tasks go at a time, unless the overflows take too much memory.
@@ -24,16 +25,16 @@ STEP_MS = 100
 the overflows take too much memory. A write for each batch would keep the log so busy that the submits of all other
 values would have to wait."""
 WITHOUT_COPIES = 32
-"""A store that needs no copy of each task, as in a database, is quick. So overflows need less memory there:
-``overflows_bytes_max`` is divided by this."""
+"""If the store needs no copy of each task, as in a database, ``overflows_bytes_max`` is divided by this. Writes are
+quick there, so overflows need not take as much memory before they go to the store at full speed."""
 
 
 @define(eq=False, slots=False)
 class ValueOverflows:
     _settings: ValueSettings
-    """``overflow_copies``: the most tasks of one step, if the store needs copies; otherwise it is DEFERRING_MAX.
-    ``overflows_bytes_max``: when all overflows together take more memory than this, they go to the store as fast as
-    it takes them."""
+    """``overflow_copies``: the most tasks of one step, if the store needs copies. Otherwise a step takes up to
+    DEFERRING_MAX, the bound on all tasks that are on their way to the store. ``overflows_bytes_max``: while all
+    overflows together take more bytes than this, they go to the store as fast as it takes them."""
     _partitions: Partitions  # knows whether the log's store needs copies
     _lines: ValueLines
     """All lines in memory. Its ``overflows`` lists those that have an overflow. They take turns to send a batch."""
@@ -42,8 +43,8 @@ class ValueOverflows:
     _step_ms = 0
     """When the next step of writes may begin (monotonic clock). Too much memory starts writes at once."""
     _writing: TaskSlice | None = None
-    """The tasks that were sent to the store last; None before the first. Steps are skipped until they are
-    written."""
+    """The tasks that were sent to the store last; None before the first. While their write is unfinished, a step
+    sends nothing, so that writes do not pile up."""
 
     def next_look_ms(self) -> int | None:
         return self._step_ms if self._lines.overflows else None

@@ -38,9 +38,9 @@ def load_lines(store: WaitReads, load: LoadLines) -> LinesLoaded:
     ends = {each.short_hash: ALL for each in load.lines}  # for each hash: how far its rows are read
     stored = store.lines(load.partition, [*(ends | swept)])
     rows: list[WaitRow] = []
-    # For each hash: the offset up to which its reservations are read. 0: none is, as for a hash of the sweep alone.
-    # A reservation can hold back only later tasks, so those behind the line's known tasks are not needed yet.
-    # ``LineWanted.end`` is the offset above all tasks that the line has had in memory.
+    # For each hash: the offset below which its reservations are read. A reservation holds back only later tasks, so
+    # they are needed only up to the last task that the line has had in memory (``LineWanted.end``) or gets now. A
+    # hash that only the sweep has met gets 0: none is read.
     reached = dict.fromkeys(swept, 0) | {each.short_hash: each.end for each in load.lines}
     for wanted in load.lines:
         if (short_hash := wanted.short_hash) in stored.with_rows and wanted.offset != ALL:
@@ -73,7 +73,8 @@ def load_lines(store: WaitReads, load: LoadLines) -> LinesLoaded:
 
 
 def _rows(store: WaitReads, partition: int, first: tuple[int, int], last: int, limit: int) -> list[WaitRow]:
-    """Returns the rows from a hash and offset on, up to those with the hash ``last``."""
+    """Returns up to ``limit`` rows, sorted by hash and then offset. They begin at ``first``, a (hash, offset), and
+    end with those of the hash ``last``."""
     return store.due((partition,), last, WaitRow(first[0], partition, first[1] - 1), limit)
 
 
@@ -84,8 +85,9 @@ def _sweep(
     for each hash the offset up to which these are all its tasks, and the hash with which to go on (None: the sweep
     is over). Hashes are even, so the next one is 2 higher."""
     page = _rows(store, load.partition, (first, 0), last, load.rows_max + 1)
-    # A full page may end within a line. Rows are sorted by their even or odd number first, so that line may have
-    # rows with earlier offsets under its odd number. Therefore it counts as read only up to offset 0.
+    # ``cut``: the hash within whose rows a full page may have ended. A line's rows under its even number all come
+    # before those under its odd number, so an unread row may have any offset. Therefore that line counts as read
+    # only up to offset 0, and must be loaded by itself.
     cut = page[-1].line if len(page) > load.rows_max else None
     rows = []
     ends = {}
@@ -119,8 +121,8 @@ def _of_line(store: WaitReads, partition: int, wanted: LineWanted) -> tuple[list
 
 
 def _first_tasks(rows: Sequence[WaitRow], end: int, count: int) -> tuple[list[WaitRow], int]:
-    """Returns the rows of the first ``count`` tasks, and the offset up to which the line has no others. ``end``:
-    that offset for all ``rows``."""
+    """Returns the rows of the first ``count`` tasks, and the offset below which these are all tasks of the line.
+    ``end`` is the offset below which ``rows`` is complete, and is returned if all of them fit."""
     first: list[WaitRow] = []
     for row in sorted(rows, key=_offset_of):
         if row.count > count:
