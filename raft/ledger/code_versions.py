@@ -7,8 +7,9 @@ code in the middle of a deploy does not look like the next deploy. If nodes run 
 handler, the leader takes the schedules from the one with the highest rank (node/leader/declared_schedules.py).
 
 ``state.code_of`` has each node's code, ``state.node_codes`` the handlers of each such code, and ``state.ranks`` the
-ranks of nodes' and workers' versions. A remote worker's ``code`` is a digest without the source, and is a key of
-``state.codes``. Its *lease* is its registration in the ledger.
+ranks of nodes' and workers' versions. A remote worker's ``code`` is a digest of its handlers without the source,
+and is a key of ``state.codes``. A worker's *lease* is its registration in the ledger, and a node's is its
+*session*.
 """
 
 from __future__ import annotations
@@ -25,7 +26,8 @@ from oncekeeper.raft.ledger.state import LedgerState
 RANKS_SINCE: Final = 8
 """The ledger's rules have versions of their own, which are numbers. This is the first that keeps ranks."""
 RANKS_MAX: Final = 256
-"""Of the versions that no node or worker runs any more, this many keep their ranks: the newest."""
+"""Of the versions that no node or worker runs any more, the newest this many keep their ranks. An older one that
+comes back gets a new rank, and so counts as the newest."""
 VERSION_BYTES: Final = 16  # of a version's digest
 CODE_BYTES_MAX: Final = 1 << 20  # of a version's encoded list of handlers
 
@@ -47,9 +49,10 @@ def declare(state: LedgerState, command: Declare) -> Done:
     state.code_of[command.node] = command.code
     rank = _rank(state, command.code)
     state.node_codes[command.code] = NodeCode(command.app, command.handlers, rank, command.handler_queues)
-    # An application's newest version stays even if no node runs it, until its rank is forgotten (RANKS_MAX). Its
-    # nodes may only be restarting. The leader reads that version's schedules from this table. If it deletes or
-    # changes one of them meanwhile, it has the ledger keep the former state (``state.set_aside``).
+    # Keep an application's newest version even if no node runs it, until its rank is forgotten (RANKS_MAX), because
+    # its nodes may only be restarting. Meanwhile the leader follows the older code, and may delete or change a
+    # schedule of the newest version. It sees from this table which schedules those are, and has the ledger keep
+    # their former state (``state.set_aside``), so that they can go on when the nodes are back.
     by_rank = sorted(state.node_codes.items(), key=lambda each: each[1].rank)
     newest = {code.app: digest for digest, code in by_rank if digest in state.ranks}
     kept = {*state.code_of.values(), *newest.values()}
@@ -59,7 +62,8 @@ def declare(state: LedgerState, command: Declare) -> Done:
 
 
 def running_nodes(state: LedgerState) -> set[str]:
-    """Returns the nodes that are live, or are silent but may still run tasks."""
+    """Returns the names of the nodes that have a live session, or are *absent*: silent, but their tasks may still
+    run."""
     absent = (each.node for each in state.absent.values() if not isinstance(each, WorkerLease))
     return {*state.session_of, *absent}
 
@@ -76,7 +80,8 @@ def rank_of_worker(state: LedgerState, code: bytes, source: str) -> int:
 
 def _rank(state: LedgerState, version: bytes) -> int:
     if version not in state.ranks:
-        # A worker's code from before version 8 may have its rank only in ``state.codes``.
+        # The new rank must be above all others. A worker's code from before RANKS_SINCE may have its rank only in
+        # ``state.codes``, so look there, too.
         known = (*state.ranks.values(), *(code.rank for code in state.codes.values()))
         state.ranks[version] = max(known, default=0) + 1
     return state.ranks[version]

@@ -23,8 +23,9 @@ from oncekeeper.raft.ledger.commands import Proposal
 
 PROPOSAL_VERSION = 1  # of a proposal's byte format, not of the ledger's rules
 PROPOSAL_BYTES_MAX = 32 * 1024 * 1024
-"""Room for as many ids as one command may name by default: 1,048,576 hashed idempotency keys are 18 MiB. A claim's
-other fields, such as its fingerprints, and the proposal's other commands must fit into the rest."""
+"""One command may name 1,048,576 tasks by default, whose ids take 18 MiB if each has 16 bytes. This limit leaves
+room for such a command. Its other fields, such as a checksum for each task, and the proposal's other commands must
+fit into the rest."""
 
 _SNAPSHOT_MAGIC = b"OKsnap"
 _SNAPSHOT_HEAD = struct.Struct(">6sBQI")  # magic, version, the body's length in bytes, CRC32C
@@ -92,9 +93,10 @@ def open_snapshot(stored: bytes | memoryview | ByteReader) -> tuple[int, ByteRea
 
 
 def _size_and_checksum(version: int, pieces: Iterable[bytes]) -> tuple[int, int]:
-    """Returns the size and the CRC32C of the body. From version 2 on the checksum covers the version too."""
+    """Returns the size and the CRC32C of the body. From version 2 of the ledger's rules on, the checksum also
+    covers the header's version byte, so that damage to that byte is noticed."""
     size = checksum = 0
-    for piece in pieces:  # in pieces, because each call of ``extend`` holds the GIL
+    for piece in pieces:  # one long call of ``extend`` would hold the GIL, and so block other threads
         size += len(piece)
         checksum = google_crc32c.extend(checksum, piece)
     return size, checksum if version == 1 else google_crc32c.extend(checksum, bytes((version,)))

@@ -2,11 +2,13 @@
 
 The *ledger* is the replicated record of who may run which task, and how tasks have ended. Everything here is frozen
 data. A ``Proposal`` holds a batch of commands, and is one *entry* of the Raft log; the codec (raft/ledger/codec.py)
-turns it into versioned bytes. Each command gets one answer (answers.py, which explains outcomes such as SETTLED),
-and may cause events (events.py).
+turns it into versioned bytes. Each command gets one answer (raft/ledger/answers.py), and may cause events
+(raft/ledger/events.py). Most commands about tasks are answered with an *outcome* for each id, such as SETTLED (done
+as asked) or FENCED (refused: it is about another claim, or contradicts an earlier report).
 
-The commands about sessions, schedules and values are defined in session_commands.py, schedule_commands.py and
-value_commands.py. ``Command`` below lists all of them, and callers import them from here.
+The commands about sessions, schedules and values are defined in raft/ledger/session_commands.py,
+raft/ledger/schedule_commands.py and raft/ledger/value_commands.py. ``Command`` below lists all of them, and callers
+import them from here.
 
 These fields mean the same wherever they occur:
 
@@ -14,7 +16,7 @@ These fields mean the same wherever they occur:
     session      the number of a node's registration in the ledger (*session*), or of a remote worker's (*lease*)
     node         the name of that node or worker; ``incarnation`` grows each time that it registers anew
     fence        the index of the entry that granted a claim; it names that claim
-    by, reason   who has asked for it, and why, in words for people (but see ``Rule`` and cancel_causes.py)
+    by, reason   who has asked for it, and why, in words for people; code looks for a few fixed texts in ``by``
 
 A *claim* is the right to run a task, and its *holder* is the session or lease that has it. To *settle* is to close
 a claim with a result. A *suspect* is a task in doubt, because its holder was lost, or does not know the result.
@@ -79,8 +81,9 @@ class Fact(IntEnum):
     FAILED = 4  # the handler raised an exception, which means that the task did not take effect
     GAVE_UP = 5  # as FAILED, and a retry is useless: the handler said so, or the task is invalid. Version 6
     UNKNOWN = 6  # the journal is lost or proves nothing, so the task may have started. Version 6
-    # As STARTED, and it still ran a second after its silent holder should have killed it (``Claim.grace_ms``), as
-    # on a frozen machine. So it may have taken effect after a resolution "not executed" (``Dismiss``). Version 8
+    # As STARTED, and the task outlived its deadline. A holder that cannot reach the ledger must kill its tasks when
+    # ``Claim.grace_ms`` is over, but this one still ran a second later, as on a frozen machine. So it may have
+    # taken effect even after a resolution "not executed" (see ``Dismiss``). Version 8
     RAN_ON = 7
 
 
@@ -89,10 +92,11 @@ class Lost(IntEnum):
 
     STARTED = 0  # the task had started, and nobody knows how it ended
     # As STARTED, but another task in its process may be to blame: that process died, or was blocked before the task
-    # reached its time limit. From now on it gets a process of its own
+    # reached its time limit. The task's further attempts get a process of their own
     SHARED = 1
-    # Nobody knows whether it has ever started. That includes a task that this claim has not started, but that may
-    # have run before without the ledger knowing: long ago, under another id, or before a recovery
+    # Nobody knows whether the task has ever started. A node also says this of a task that it has not started, if
+    # the task may have run before without the ledger knowing: so long ago that it is forgotten, under another id
+    # (its handler has changed queues), or before a recovery
     UNKNOWN = 2
     RAN_ON = 3  # as Fact.RAN_ON. Version 8
 
@@ -111,9 +115,9 @@ class Verdict(IntEnum):
 class Advance(msgspec.Struct, frozen=True, array_like=True, tag="A"):
     """Moves ledger time forward by the monotonic time that the leader has measured. Nothing else moves it.
 
-    The ledger limits how much one command can add. When the timekeeper changes, the new one's first command
-    adds nothing, because its predecessor may have added the same time already. Catching up (``database_ms``) is an
-    exception to both.
+    The ledger limits how much one command can add (by default a second). When the ``timekeeper`` changes, the new
+    one's first command adds nothing, because its predecessor may have added the same time already. Neither rule
+    holds when the clock catches up after a standstill (``database_ms``).
     """
 
     timekeeper: str
@@ -125,8 +129,8 @@ class Advance(msgspec.Struct, frozen=True, array_like=True, tag="A"):
     Ledger time stands still while no such node runs, and catches up by this clock (raft/ledger/standstills.py).
     Version 8."""
     after_ms: int = 0
-    """The ``database_ms`` of the last Advance that the proposer has seen. If the ledger has another one by now,
-    this command has waited too long, and its ``database_ms`` is ignored."""
+    """The ledger's last ``database_ms``, as the proposer saw it; 0: none. If the ledger has another one by now,
+    another Advance has come in between. Then this command makes only an ordinary step, and catches up nothing."""
 
 
 class RaiseVersion(msgspec.Struct, frozen=True, array_like=True, tag="W"):
@@ -162,29 +166,34 @@ class Claim(msgspec.Struct, frozen=True, array_like=True, tag="C"):
     attempt: int = 0  # which attempt, from 1; the answer is STALE if the task is at another. 0: any
     scopes: tuple[str, ...] = ()  # the limits that apply, such as "queue:mail" (raft/ledger/limits.py)
     revision: int = 0
-    """The index of the last entry that changed a limit, as far as the node knew. If there is a later one,
-    ``scopes`` may be wrong, and the claim is answered LIMITED. -1 always fits, and marks the claim as a
-    recovery's: for example, it is granted even before the time to which its task was rescheduled. Version 2."""
+    """The index of the last entry that changed a limit, as far as the node knew; 0: none has. If a limit has
+    changed since, ``scopes`` may be wrong, so nothing is granted (outcome LIMITED), and the node asks again. -1
+    skips this check. Only a recovery sends it, which claims tasks to put them in doubt or to end them, and runs
+    none. Its claim is granted even before the time to which a task was rescheduled. Version 2."""
     start_within_ms: int = 0
-    """How long after proposing this the node may still start the tasks. A rate counts their starts for that much
-    longer. 0: no rate applies, and they may start at any time. Version 2."""
+    """For tasks under a *rate* (at most N starts in a window of time): the node promises to start them within this
+    time after it has proposed the claim, or else to give them back. The ledger counts them against the rate for the
+    window plus this time. 0: no rate applies, and they may start at any time. Version 2."""
     lane: int = 0
-    """The number of the node's pool of workers that would run the tasks. Each pool waits for a limit by itself
-    (raft/ledger/limit_queue.py). Version 6."""
+    """The number of the node's pool of workers that would run the tasks. If a limit refuses the claim, this pool
+    gets its own place in the queue of those that wait for limits (raft/ledger/limit_queue.py). Version 6."""
     since_ms: int = 0
-    """Orders the pools that wait for a limit, the lowest first. It is the time since which the first of these tasks
-    has been ready to run (wall clock), less 2**44 for each level of its urgency, so that priority outweighs age
-    (node/coordinator/scheduling/urgency.py). Version 6."""
+    """The pool's place in that queue, the lowest first. It is the time since which the first of these tasks has
+    been ready to run (wall clock), less 2**44 for each level of urgency, which comes mainly from the task's
+    priority. So a more urgent task is always in front of an older one (node/coordinator/scheduling/urgency.py).
+    Version 6."""
     rank: int = 0
     """Orders claims with the same ``since_ms``, the lowest first. It is usually the first task's range id, or else
-    its offset in the task log. Both fields count only with ``scopes``. Version 6."""
+    its offset in the task log. ``since_ms`` and ``rank`` are ignored if ``scopes`` is empty. Version 6."""
     lease: int = 0  # the remote worker that shall hold the claim; 0: the session holds it. Version 6
     needs_permit: bool = False
     """Whether each task is granted only if it has a permit for its value (``Admit``). Version 6."""
     grace_ms: int = 0
     """If their holder goes silent: how long the tasks may run on after its session or lease has expired. They are
     suspects after that, or when the holder is closed. 0: as soon as it lapses. Version 7."""
-    after: Ids | None = None  # the claim is rejected unless all of these are executed. Version 7
+    after: Ids | None = None
+    """The claim is rejected unless all of these tasks are executed; None: no such condition. So one proposal can
+    settle a task and claim the task that waits for it. Version 7."""
     fingerprints: tuple[bytes, ...] | None = None
     """The task log may have several submits of one id, with different arguments, and only the first that asks may
     run. So the claim has a checksum of each task (dedup/first_submits.py), and gets STALE for an id for which the
@@ -194,8 +203,9 @@ class Claim(msgspec.Struct, frozen=True, array_like=True, tag="C"):
 
 
 class Expire(msgspec.Struct, frozen=True, array_like=True, tag="EX"):
-    """Cancels tasks that still wait, for a first attempt or a retry, after their handler's ``expires``, as the
-    proposer has found. A task is not cancelled if it stands for one that has not expired. Version 8."""
+    """Cancels tasks that have waited, for a first attempt or a retry, for longer than their handler's option
+    ``expires`` allows. The proposer has found them. A task is spared if it stands for a merged one that has not
+    expired yet. Version 8."""
 
     ids: Ids
     before_ms: int
@@ -205,9 +215,10 @@ class Expire(msgspec.Struct, frozen=True, array_like=True, tag="EX"):
 
 
 class DoubtRuns(msgspec.Struct, frozen=True, array_like=True, tag="DR"):
-    """A node tells that *runs* (calls of workflows) may have gone further than their restored histories say.
-    Nodes then put their further *steps*, the tasks that they start, in doubt before the first attempt, unless the
-    step has ``on_doubt="rerun"`` (raft/ledger/run_doubts.py). Version 8."""
+    """After the task log has lost its latest part, as in a restore from a backup, *runs* (calls of workflows) may
+    start *steps* (their tasks) that they have started before. This command names those runs. Nodes then put each of
+    their further steps in doubt instead of starting its first attempt, unless the step is safe to repeat
+    (``on_doubt="rerun"``; raft/ledger/run_doubts.py). Version 8."""
 
     before_ms: int  # the runs that were submitted before this time (wall clock)
 
@@ -224,7 +235,7 @@ class Settlement(msgspec.Struct, frozen=True, array_like=True):
     result: Result
     delay_ms: int = 0
     """With RETRY: the time until the next attempt. With DOUBT: how long a program outside of the cluster, which has
-    fetched the task, might still be running it."""
+    fetched the task, might still be running it (see ``Extend``); 0: there is none. Other results ignore it."""
     lost: Lost = Lost.STARTED  # DOUBT only
 
 
@@ -247,9 +258,10 @@ class Testify(msgspec.Struct, frozen=True, array_like=True, tag="T"):
     """Reports what a node's work journals say about suspects.
 
     A node can only testify about its own claims, of this incarnation or an earlier one. Each incarnation can
-    testify once about an id and fence: a later testimony is ignored, and answered FENCED if it would close the
-    suspect. So is NEVER_STARTED after the testimony of any incarnation. A remote worker's report is sent under its
-    lease's incarnation plus 1, because a settlement as DOUBT may have used up the lease's own.
+    testify once about an id and fence: its later testimony changes nothing, and is answered FENCED if it would
+    close the suspect. NEVER_STARTED is also FENCED once any incarnation has said that the task started, or may
+    have: the record of that start may have been lost since. A settlement as DOUBT counts as the testimony of the
+    holder's incarnation. So a remote worker's own report is sent under its lease's incarnation plus 1.
     """
 
     node: str
@@ -264,8 +276,9 @@ class Rule(msgspec.Struct, frozen=True, array_like=True, tag="R"):
     decides is usually the handler's *check* (a function that looks for the task's effect), its *policy* for doubts
     (``on_doubt``), or a person.
 
-    Send HELD only after the task's message was parked, because nodes then skip it in the task log. The exception is
-    a recovery that lacks the message: it says so with ``by`` HELD_WITHOUT_MESSAGE (dedup/suspects.py).
+    Nodes skip a held task when they read it in the task log. So send HELD only after the task's message was parked,
+    or the task could never run again. The exception is a recovery that lacks the message: it sets ``by`` to
+    HELD_WITHOUT_MESSAGE (dedup/suspects.py), and nodes do not skip such a task.
     """
 
     ids: Ids
@@ -328,9 +341,11 @@ class Revive(msgspec.Struct, frozen=True, array_like=True, tag="V"):
     ids: Ids
     by: str = ""
     seen_index: int = 0
-    """With ``seen_ms``: the index and the ledger time of the proposer's replica before it parked the tasks'
-    messages for the retry. A task that was cancelled later stays cancelled, because another retry may have used up
-    its message. 0: no such condition. Version 7."""
+    """A retry first parks the task's message, and then sends this command; the leader then moves the message into
+    the task log. If the command is late, another retry may have used up that message, and the task was cancelled
+    again. Revived now, it would wait for ever. So ``seen_index`` and ``seen_ms`` are the last applied entry and the
+    ledger time that the proposer knew before it parked, and a task that was cancelled later stays cancelled.
+    ``seen_index`` 0: no such condition. Version 7."""
     seen_ms: int = 0
     forgotten: bool = False
     """Whether to revive also ids that the ledger does not know. The proposer has seen that they have failed, so
@@ -371,20 +386,23 @@ class Hold(msgspec.Struct, frozen=True, array_like=True, tag="O"):
     ids: Ids
     hold_ms: int
     due_ms: int = 0
-    """The task's new due time (wall clock); 0: any earlier reschedule stays in force. When the hold ends
-    (``hold_ms`` 0), the task log has this time, and the ledger lets no copy of the task start before it. While the
-    hold lasts, the reschedule may still fail. So then this only lowers a time that the ledger has noted before, and
-    sets none otherwise (raft/ledger/steering.py). Version 8."""
+    """The task's new due time (wall clock); 0: the time of any earlier reschedule stays in force. A reschedule
+    holds the task, writes this time to the task log, and ends the hold. With the ending command (``hold_ms`` 0),
+    the ledger notes the time, and grants no claim before it. With the others, the write may yet fail. So they only
+    lower a later time that the ledger has from an earlier reschedule, and otherwise note none
+    (raft/ledger/steering.py). Version 8."""
     turn: int | None = None
-    """Reschedules of one task take turns. 0 asks for a turn: the answer has its number as the fence, or is HELD if
-    another reschedule is at work. Another one may take the turn when two thirds of the latest ``hold_ms`` have
-    passed. Later commands name the number, and get STALE if the turn is lost. None: no turn is needed.
-    Version 8."""
+    """Only one reschedule at a time may work on a task, or the task log and the ledger could end up with different
+    times. 0 asks for that *turn*: the answer has the turn's number in its field ``fence``, or is HELD if another
+    reschedule has it. But once two thirds of that one's latest ``hold_ms`` have passed, its turn may be taken.
+    Later commands name the number, and get STALE if the turn was lost. None: turns are not checked, as in a
+    recovery. Version 8."""
 
 
 class Renew(msgspec.Struct, frozen=True, array_like=True, tag="RN"):
-    """The ledger forgets after a time how a task has ended. This restarts that time, if it is half over, for tasks
-    whose end must stay known, as when others wait for them (raft/ledger/renewal.py). Version 6."""
+    """The ledger forgets ended tasks after some weeks, except executed ones with a range id. This command makes
+    that time begin anew for those of the tasks for which half of it is over. The leader sends it for tasks whose
+    end must stay known, as when others wait for them (raft/ledger/renewal.py). Version 6."""
 
     ids: Ids
 
@@ -420,8 +438,8 @@ class PutLimit(msgspec.Struct, frozen=True, array_like=True, tag="M"):
 
 
 class PutClass(msgspec.Struct, frozen=True, array_like=True, tag="K"):
-    """Records what the nodes have measured of a handler: whether its tasks compute or wait, and how long they
-    take. By this, all nodes choose the tasks' pool of workers, and how many they claim."""
+    """Records what the nodes have measured of a handler, or its code declares: whether its tasks compute or wait,
+    and how long they take. By this, all nodes choose the tasks' pool of workers, and how many they claim."""
 
     handler: str
     kind: str  # "cpu" or "io"
@@ -434,7 +452,7 @@ class PutAccess(msgspec.Struct, frozen=True, array_like=True, tag="E"):
 
     name: str
     role: str = ""
-    digest: bytes = b""  # 32 bytes, of its key, which no node stores; required unless the role is empty
+    digest: bytes = b""  # 32-byte hash of the secret key, which no node stores; unused without a role
     expires_ms: int = 0  # wall clock; 0: never
     by: str = ""
 
@@ -443,7 +461,7 @@ class Declare(msgspec.Struct, frozen=True, array_like=True, tag="DC"):
     """Says which version of which application a node runs (raft/ledger/code_versions.py). Version 8."""
 
     node: str
-    app: str  # a digest of the names of its applications
+    app: str  # a digest of the names of the node's applications, so it stays the same from version to version
     code: bytes  # a digest of the version; empty: the node has no application
     handlers: bytes  # the encoded list of its handlers; the ledger only stores it
     handler_queues: tuple[tuple[str, str], ...] = ()

@@ -45,10 +45,10 @@ class SessionClosed(msgspec.Struct, frozen=True, array_like=True, tag="sc"):
     node: str
     incarnation: int
     why: str
-    """"left": it has signed off (``Leave``). "lapsed": it was silent, also if a person has then closed it
-    (``Abandon``). "replaced": a newer incarnation has joined. But an absent lease whose worker begins anew is
-    "lapsed", because that request gets no new lease. "lapsed" and "replaced" differ only in what people are
-    told."""
+    """"left": it has signed off (``Leave``). "lapsed": it was silent for too long, or a person has closed it while
+    it was absent (``Abandon``). "replaced": a newer incarnation has joined. One exception: if a remote worker
+    registers anew while its lease is absent, that request only closes the old lease, as "lapsed", and the worker
+    must ask again. The ledger treats "lapsed" and "replaced" alike; they differ only in what people are told."""
 
 
 class LeaseOpened(SessionOpened, frozen=True, array_like=True, tag="lo"):
@@ -60,8 +60,8 @@ class LeaseClosed(SessionClosed, frozen=True, array_like=True, tag="lc"):
 
 
 class ReachChanged(msgspec.Struct, frozen=True, array_like=True, tag="rc"):
-    """A session or lease has become absent, or is live again (raft/ledger/absences.py). The number tells which of
-    the two it is: those of leases are above LEASES_FROM."""
+    """A session or lease has become absent, or is live again (raft/ledger/absences.py). ``session`` is a lease if
+    it is above LEASES_FROM (2**48), and a node's session otherwise."""
 
     session: int
     node: str
@@ -77,13 +77,15 @@ class Suspected(msgspec.Struct, frozen=True, array_like=True, tag="su"):
     node: str  # the node that had the claim
     incarnation: int
     why: str
-    """As in SessionClosed. With "lapsed" the holder may still be absent, and only this claim's grace is over. Or
-    "doubt": the holder itself has reported that it does not know the result."""
+    """"left", "lapsed" or "replaced", as in SessionClosed. But "lapsed" may also mean that only this claim's grace
+    is over, while the holder stays absent for its other claims. "doubt": the holder itself has reported that it
+    does not know the result."""
 
 
 class Testified(msgspec.Struct, frozen=True, array_like=True, tag="te"):
     """A holder has reported how far these tasks' attempt came (``fact``), such as "never started" or "finished".
-    They are suspects, or were resolved without its report."""
+    The tasks were suspects when the report came, or became suspects by it, or had already been resolved as "not
+    executed" while the holder was silent."""
 
     ids: Ids
     fence: int
@@ -105,9 +107,10 @@ class Resolved(msgspec.Struct, frozen=True, array_like=True, tag="re"):
 
 
 class Freed(msgspec.Struct, frozen=True, array_like=True, tag="fr"):
-    """These ids may be claimed again, some of them only after a delay. The exception is a task that was cancelled
-    during its attempt: it may be named here, but is cancelled now (``Deleted``). If their messages were *parked*
-    (stored for a person), this event has the leader append them to the task log again."""
+    """These tasks wait for an attempt again, or a delay of theirs has ended. A task whose retry has a delay can be
+    claimed only after that. A task that was cancelled during its attempt may be named, too, although it is
+    cancelled now (``Deleted``). If a task's message was *parked* (stored apart, for a person), the leader appends
+    it to the task log again on this event."""
 
     ids: Ids
 
@@ -119,8 +122,9 @@ class Deleted(msgspec.Struct, frozen=True, array_like=True, tag="de"):
 
     ids: Ids
     by: str
-    """Who has cancelled them, or the cause: "its expiry", or "the failure of task ID", which stood for them or for
-    which they waited."""
+    """Who has cancelled them, or one of two fixed causes: "its expiry" (they waited longer than their handler's
+    ``expires``), or "the failure of task ID". That task either stood for them, or had to succeed before they could
+    start."""
 
 
 class LettersClosed(Deleted, frozen=True, array_like=True, tag="lx"):
@@ -143,8 +147,9 @@ class QueueChanged(msgspec.Struct, frozen=True, array_like=True, tag="qc"):
 
 
 class LimitChanged(msgspec.Struct, frozen=True, array_like=True, tag="li"):
-    """The limit of this queue or handler was set, changed or removed. Beside rate and concurrency, a queue's limit
-    has its share of the workers. Or a claim under the limit has closed while a session waits for room."""
+    """Tells nodes to look again at what a limit allows, for one of two reasons. The limit of this queue or handler
+    was set, changed or removed; that includes a queue's share of the workers. Or a claim that counted for the limit
+    has closed, while some session waits for room under it."""
 
     scope: str  # "queue:NAME" or "handler:NAME"
 
@@ -153,9 +158,9 @@ class ValuesFreed(msgspec.Struct, frozen=True, array_like=True, tag="vf"):
     """These values may have room for another permit or start now, or a permit of theirs has got a new rule."""
 
     keys: tuple[bytes, ...]
-    """For each value, a 16-byte hash of it and of its handler. With the option ``ordered``, the tasks of a value
-    get one permit in turn, in the order of their submits. Several handlers may share such an order under a name,
-    which then takes the handler's place in the hash."""
+    """For each value, a 16-byte hash of the value and its handler's name. With the option ``ordered`` (the tasks of
+    a value run one by one, in the order of their submits), the hash has the order's name instead, so that several
+    handlers can share one order."""
 
 
 class TasksMerged(msgspec.Struct, frozen=True, array_like=True, tag="tm"):
@@ -164,9 +169,9 @@ class TasksMerged(msgspec.Struct, frozen=True, array_like=True, tag="tm"):
     ids: Ids
     into: TaskId
     had_permit: bool = False
-    """With debounce: whether these tasks had the value's permit until now, and ``into`` has replaced them. Such a
-    task was waiting out its debounce time. If that is long, it has a row in the table of delayed tasks, which
-    the leader then deletes (node/leader/delay_cleaner.py)."""
+    """Only with debounce. True: the task in ``ids`` had the value's permit and was waiting out its debounce time,
+    and the newer task ``into`` has replaced it. If that wait was long, the replaced task has a row in the table of
+    delayed tasks, which the leader now deletes (node/leader/delay_cleaner.py)."""
 
 
 class MergeEnded(msgspec.Struct, frozen=True, array_like=True, tag="me"):
@@ -176,7 +181,7 @@ class MergeEnded(msgspec.Struct, frozen=True, array_like=True, tag="me"):
     ids: Ids
     into: TaskId
     handler: str
-    """The handler of ``into``, under which the nodes count the merged tasks."""
+    """The handler of ``into``. Each node adds the tasks to its count of merged tasks for this handler."""
     is_executed: bool
 
 
@@ -201,13 +206,14 @@ class Effects(msgspec.Struct, frozen=True):
     """The index of the entry."""
     proposal: Proposal
     answers: tuple[Answer, ...]
-    """One for each command of ``proposal``, in their order. An unreadable entry has no commands, and one answer."""
+    """One for each command of ``proposal``, in their order. For an entry that the ledger cannot read, ``proposal``
+    has no commands, and this has a single ``Rejected``."""
     events: tuple[Event, ...]
     """What the commands have changed. Only the proposer waits for the answers, but all nodes act on these. A node
     that catches up by a snapshot gets none for the entries that it covers, and reads the ledger's state instead."""
     repeated: bool = False
-    """Whether this same proposal was, or may have been, applied before. Then nothing has changed. ``answers`` are
-    those of the first time, or Rejected if these are forgotten or were for another number of commands. But once
-    the ledger has forgotten the proposer itself, it takes a repeat for a new proposal, and applies it again. It
-    forgets a proposer that has been idle for long (by default an hour), or to make room. So commands that a node
-    repeats without a time limit must be safe to apply twice (raft/ledger/tokens.py)."""
+    """Whether the ledger took this proposal for a repeat, by its proposer and sequence number, and so has changed
+    nothing. ``answers`` are then those of the first time. They are ``Rejected`` if those are forgotten, or were for
+    another number of commands. False does not prove that the proposal is new: the ledger forgets a proposer that
+    has been idle for long (by default an hour), or to make room, and then applies its repeats again. So commands
+    that a node repeats without a time limit must be safe to apply twice (raft/ledger/tokens.py)."""

@@ -30,10 +30,13 @@ def check_fingerprints(state: LedgerState, fingerprints: tuple[bytes, ...] | Non
 def bind(
     state: LedgerState, ids: Ids, fingerprints: tuple[bytes, ...] | None
 ) -> Iterable[tuple[Ids, int, bool]]:
-    """Binds the unbound ids that are new or waiting. Returns all in parts: (ids, count, whether they may go on).
+    """Binds each unbound id to its fingerprint, if the task is new or waits for an attempt. Returns all ``ids`` in
+    their order, divided into parts: (ids, count, whether they may go on). An id may not go on if it is bound to
+    another fingerprint.
 
-    ``fingerprints``: one for each id. Empty: the node has computed none, so only ids that are not bound may go on.
-    An empty fingerprint says the same of one id. None: nothing is compared, and all may."""
+    ``fingerprints`` has one for each id, or is one of two special values. (): the node has computed none, so only
+    the unbound ids may go on; ``b""`` says the same of a single id. None: nothing is compared, and all may go
+    on."""
     firsts = state.firsts
     count = len(ids)
     if fingerprints is None or state.version < FIRSTS_SINCE:
@@ -52,9 +55,9 @@ def bind(
 
 
 def bind_all_new(state: LedgerState, ids: Ids, fingerprints: tuple[bytes, ...] | None) -> bool:
-    """Does ``bind`` for the usual claim: each id has a fingerprint, occurs once, is new and unbound, and is a key
-    (bytes) and not a number. Returns True then, and the caller need not look the ids up again. Otherwise it changes
-    nothing."""
+    """A short cut for ``bind`` in the usual claim: each id has a fingerprint, occurs once, is new and unbound, and
+    consists of 16 bytes (``ids.keys``) rather than being a number (``ids.runs``). Then it binds them all and
+    returns True, and the caller need not look them up again. Otherwise it changes nothing, and returns False."""
     if not fingerprints or state.version < FIRSTS_SINCE or ids.runs or state.firsts.has_any(ids):
         return False
     count = len(ids)
@@ -67,9 +70,9 @@ def bind_all_new(state: LedgerState, ids: Ids, fingerprints: tuple[bytes, ...] |
 
 
 def parked_submits(state: LedgerState, command: Revive, count: int) -> dict[TaskId, tuple[bytes, int]]:
-    """For a person's retry (``Revive``): returns the fingerprint of each task's stored message, and the time before
-    which the task must not start (wall clock). Empty if the command has no fingerprints. It has them only if the
-    task log stores every submit of an id, as Kafka does."""
+    """For a person's retry (``Revive``): returns, by task id, the fingerprint of the message that the retry has
+    stored, and the time before which the task must not start (wall clock; 0: at once). Empty if the command has no
+    fingerprints. A node sends them only if the task log stores every submit of an id, as Kafka does."""
     if state.version < FIRSTS_SINCE or not command.fingerprints:
         return {}
     check_fingerprints(state, command.fingerprints, count)

@@ -16,8 +16,8 @@ from oncekeeper.raft.ledger.state import LedgerState
 HANDLER_QUEUES_SINCE: Final = 8
 """The first version of the ledger's rules that keeps this table."""
 QUEUES_KEPT: Final = 8
-"""How many queues of a handler are remembered: those that were declared last. For each task with a key, a node must
-look up one further id for each of the other queues."""
+"""How many queues of a handler are remembered: those that were declared last. The number is small, because each
+further queue costs a node one more id to look up, for each task with a key."""
 HANDLERS_KEPT: Final = 20_000
 """How many handlers are remembered: those that were declared last."""
 
@@ -31,7 +31,8 @@ def note_queues(state: LedgerState, declared: tuple[tuple[str, str], ...]) -> No
         check_name("queue", queue)
     table = state.handler_queues
     for handler, queue in declared:
-        # The handler and its queue both move to the end, so that the first ones are the longest unused.
+        # Move the handler to the end of the table, and the queue to the end of the handler's list. So those that
+        # were declared longest ago are at the front, and are dropped first.
         others = [each for each in table.pop(handler, ()) if each != queue]
         table[handler] = (*others, queue)[-QUEUES_KEPT:]
     for handler in list(table)[:-HANDLERS_KEPT]:

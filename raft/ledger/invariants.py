@@ -33,8 +33,9 @@ def check_invariants(state: LedgerState) -> None:
     numbers: dict[type[TaskValue], int] = dict.fromkeys(
         (OpenClaim, Suspect, Waiting, Dead, Cancelled, Closed, MergedTask), 0
     )
-    # How many ids belong under each (``id()`` of a home, number). A home groups its ids by a number: claims and
-    # suspects by fence, merged tasks by ``merge``, and waiting ones by the minute in which they may be forgotten.
+    # Counts the ids that each home should list, for ``_check_indexes``. The key is (Python's ``id()`` of the home,
+    # number), because a home groups its ids under numbers: claims and suspects by fence, merged tasks by ``merge``,
+    # and waiting ones by the minute in which they may be forgotten.
     by_home: dict[tuple[int, int], int] = {}
     held = 0
     failed = state.states.failed.view()
@@ -58,8 +59,8 @@ def check_invariants(state: LedgerState) -> None:
     _check_schedules(state)
     _check_limits(state)
     _check_permits(state)
-    # Only a task that is neither new nor executed may have notes of its earlier attempts (``pasts``), or of its
-    # first claim that was put in doubt or given back (``lost_fences``).
+    # ``pasts`` has notes of a task's earlier attempts, and ``lost_fences`` the fence of its first claim that was
+    # put in doubt or given back. Both must be dropped when the task is executed or forgotten (is new again).
     for ids, past in state.pasts.items():
         known = all(value is not None for _, value in state.states.spans(ids))
         _require(known, f"{ids} is new or executed, and has {past}")
@@ -69,8 +70,9 @@ def check_invariants(state: LedgerState) -> None:
     for ids, from_ms in state.steering.expires_from.items():
         is_kept = all(not isinstance(value, Cancelled | None) for _, value in state.states.spans(ids))
         _require(is_kept, f"{ids} is new, executed or cancelled, and expires from {from_ms}")
-    # ``stopped`` has the tasks that were cancelled during an attempt, and ``last_attempts`` those that were denied
-    # a further one. Both say who has done that.
+    # ``stopped`` has the tasks that were cancelled while they ran, and ``last_attempts`` those that may finish
+    # their attempt but get no further one, each with who has asked for that. Both must be dropped as soon as the
+    # task is neither claimed nor a suspect.
     for ids, by in (*state.stopped.items(), *state.steering.last_attempts.items()):
         values = [value for _, value in state.states.spans(ids)]
         at_work = all(isinstance(value, OpenClaim | Suspect) for value in values)
@@ -152,11 +154,11 @@ def _check_leases(state: LedgerState) -> None:
 
 
 def _check_schedules(state: LedgerState) -> None:
-    """A deleted schedule may be kept (*set aside*), in case its *code* (a version of the application) comes back.
-    Otherwise only its *era* may stay, a number in its tasks' ids. That grows whenever the schedule follows a wall
-    clock that was set back to before a time that has fired, so that such times fire again under new ids. Its
-    *leaps* (notes of recent clock jumps, and of long gaps in its runs) and its *overlap* (whether its tasks may
-    run side by side) must go. A *firing* is a due time whose task was decided, but may not be in the log yet."""
+    """A deleted schedule may be kept as a whole (*set aside*), in case the version of the application (*code*) that
+    declared it comes back. Otherwise it must leave neither its *overlap* (whether its tasks may run side by side)
+    nor its *leaps* (notes of recent clock jumps and long gaps). Only its *era* stays: a number in its tasks' ids,
+    which grows when a clock that was set back makes times fire again. Without it, a new schedule of that name could
+    reuse ids. A *firing* is a due time whose task was decided, but may not be in the task log yet."""
     for name, schedule in state.schedules.items():
         _require(schedule.revision <= state.index, f"schedule {name} is from after index {state.index}")
         _require(schedule.fired_ms >= 0 and schedule.since_ms >= 0, f"schedule {name} has no times")

@@ -3,12 +3,13 @@ From version 7 of the ledger's rules on.
 
 A forgotten key cannot be brought back. So each node tells its setting (its *wish*) to the *ledger*, the cluster's
 replicated state, and the longest one counts: one node with a wrong setting makes the cluster forget nothing. A node
-that has told nothing has the default, 35 days. A time below that also shortens how long results are kept.
+that has told nothing has the default, 35 days. A time below that also shortens how long the task log keeps results,
+because a result must be gone before its key can be used again.
 
-A longer time applies at once. A shorter one is approached slowly. A task may wait for an executed one, whose key
-must not be forgotten meanwhile. The leader *renews* such a key, which restarts its time. But it does so only when
-half of the time in force (``keyed_retention_ms``) has passed (raft/ledger/renewal.py). A sudden step could forget
-the key before that.
+A longer time applies at once. A shorter one is approached slowly, for this reason: a task may wait for an executed
+one, whose key must not be forgotten meanwhile. The leader *renews* such a key, which restarts its time. But it does
+so only when half of the time in force (``keyed_retention_ms``) has passed (raft/ledger/renewal.py). If that time
+were cut by more than half at once, the key could be forgotten before it was due for renewal.
 """
 
 from __future__ import annotations
@@ -24,15 +25,15 @@ from oncekeeper.raft.ledger.versions import NEW_COMMANDS
 
 DAY_MS = 86_400_000
 KEEP_MS_MIN = 7 * DAY_MS
-"""A partition's next owner reads the task log again from the committed position, which a waiting task may hold back
-for a day. The keys of the executed tasks that it then reads must still be known. And the leader may need a day to
-go through the waiting tasks, and renew the keys that they wait for. Both must end well before the ledger
-forgets."""
+"""The shortest time that a node may wish. It leaves a wide margin for two things that take up to a day each. First,
+a node that takes over a partition of the task log reads it again from its last saved position, which a waiting task
+may hold back for a day. The node must still recognise the executed tasks that it reads. Second, the leader may need
+a day to go through all waiting tasks, and renew the keys that they wait for."""
 KEEP_MS_MAX = 3650 * DAY_MS
 _SHRINK_MS = 5 * DAY_MS
-"""The time in force shrinks exponentially, with this time constant: by 18 % a day. A key is due for renewal at half
-of the time in force. So renewals may fail for about two days, or longer, before the shrinking time falls to the
-key's age."""
+"""The time in force shrinks exponentially, with this time constant: by 18 % a day. A key is due for renewal when
+its age is half of the time in force, and is forgotten when the two meet. At this pace that takes about two days or
+more, so renewals may fail for that long without harm."""
 
 
 def with_wish(keeping: KeyKeeping, command: KeepKeys) -> KeyKeeping:
@@ -52,8 +53,9 @@ def keep_keys(state: LedgerState, command: KeepKeys) -> Done:
     keeping = with_wish(state.key_keeping, command)
     kept_ms = state.settings.keyed_retention_ms
     if keeping.wanted_ms > kept_ms:
-        # Keys that are older than the shorter time may be forgotten already. ``known_from_ms`` notes the time of
-        # the ledger's clock from which on no executed key is missing.
+        # Keys that are older than the former, shorter time may be forgotten already, and the longer time does not
+        # bring them back. So note the time (by the ledger's own clock) from which on all executed keys are still
+        # known.
         keeping = replace(keeping, known_from_ms=max(keeping.known_from_ms, state.now_ms - kept_ms))
         state.set_settings(replace(state.settings, keyed_retention_ms=keeping.wanted_ms))
     state.key_keeping = keeping

@@ -5,11 +5,11 @@ replicated record of tasks. With a debounce, only a value's newest task shall ru
 *permit* to run after a newer one was executed: it had a delay, it waited for other tasks, or a person has retried
 it. Then it counts as executed without a run, because its arguments would replace the newer ones.
 
-The ledger cannot remember all values. It remembers those for which such a task is *expected*: one with a permit has
-failed or was cancelled, and may be retried, or a task says in its request for a permit that it may be overtaking a
-waiting one. It also remembers those that have run most recently. The latter are for a task that was cancelled
-before it had a permit: a person may retry it, but the ledger could not expect that, because it learns a task's
-value only when the task asks for a permit.
+To notice that, the ledger must know the value's last run, but it cannot remember that of all values. So it keeps
+two lists. One has the values for which a late task is *expected*: a task with a permit has failed or was cancelled,
+so a person may retry it; or a node has said that a task may be overtaking an older one that still waits. The other
+has the values that have run most recently. It covers the retry of a task that was cancelled before it asked for a
+permit. The ledger cannot expect such a task, because it learns a task's value only from that request.
 """
 
 from __future__ import annotations
@@ -38,8 +38,8 @@ class LastRunsRow(msgspec.Struct, frozen=True, array_like=True):
 class LastRuns:
     def __init__(self, row: LastRunsRow) -> None:
         self._expected = OrderedDict(row.expected)
-        """For the values whose task may ask late: the last executed task's id, submit time and place in the task
-        log; None if none is known. The key is a hash of the value. The value that is forgotten next comes first."""
+        """By a hash of each expected value: its last executed task (id, submit time and place in the task log), or
+        None if no run of it is known yet. The value that is forgotten next comes first."""
         self._recent = OrderedDict(row.recent)
         """The same for the other values that have run lately."""
 

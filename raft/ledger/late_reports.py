@@ -6,8 +6,9 @@ went silent or registered anew, and was then resolved as "not executed" (dedup/o
 
 A holder that cannot reach the ledger kills its task before the task is in doubt, but not if its whole machine is
 frozen. Then the task goes on for a moment when the machine wakes, perhaps long after a person or the handler's
-*check* (a function that looks for the task's effect) has said "not executed". The columns say what the holder
-reports of that old attempt:
+*check* (a function that looks for the task's effect) has said "not executed". In this table, a row is the task's
+state when the holder's report on that old attempt arrives, and a column is what the report says. "Executed" means
+that the ledger now marks the task so, and it does not run again:
 
     the task is now           it has finished                        it ran on, without a clear end
     waiting                   executed                               a late effect
@@ -36,8 +37,9 @@ from oncekeeper.raft.ledger.input_checks import check_name, check_text
 from oncekeeper.raft.ledger.state import LedgerState
 
 ENTRIES_MAX: Final = 65_536
-"""Once a minute, the overruled claims are cut down to this many; consecutive ids of one claim count as one. Little
-is lost by that, because the holders of most are dead, and never report."""
+"""Once a minute, the overruled claims are cut down to this many; consecutive ids of one claim count as one. A
+report on a dropped claim can no longer cause what the table above shows. That is rare, because most such holders
+are dead, and never report."""
 _SILENT = ("lapsed", "replaced")
 """The reasons for a doubt (``Suspect.why``) after which the holder may still run the task: it went silent, or has
 registered anew, as after a restart."""
@@ -51,10 +53,11 @@ def overrule(state: LedgerState, ids: Ids, suspect: Suspect, may_repeat: bool) -
 
 
 def hear_late(state: LedgerState, holder: int, fence: int, ids: Ids, fact: Fact) -> None:
-    """Takes a holder's last report about those of the ids whose claim was overruled, and ignores all others.
-    ``holder`` is the number of its registration in the ledger, and ``fence`` is the claim's number. The fact RAN_ON
-    means that the task still ran when it should have been killed, without a clear end. Any fact but that and
-    FINISHED only makes the ledger forget the claim."""
+    """Takes a holder's report (``fact``) on those of the ids whose claim was overruled, and ignores all other ids.
+    ``holder`` is the number of its registration in the ledger, and ``fence`` is the claim's number. FINISHED and
+    RAN_ON (the task still ran when it should have been killed, without a clear end) are the two columns of the
+    table above; other facts do not change the task. After any fact the ledger forgets the overruled claim, so only
+    one report counts."""
     for part, claim in state.overruled.find(holder, fence, merged([ids])):
         state.overruled.remove(part, claim)
         if fact in (Fact.FINISHED, Fact.RAN_ON):

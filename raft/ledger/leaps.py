@@ -43,8 +43,9 @@ def clock_of(state: LedgerState, name: str) -> ScheduleClock:
 
 
 def note_gap(state: LedgerState, name: str, last_ms: int, at_ms: int) -> None:
-    """Notes that all times between these two were missed, if they are more than STEP_MS_MAX apart. The clock may
-    have leapt, or the cluster was down."""
+    """Notes a gap: the schedule has missed its due times between its last time (``last_ms``) and the one that has
+    come now (``at_ms``). Only a gap of more than STEP_MS_MAX is noted. The clock may have leapt, or the cluster was
+    down."""
     if state.version >= LEAPS_SINCE and at_ms - last_ms > STEP_MS_MAX:
         _note(state, name, Leap(last_ms, state.now_ms, at_ms), clock_of(state, name).era)
 
@@ -60,16 +61,17 @@ def move_schedule(state: LedgerState, command: MoveSchedule) -> Done | Stale:
         return Stale()
     fires_again = known.fired_ms > command.to_ms
     if fires_again and any(each == name for each, _ in state.firings):
-        # A task of this schedule is still on its way to the task log. Its id contains the era, and every leader
-        # must compute the same id. So no new era may begin yet.
+        # ``state.firings`` has a task of this schedule that has fired, but may not be in the task log yet. Its id
+        # is computed from the era. If that changed now, a leader could append the task again under another id, and
+        # it would run twice.
         return Stale()
     clock = clock_of(state, name)
-    # The clock that the schedule leaves here may come back. The leader then moves the last time forward again, and
-    # the era stays. It takes any clock for the former one that is at most STEP_MS_MAX behind the earliest time that
-    # the former can show. But a move back into the gap that the last leap has missed shows that the former clock
-    # was wrongly ahead, perhaps by hardly more than that. So with ``was_ahead`` the leader allows only one second.
-    # Otherwise it could take the right clock for the wrong one, and the times that have fired too early would not
-    # fire again.
+    # The clock that the schedule leaves here may come back, and the leader then moves the last time forward again,
+    # in the same era. Normally it takes the present clock for that former one if it is at most STEP_MS_MAX behind
+    # what the former must show by now. ``was_ahead`` narrows that margin to one second. It is set if this move goes
+    # back into the gap of the last leap, which shows that the former clock had wrongly jumped ahead, perhaps by
+    # little more than STEP_MS_MAX. With the wide margin, the leader could mistake the corrected clock for the wrong
+    # one, and the times that have fired too early would not fire again.
     was_ahead = any(gap.left_ms <= command.to_ms < gap.missed_until_ms for gap in clock.leaps[-1:])
     _note(state, name, Leap(known.last_ms, state.now_ms, was_ahead=was_ahead), clock.era + fires_again)
     fired_ms = 0 if fires_again else known.fired_ms

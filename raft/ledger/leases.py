@@ -60,13 +60,14 @@ def enlist(state: LedgerState, command: Enlist) -> Joined | Gone:
             resume(state, absent)
             return _renew(state, absent)
         # The worker has begun anew, with a higher incarnation. Or it lacks ``resumes``, because it runs an older
-        # Oncekeeper that cannot go on under an absent lease. In both cases it has killed its tasks, so they may be
-        # put in doubt now.
+        # Oncekeeper that cannot go on under an absent lease. In both cases it has killed its tasks, so their extra
+        # time need not be awaited. Closing the lease puts them *in doubt*: nobody knows whether they took effect.
         close(state, absent, "lapsed")
         return Gone(command.continues)
     if command.continues:
         known = state.leases.get(command.continues)
-        # After a recovery from a backup, the ledger may have given the number to another worker.
+        # Check the name, too: a ledger that was recovered from a backup has forgotten its latest leases, and may
+        # have given this number to another worker since.
         if known is None or known.node != command.name:
             return Gone(command.continues)
         return _renew(state, known)
@@ -80,8 +81,9 @@ def enlist(state: LedgerState, command: Enlist) -> Joined | Gone:
     note_queues(state, command.handler_queues)
     if state.version >= RANKS_SINCE:
         rank = rank_of_worker(state, command.code, command.source)
-        # Each version of the application's source (``command.source``) has its own rank. Those that declare the
-        # same handlers share one code, which gets their highest rank.
+        # A deploy may change the application's source (``command.source`` is its digest) and leave the list of
+        # handlers as it is. Each source has its own rank, but they share one code, which gets the highest of these
+        # ranks.
         code = replace(code, rank=max(rank, code.rank) if command.code in state.codes else rank)
     if live is not None:
         close(state, live, "replaced")

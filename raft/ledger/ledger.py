@@ -20,7 +20,7 @@ raises nothing else.
 ``apply`` first looks up the *token* of a proposal: its proposer's id and its sequence number. A known token gets
 its first answers again, and changes nothing. So it is safe to repeat a proposal while its token is remembered
 (raft/ledger/tokens.py has the limits). ``_RULES`` names the function for each command. The state, and the functions
-that change it, are in state.py.
+that change it, are in raft/ledger/state.py.
 """
 
 from __future__ import annotations
@@ -86,10 +86,11 @@ CHECKSUM_ITEMS_MAX = 4000
 """A state is large if its tables together have more *items* than this: rows, each of which may stand for several
 consecutive ids. Its checksum then covers only its counts, because a digest of everything would hold up the node."""
 CONTAINER_ITEMS = 32
-"""Executed ids that are numbers are stored in blocks of 65,536. One block counts as this many items, because its
-digest may take as long as theirs."""
+"""Executed ids that are numbers are stored in blocks of 65,536. For CHECKSUM_ITEMS_MAX, one block counts as this
+many items, because hashing it may take as long as hashing so many rows."""
 
-# Each function checks its whole command before it carries out any part of it.
+# The function that carries out each kind of command. It checks its whole command first, so a command that is
+# rejected (``BadInput``) is not carried out in part.
 _RULES: Final[Mapping[type, Callable[[LedgerState, Any], Answer]]] = {
     c.Claim: ledger_claims.claim,
     c.Admit: admit,
@@ -174,7 +175,8 @@ class Ledger(ScheduleReads):
         """
         state = self._state
         if state.version < NEWEST and not is_readable(proposal, state.version):
-            # Replicas with an older program cannot decode this entry and pass over it, so this one must do so too.
+            # The entry has a command that the ledger's present version lacks. Replicas with an older program cannot
+            # decode it, and skip the whole entry. This replica must skip it, too, or their states would differ.
             return self._pass_over(index, f"a command is not known in version {state.version} of the ledger")
         self._step(index)
         proposer = proposal.proposer
@@ -225,8 +227,9 @@ class Ledger(ScheduleReads):
     def freeze(self) -> Iterator[bytes]:
         """Returns a snapshot of the state as it is now, in pieces. Equal states give equal bytes.
 
-        The call itself does not encode the largest tables yet (raft/ledger/snapshot.py). Making the pieces takes
-        time in proportion to the whole state, so another thread may do that while entries are applied."""
+        The call itself only takes cheap copies or views of the largest tables (raft/ledger/snapshot.py). They are
+        encoded while the caller iterates, which takes time in proportion to the whole state. Another thread may do
+        that while entries are applied: later entries do not change the pieces."""
         return freeze(self._state).sealed()
 
     def load(self, data: bytes | memoryview | ByteReader) -> Callable[[], None]:
@@ -245,7 +248,7 @@ class Ledger(ScheduleReads):
             raise CodecError(f"the snapshot's head says version {version}, its body says {loaded.version}")
 
         def become() -> None:
-            loaded.executed.succeed(self._state.executed)  # frees the old set's memory bit by bit
+            loaded.executed.succeed(self._state.executed)  # frees the old ids gradually, to avoid a stall
             self._state = loaded
             self._listing = (-1, [])  # a base class's cached list of the tasks in doubt; -1: not made yet
 
@@ -283,8 +286,9 @@ class Ledger(ScheduleReads):
         """Returns a digest that takes some milliseconds at most, so that nodes can compare their ledgers often.
         If these differ, each node stops unless a majority agrees with it (node/session/ledger_comparison.py).
 
-        For a large state it covers only numbers, such as the index and the counts, and not the ids. It is empty for
-        a large state before the ledger's version VALUES_SINCE."""
+        For a small state it is ``digest``. For a large one (CHECKSUM_ITEMS_MAX) it covers only numbers, such as the
+        index and the counts, and not the ids. Before version 6 of the ledger's rules (VALUES_SINCE), a large state
+        has no checksum: the result is empty."""
         state = self._state
         items = state.states.unended.runs + state.states.failed.entries + state.executed.keyed_count
         items += state.tokens.spans + len(state.leases)
@@ -292,8 +296,9 @@ class Ledger(ScheduleReads):
         items += len(state.values.permits) + state.values.starts.total
         items += len(state.firsts)
         items += len(state.values.last_runs) + len(state.values.lost_leads)
-        # All nodes must agree on whether a state is large. Programs from before this version of the ledger do not
-        # count the blocks of executed ids.
+        # All nodes must agree on whether a state is large, or equal states would get different checksums. Programs
+        # that do not speak version 7 (FAILED_APART_SINCE) do not count the blocks of executed ids. So the blocks
+        # count only from that version on, when no such program is left.
         if state.version >= FAILED_APART_SINCE:
             items += state.executed.range_containers * CONTAINER_ITEMS
         if items <= CHECKSUM_ITEMS_MAX:

@@ -7,13 +7,15 @@ priority and age of the task that is next (``sort_key``). Tickets are sorted by 
 one order. With an order for each scope, two sessions could each be first in one scope, and wait for each other for
 ever.
 
-A ticket counts only while all of its scopes have something free. So tasks that wait a day for their handler's rate
-take nothing from the other handlers of their queue. The first ticket that counts may take all that is free. So
-whenever the limits allow a waiting task to start, at least one session is allowed to start a task.
+A ticket holds back those behind it only while each of its scopes allows a start. So tasks that wait a day for their
+handler's rate do not block the other handlers of their queue. The first ticket whose scopes all allow a start may
+take all that is free. So whenever the limits allow a waiting task to start, at least one session is allowed to
+start a task.
 
-A session further back that asks first may take an equal share of what is free, and leaves as much for each ticket
-in front of it. The tasks of several sessions alternate in age, so a strict order would need a claim, and so a
-Raft entry, for each task.
+The order is not strict. If a session further back claims before those in front of it, it may take an equal share of
+what is free: with two such tickets in front, a third, rounded down. The reason is that the oldest tasks are usually
+spread over the sessions. In a strict order the sessions would take turns task by task, and each task would cost a
+claim, and so a Raft entry.
 """
 
 from __future__ import annotations
@@ -25,8 +27,8 @@ from typing import Final
 import msgspec
 
 TICKET_MS: Final = 2_000
-"""How long a ticket lasts. If the limits allowed its claim no task at all, the wait until the rates of its scopes
-allow a start again is added. To keep its place, the session must claim again by then."""
+"""A session loses its place unless it claims again within this time. If a rate was used up, so that its claim got
+no task, the time counts only from when the rates are expected to allow a start again."""
 
 Scopes = tuple[str, ...]
 SortKey = tuple[int, int]
@@ -95,8 +97,9 @@ class LimitQueue:
         """Ends the tickets that were not renewed, or whose session is not among the live ``sessions``. ``wait_ms``:
         how long it takes until the rates allow a start.
 
-        That time may have become shorter, for example because a person has raised the rate. Then the ticket ends
-        earlier, too. Otherwise a session that has no such tasks any more could hold up the others for a day.
+        That wait may have become shorter since the ticket was given, as when a person has raised the rate. Then the
+        ticket is shortened, too. Otherwise the ticket of a session whose tasks have gone meanwhile could hold up
+        the others for the whole former wait, which may be a day.
         """
         self.tickets = [
             LimitTicket(

@@ -22,9 +22,9 @@ in that time (a sliding window log). Two things could make the tasks start close
   tasks (``start_within_ms``). It gives back the tasks that have not started by then, and these do not count. A node
   that gets slow answers asks for more time: with a fixed time, a busy cluster would give back all tasks for ever.
 - *Ledger time*, the ledger's own clock, moves in steps: the leader reads its clock, appends the time since its last
-  reading, and waits until that entry is applied. The reading for the first step after a grant may be from before
-  the grant. The second step adds the time since that reading, so it may contain time from before the grant, too. So
-  only the steps after these two count for the window.
+  reading, and waits until that entry is applied. The leader may have read its clock for the first step after a
+  grant before that grant was made. Then the second step, which adds the time since that reading, also contains time
+  from before the grant. Counting these two would end the window too early, so the window begins after them.
 
 So the ledger remembers each grant for W + ``start_within_ms`` after the second step. The price is that a queue that
 always has work starts slightly fewer than N tasks in a window.
@@ -71,15 +71,17 @@ class Limit(msgspec.Struct, frozen=True, array_like=True):
     weight: int = 1
     """Only for a queue: queues that all have work share the workers' time in the ratio of their weights."""
     reserved: int = 0
-    """Only for a queue: long tasks of other queues must leave so many slots (places for one task) to it, in each
-    pool of workers of each node, and on each remote worker that serves the queue. But long tasks may use one slot
-    even if all are reserved. Tasks are *long* if their handler says so, or they were not measured as short."""
+    """Only for a queue: so many slots (places for one task) are kept for it in each pool of workers of each node,
+    and on each remote worker that serves the queue; 0: none. Only *long* tasks of other queues must leave them
+    free: those whose handler is declared long, or was not measured as short. Even if all slots are reserved, such
+    tasks may use one."""
     owner: str = "hand"
     """Where the limit comes from. "code": the application declares it. "hand": a person has set it, and the code
     cannot replace it."""
     by: str = ""
-    """With "hand": the person's name. With "code": for a queue, the name of the application that has declared it
-    last; "" for a handler. A node whose code lacks a queue's limit removes it only if this is its application."""
+    """With "hand": the person's name. With "code": for a queue, the name of the application that has declared the
+    limit last; "" for a handler. Several applications may share a queue. So a node whose code declares no limit for
+    the queue removes this one only if it runs the application named here."""
     since_ms: int = 0
     """When it was set (ledger time)."""
 
@@ -95,7 +97,8 @@ START_WITHIN_MS_MAX = 10_000
 
 def usual_start_within_ms(window_ms: int) -> int:
     """Returns the ``start_within_ms`` that a node names under a rate with this window, if the ledger answers
-    quickly. It is a tenth of the window, within bounds, because a longer time lowers the rate that tasks reach."""
+    quickly: a tenth of the window, but from 0.1 to 5 seconds. It is kept short because each grant counts for the
+    window plus this time, so a longer one lets fewer tasks start."""
     return min(max(window_ms // 10, 100), 5_000)
 
 
@@ -168,9 +171,10 @@ class LimitTable:
         self.revision = index
 
     def step_ms(self, longest_ms: int, other_windows: Iterable[int] = ()) -> int:
-        """Returns the time between the leader's steps of ledger time: a 20th of the shortest window of any rate, so
-        that the steps add little to the window, but between 50 ms and ``longest_ms``. ``other_windows``: those of
-        the rates that hold for each customer or the like (``per``), which are not in this table."""
+        """Returns how often the leader should move ledger time: every 20th of the shortest window of any rate, but
+        between 50 ms and ``longest_ms``. Each grant counts for two steps longer than its window, so long steps
+        would let fewer tasks start. ``other_windows``: the windows (ms) of the rates that hold for each customer or
+        the like (``per``), which are not in this table."""
         windows = [limit.window_ms for limit in self.by_scope.values() if limit.starts]
         windows += other_windows
         return max(50, min(longest_ms, min(windows, default=20 * longest_ms) // 20))
@@ -201,9 +205,9 @@ class LimitTable:
     # --- questions --------------------------------------------------------------------------------------------
 
     def free(self, scope: str, now_ms: int) -> tuple[int, int]:
-        """Returns (count, wait_ms): how many tasks the scope's limit allows to start now, and about how long it
-        takes until its rate allows one again: until the oldest grant is forgotten. ``wait_ms`` is 0 if the rate is
-        not used up, even if the count is 0."""
+        """Returns (count, wait_ms). ``count``: how many tasks the scope's limit allows to start now. ``wait_ms``:
+        if its rate is used up, about how long it takes until the oldest grant stops counting; otherwise 0. If both
+        are 0, only the limit on running tasks is in the way."""
         limit = self.by_scope.get(scope)
         if limit is None:
             return NO_LIMIT, 0
@@ -242,8 +246,8 @@ class LimitTable:
         )
 
     def ticket_until_ms(self, waiter: Waiter, sort_key: SortKey, version: int) -> int:
-        """Returns until when the waiter keeps its ticket (ledger time). 0 if it has none, or if its ticket stands
-        further back than this sort key would."""
+        """Returns until when the waiter keeps its ticket (ledger time); 0 if it has none. Also 0 if the ticket is
+        for a newer or less urgent task than ``sort_key``, so that a new claim would get a better place."""
         if version >= LIMIT_QUEUE_SINCE:
             ticket = self.queue.ticket_of(waiter)
             return ticket.until_ms if ticket is not None and ticket.sort_key <= sort_key else 0
@@ -253,7 +257,8 @@ class LimitTable:
     # --- changes ----------------------------------------------------------------------------------------------
 
     def charge(self, ids: Ids, count: int, scopes: Scopes, fence: int, within_ms: int, version: int) -> None:
-        """Counts ids granted by the entry ``fence``. They start up to ``within_ms`` after the claim was sent."""
+        """Counts these ``count`` ids as running in each scope, and as starts for its rate, if it has one.
+        ``fence``: the index of the entry that grants them. ``within_ms``: the claim's ``start_within_ms``."""
         self.charged.set(ids, scopes)
         for scope in scopes:
             usage = self._usage(scope)
@@ -281,7 +286,8 @@ class LimitTable:
             self._usage(scope).waiting[ticket.waiter.session] = ticket.until_ms
 
     def satisfied(self, waiter: Waiter) -> None:
-        """Ends the ticket of a session that got all that it asked for."""
+        """Ends the waiter's ticket, because it has had its turn: it got all, or (from ``refused``) some, of the
+        tasks that it asked for."""
         self.queue.leave(waiter)
         for scope in waiter.scopes:
             if scope in self.usage:
@@ -300,8 +306,8 @@ class LimitTable:
         return awaited
 
     def never_started(self, ids: Ids, fence: int) -> None:
-        """Takes back the starts of these ids, whose node has given them back unstarted. Call it before
-        ``release``."""
+        """Stops counting these ids for the rates, because their node has given back the claim ``fence`` without
+        starting them. Call it before ``release``, which forgets their scopes."""
         for count, scopes in self.charged.spans(ids):
             for scope in scopes or ():
                 grants = self.usage[scope].grants

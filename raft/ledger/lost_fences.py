@@ -31,13 +31,14 @@ LOST_FENCES_SINCE: Final = 8
 def note_change(fences: RunMap[int], ids: Ids, old: TaskValue, new: TaskValue) -> None:
     """Updates ``fences``, the table by task id. Call it when ids go from the state ``old`` to ``new``."""
     how = new.how if isinstance(new, Waiting) else ""
-    # A claim that is given back unstarted ("released") counts like one that is in doubt (``Suspect``). A node may
-    # have claimed the task for a remote worker, stored it as a dead letter instead of sending it, and died. The
-    # worker then gives that claim back.
+    # A claim that is given back unstarted ("released") counts like one that is in doubt (``Suspect``), because a
+    # notice may have been stored under it, too. For example, a node claims the task for a remote worker, stores it
+    # as a dead letter instead of sending it, and dies. The worker then gives that claim back.
     if isinstance(old, OpenClaim) and (isinstance(new, Suspect) or how == "released"):
         for part, _, known in cut(ids, fences.spans(ids)):
             if known is None:
                 fences.set(part, old.fence)
-    # ``how`` says how a task came to wait, and stays when only its due time changes. That is no new revival.
+    # A revival removes the fence. But ``how`` stays "revived" as long as the task waits, also when only its due
+    # time changes. So a task that was waiting before has not just been revived.
     elif how == "revived" and not isinstance(old, Waiting):
         fences.remove(ids)

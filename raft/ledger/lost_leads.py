@@ -4,8 +4,9 @@ With ``unique`` or ``debounce``, tasks of one *value* (the arguments that ``per`
 *merged*: one of them, the *lead*, runs in place of the others. A *recovery* rebuilds the *ledger*, the replicated
 record of tasks, after its last changes were lost, and may not know which task was the lead
 (node/recovery/lost_merges.py). The merged task then counts as executed, although its lead may not have finished. So
-the tasks that wait for the merged one also wait for each task that may be its lead. Those that exist at the
-recovery wait for a person if such a lead has not ended, because it may itself be waiting for them."""
+a task that waits for the merged one (a *dependent*) also waits for each task that may be its lead. A dependent that
+already exists at the recovery is instead left to a person if such a lead has not ended: the lead may itself be
+waiting for that dependent, and then both would wait for ever."""
 
 from __future__ import annotations
 
@@ -17,8 +18,9 @@ from oncekeeper.dedup.runmap import RunMap
 
 
 class LostMerge(msgspec.Struct, frozen=True, array_like=True):
-    """Each of these tasks of one value may have been merged into one of the ``leads``. A value may have several
-    such *notes*, and the leads of all count for the tasks of each. So ``ids`` or ``leads`` may be empty."""
+    """A recovery's *note*: each task in ``ids`` may have been merged into one of the ``leads``, and all have the
+    same value. Notes with the same ``key`` are pooled: the tasks of each may have been merged into the leads of
+    any. So a note may bring only tasks or only leads, and leave the other field empty."""
 
     key: bytes  # a hash of the value
     ids: Ids
@@ -35,12 +37,14 @@ class LostLeads:
     def __init__(self, row: LostLeadsRow) -> None:
         self._notes: list[tuple[int, LostMerge]] = []
         """What recoveries have noted, the oldest first, each with its time (ms) by the ledger's own clock. A note
-        is dropped when it is as old as the shortest time for which the ledger remembers ended tasks (retention.py).
-        Otherwise a forgotten lead would look as if it had not ended, and tasks would wait for it for ever."""
+        is dropped when it is as old as the shortest time for which the ledger remembers ended tasks
+        (raft/ledger/retention.py). Otherwise a forgotten lead would look as if it had not ended, and tasks would
+        wait for it for ever."""
         self._leads: dict[bytes, Ids] = {}
         """The possible leads of each value, from all notes, by the value's key."""
         self._values: RunMap[bytes] = RunMap()
-        """The key of each merged task's value."""
+        """By the id of each task that may have been merged: the key of its value, under which ``_leads`` has its
+        possible leads."""
         for noted_ms, each in row.notes:
             self.add(each, noted_ms)
 

@@ -5,10 +5,10 @@ whether to leave it out when it applies the leader's command ``Fire``. So the ru
 task has ended if it is executed, dead or cancelled. The ledger notes the last task of every schedule, so the rule
 holds from the first firing after a schedule was changed to "skip". A task that a person fires by hand is no firing.
 
-The ledger has no state for a task that has not started yet, nor for one that ended long ago and is forgotten. To
-tell them apart, it notes before it forgets any ids whether each schedule's last task has ended. A task that the
-task log has lost looks like one that waits. So it holds its schedule back until a person cancels the task. The
-command ``oncekeeper attention`` lists such schedules.
+To the ledger, a task that has not started yet looks the same as one that ended long ago and is forgotten: it has no
+state for either. So before it forgets any ids, it notes whether each schedule's last task has ended
+(``has_ended``). A task that the task log has lost never starts, so its schedule leaves out all firings until a
+person cancels that task. The command ``oncekeeper attention`` lists such schedules.
 """
 
 from __future__ import annotations
@@ -36,10 +36,11 @@ def overlap_of(state: LedgerState, name: str) -> Overlap:
     schedule = state.schedules.get(name)
     if schedule is None or not schedule.fired_ms:
         return Overlap()
-    # No task is noted, but one may have been fired before OVERLAPS_SINCE. So compute its id from ``fired_ms``, the
-    # last due time that has fired or was left out. If the ledger does not know the task, and it is not on its way
-    # to the task log (``firings``), it counts as ended. It may be forgotten, or it never existed, because the
-    # schedule's option for missed times (``catch_up``) left that time out.
+    # The schedule has no record, so it last fired before OVERLAPS_SINCE, if at all. Compute that task's id from
+    # ``fired_ms``, the last due time that has fired or was left out. Assume that the task has ended, unless it is
+    # still on its way to the task log (``firings``): it may be forgotten, or may never have existed, because the
+    # option for missed times (``catch_up``) left that time out. If the ledger has a state for the task, the
+    # function ``has_ended`` goes by that instead.
     has_ended = (name, schedule.fired_ms) not in state.firings
     return Overlap(task=firing_id(name, schedule.fired_ms), task_ms=schedule.fired_ms, has_ended=has_ended)
 
@@ -57,9 +58,10 @@ def holds_back(state: LedgerState, overlap: Overlap) -> bool:
 
 
 def leave_out(state: LedgerState, name: str, overlap: Overlap, at_ms: int) -> None:
-    """Counts the firing that was due at ``at_ms`` (wall clock) as left out. ``behind`` names the task that was in
-    its way. ``skipped`` counts all such firings, and ``in_a_row`` those since the last task was fired, or the rule
-    was changed. The first of the latter was left out at ``held_since_ms``, by the ledger's own clock."""
+    """Counts the firing that was due at ``at_ms`` (wall clock) as left out, and notes the task that was in its way
+    (``behind``). ``skipped`` counts all left-out firings of the schedule. ``in_a_row`` counts only the present
+    streak, which ends when a task is fired or the rule is changed. ``held_since_ms`` is when that streak began, by
+    the ledger's own clock."""
     state.overlaps[name] = replace(
         overlap,
         in_a_row=overlap.in_a_row + 1,
@@ -71,8 +73,9 @@ def leave_out(state: LedgerState, name: str, overlap: Overlap, at_ms: int) -> No
 
 
 def note_task(state: LedgerState, name: str, overlap: Overlap, at_ms: int) -> None:
-    """Notes the task of this firing as the schedule's last one. Its id depends on the *era*: how often the schedule
-    has followed a clock that was set back to before a firing."""
+    """Notes the task of this firing as the schedule's last one. Its id is computed from the name, the due time
+    ``at_ms`` and the *era*: how often the schedule was moved back to before a firing, because the clock was set
+    back. So a time that fires again gets a new id."""
     task = firing_id(name, at_ms, clock_of(state, name).era)
     state.overlaps[name] = replace(
         overlap, task=task, task_ms=at_ms, has_ended=False, in_a_row=0, held_since_ms=0

@@ -3,7 +3,7 @@
 A handler's option ``per`` names some of its arguments. What a task has there is its *value*, such as one customer,
 and a *rule* limits or orders the tasks of each value. The *ledger* is the replicated record of tasks, and *ledger
 time* is its own clock. It grants such a task a *claim* (the right to run) only while the task has a *permit*.
-value_table.py keeps all permits.
+raft/ledger/value_table.py keeps all permits.
 
 With ``unique`` or ``debounce``, tasks of one value are *merged*: one runs in place of the others. With ``unique``
 that is the first, and with ``debounce`` the newest, which waits until no newer one has come for a time. A task is
@@ -20,8 +20,9 @@ from oncekeeper.dedup.submits import SubmitOrder, SubmitTimes
 from oncekeeper.dedup.value_rules import ValueRule
 
 CLOCKS_APART_MS = 5_000
-"""The margin for comparing times of different clocks: those of two submitters, or a debounce and ledger time.
-Ledger time moves in steps, and this is more than one step."""
+"""By how much two clocks may differ without harm. This margin is added when a late task's submit time is compared
+with that of its value's last executed task, and when ledger time is used to end a debounce. Ledger time moves in
+steps of usually at most a second, so this covers a step, too."""
 
 
 class Permit(msgspec.Struct, array_like=True, gc=False):
@@ -35,11 +36,12 @@ class Permit(msgspec.Struct, array_like=True, gc=False):
     rule: ValueRule
     partition: int  # with ``offset``: where the task stood in the log when it got the permit
     offset: int
-    """A recovery gives permits to dead tasks and tasks in doubt, which stand in no partition. These get a
-    substitute partition and the offset 0, which can also be a real offset."""
+    """A recovery also gives permits to dead tasks and tasks in doubt, so that they go on holding back the later
+    tasks of their value. They are stored outside of the log's partitions, so they get a stand-in partition and the
+    offset 0. An offset of 0 does not prove that: it can also be a real one."""
     since_ms: int
-    """When the permit was given (ledger time). With debounce, a newer task that replaces this one takes over this
-    time."""
+    """When the permit was given (ledger time). With debounce, a newer task that replaces this one keeps this time,
+    so that a stream of new tasks cannot prolong the wait (``debounce_left_ms``)."""
     is_open: bool = False
     """Whether further tasks of the value are merged into this one. A value has at most one open permit. The first
     claim closes it, unless the rule is ``unique="unfinished"``."""
@@ -52,11 +54,13 @@ class Permit(msgspec.Struct, array_like=True, gc=False):
     """The tasks that were merged into this one name it by this number, and not by its id. So with debounce, a newer
     task can take them all over at once. 0: there are none."""
     first_ms: int = 0
-    """With debounce: the earliest time at which this task, or one that it has replaced, was submitted, or became
-    ready if that was later, as after a delay or a wait for other tasks (wall clock). An older task that is merged
-    into this one afterwards does not count. 0 without debounce."""
+    """With debounce, each task is *ready* from its submit, or from the end of its delay or of its wait for other
+    tasks. This is the earliest such time (wall clock) of this task and those that it has replaced. The longest wait
+    (``debounce_max_ms``) counts from here. An older task that comes late, and is merged into this one, changes
+    neither this nor ``last_ms``. 0 without debounce."""
     last_ms: int = 0
-    """The latest of these times; 0 without debounce."""
+    """The latest of these times. The wait for a newer task (``debounce_ms``) counts from here. 0 without
+    debounce."""
 
     @property
     def due_ms(self) -> int:

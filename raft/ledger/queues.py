@@ -78,7 +78,8 @@ def allocate_ids(state: LedgerState, command: AllocateIds) -> Allocated:
 
 
 def start_ids(state: LedgerState, command: StartIds) -> Done:
-    """Skips the ids below ``first``. After a restore, clients may hold ranges that the ledger has forgotten."""
+    """Makes later id ranges begin at ``first`` or above. After a restore from a backup, clients may hold ranges
+    that the ledger has forgotten, and these must not be given out a second time."""
     check_number("first", command.first, 1, RANGE_ID_MAX)
     state.next_id = max(state.next_id, command.first)
     return Done()
@@ -86,8 +87,8 @@ def start_ids(state: LedgerState, command: StartIds) -> Done:
 
 def cancel(state: LedgerState, command: Cancel) -> Answered:
     """Cancels the tasks among ``ids`` that never started or wait for a retry. They cannot start until a revive, or
-    until the ledger forgets them after ``closed_retention_ms``. With ``running`` or ``after_attempt``, it also
-    denies running tasks a further attempt."""
+    until the ledger forgets them after ``closed_retention_ms``. Running tasks are answered BUSY, but ``running`` or
+    ``after_attempt`` denies them a further attempt."""
     state.check_ids("ids", command.ids)
     check_text("by", command.by)
     state.check_room("ids", command.ids)
@@ -121,9 +122,10 @@ def cancel(state: LedgerState, command: Cancel) -> Answered:
             if command.running and isinstance(value, OpenClaim) and state.version >= STOPPED_SINCE:
                 state.stopped.set(part, command.by)
                 for permit in state.values.of(part) if state.version >= IN_TURNS_SINCE else ():
-                    # With a handler's option ``per="customer"``, a task needs a *permit* for its customer. With the
-                    # option ``unique``, new submits are merged into a task whose permit is *open*, and would be
-                    # cancelled with it. ``values.close`` ends only that merging: the task keeps its permit.
+                    # With the handler's option ``unique``, this task may run in place of later submits for the same
+                    # customer or the like: they are *merged* into it, and would be cancelled with it. So let it
+                    # take in no more of them. ``values.close`` does only that: the task keeps its *permit*, its
+                    # right to run under that customer's limits.
                     state.values.close(permit)
             put(spans, count, Outcome.BUSY)
     return Answered(tuple(spans))
@@ -145,7 +147,8 @@ def revive(state: LedgerState, command: Revive) -> Answered:
 
     def revive_part(ids: Ids, count: int, old: Dead | Cancelled | None) -> None:
         state.move(ids, count, old, Waiting(old.fence if old else 0, 1, now, "revived", now))
-        # Forget the earlier attempts, except that the task needs a process of its own.
+        # The task gets all its retries again, so forget its earlier attempts. Keep only ``runs_apart``: it once ran
+        # in a shared process that died or hung, so it gets a process of its own.
         state.remember(ids, lambda past: Past(runs_apart=past.runs_apart))
         if state.version >= STEERING_SINCE:
             state.steering.revived_ms = now
@@ -174,10 +177,10 @@ def revive(state: LedgerState, command: Revive) -> Answered:
         elif isinstance(value, Closed) or _was_cancelled_later(state, command, value):
             put(spans, count, Outcome.CANCELLED)
         elif isinstance(value, Dead | Cancelled):
-            # Since the proposer looked, somebody else may have revived the task, and it was cancelled again. The
-            # ledger's clock advances in ticks. If all that fell into one tick, the cancel has the very time
-            # ``seen_ms``, and ``_was_cancelled_later`` misses it. So if a cancel follows any revive within one
-            # tick, ``state.move`` notes the index of its Raft entry in ``steering.cancels``.
+            # ``_was_cancelled_later`` compares times, but the ledger's clock advances in ticks. If another retry
+            # has revived the task and it was cancelled again, all in the tick in which the proposer looked, that
+            # cancel has exactly the time ``seen_ms``, and is missed. For a cancel in the same tick as any revive,
+            # ``steering.cancels`` has the index of its Raft entry. So compare that with ``seen_index``, too.
             for some, number, index in cut(part, state.steering.cancels.spans(part)):
                 if index is not None and 0 < command.seen_index < index:
                     put(spans, number, Outcome.CANCELLED)
@@ -192,9 +195,10 @@ def revive(state: LedgerState, command: Revive) -> Answered:
 
 
 def _was_cancelled_later(state: LedgerState, command: Revive, value: object) -> bool:
-    """Whether the task was cancelled after the proposer had prepared this retry, at the entry ``seen_index`` and
-    the ledger time ``seen_ms``. Another retry may have used up the task's parked message in between. If this one
-    revived the task, no node would ever read it. ``seen_index`` 0 asks for no such check."""
+    """Whether the task was cancelled after the proposer had prepared this retry. ``seen_index`` and ``seen_ms`` are
+    the Raft index and the ledger's clock at that moment; ``seen_index`` 0 asks for no such check. Such a task must
+    stay cancelled: another retry may have used up its parked message in between, so no node would ever read the
+    task again."""
     if state.version < SEEN_ENDS_SINCE or not command.seen_index or not isinstance(value, Cancelled):
         return False
     return value.fence > command.seen_index or value.at_ms > command.seen_ms
@@ -242,11 +246,11 @@ def hold(state: LedgerState, command: Hold) -> Answered:
     time (wall clock); with 0, the time of an earlier reschedule stays in force. The hold itself moves the waiting
     task's ``value.due_ms``, which is by the ledger's own clock.
 
-    Reschedules of one task take turns. ``turn`` 0 asks for one: the answer has its number in place of a fence, or
-    is HELD while another reschedule works. Later commands name that number. A waiting task answers STALE if
-    another reschedule has taken the turn, or if the task was claimed or cancelled in between and waits again. A
-    recovery from a backup sends None, which needs no turn. Its ``due_ms`` also counts for a task in doubt, in case
-    that waits again, although the answer is BUSY."""
+    Only one reschedule at a time may work on a task. ``turn`` 0 asks for that turn: the answer has its number in
+    place of a fence, or is HELD while another reschedule has it. Later commands name that number. They get STALE if
+    the turn is lost: another reschedule has taken it, or the task was claimed or cancelled in between and waits
+    again. A recovery from a backup sends None, which needs no turn. If its task runs or is in doubt, the answer is
+    BUSY, but ``due_ms`` is noted all the same, in case the task waits again."""
     state.check_ids("ids", command.ids)
     check_number("hold_ms", command.hold_ms, 0, HOLD_MS_MAX)
     new_ms = command.due_ms if state.version >= STEERING_SINCE else 0
@@ -258,13 +262,15 @@ def hold(state: LedgerState, command: Hold) -> Answered:
     fence = 0 if turn is None else turn or state.index
 
     def note_turn(ids: Ids) -> None:
-        # After two thirds of the hold, another reschedule may take the turn. So if this one dies, its repeat can
-        # take over before the task starts.
+        # ``fence`` is the turn's number; 0: the command takes no turn. After two thirds of the hold, another
+        # reschedule may take the turn. So if this one's node dies, a repeated request can take over while the hold
+        # still keeps the task from starting.
         if fence:
             is_stored = bool(new_ms) and not command.hold_ms
             state.steering.turns.set(ids, Turn(fence, state.now_ms + command.hold_ms * 2 // 3, is_stored))
             if is_stored:
-                # A task that is moved into the past is due from now on, and must not expire at once.
+                # A task is cancelled if it waits for longer than its handler's ``expires`` after it is due. If the
+                # new time is in the past, count from now, so that the task does not expire at once.
                 state.steering.expires_from.set(ids, max(new_ms, state.wall_ms))
 
     spans: list[Span] = []
@@ -287,9 +293,10 @@ def hold(state: LedgerState, command: Hold) -> Answered:
         elif isinstance(value, Dead | Cancelled):
             put(spans, count, Outcome.DEAD if isinstance(value, Dead) else Outcome.CANCELLED)
         elif turn is not None and not state.steering.has_turn(part, turn, state.now_ms):
-            # A reschedule that has lost its turn may still have written its time to the task log. If the ledger
-            # kept a later time (see below), the task would be due and yet not start. So the earlier time counts.
-            # ``is_stored=False`` means "not surely in the log": it only lowers a time that the ledger has.
+            # A reschedule that has lost its turn may still have written its time to the task log. If the ledger has
+            # a later time from another reschedule, it would refuse the task although the log says that it is due.
+            # So keep the earlier of the two: ``is_stored=False`` ("not surely in the log") only lowers a time that
+            # the ledger has, and sets none otherwise.
             if turn and new_ms:
                 state.steering.reschedule(part, new_ms, is_stored=False)
             put(spans, count, Outcome.STALE if turn else Outcome.HELD)
@@ -300,11 +307,11 @@ def hold(state: LedgerState, command: Hold) -> Answered:
                 if not command.hold_ms:
                     state.events.append(Freed(part))
             if new_ms:
-                # The task log may have several messages of this task, some with the old due time. So the ledger
-                # records the new time when the hold ends, and lets none start before it. When the hold begins, the
-                # reschedule may yet die, before or after it writes to the log. So if the ledger has a time already,
-                # it keeps the earlier of the two, and delays the task in neither case. That starts nothing by
-                # itself: nodes still wait for the time in the log.
+                # The task log may have several messages of this task, some with the old due time. So when the hold
+                # ends (``is_stored``), the ledger records the new time, and lets none of them start before it.
+                # While the hold lasts, the reschedule may still die, and either time may end up in the log. So
+                # until then the new time only lowers one that the ledger already has, and the ledger delays the
+                # task in neither case. That starts nothing early, because nodes still wait for the time in the log.
                 state.steering.reschedule(part, new_ms, is_stored=not command.hold_ms)
             note_turn(part)
             put(spans, count, Outcome.SETTLED, fence)
@@ -346,8 +353,9 @@ def put_limit(state: LedgerState, command: PutLimit) -> Done:
         _check_limit(limit)
         limit = msgspec.structs.replace(limit, since_ms=state.now_ms)
         if known is not None and msgspec.structs.replace(known, by=limit.by, since_ms=state.now_ms) == limit:
-            # Nothing has changed but ``by``. Note which application has declared the limit last: a node whose code
-            # no longer declares a queue's limit asks to remove it only if ``by`` is its own application.
+            # The limit is the same, except perhaps for ``by``, so nodes need no event. But note which application
+            # has declared it last. Several may share a queue, and a node whose code declares no limit for the queue
+            # asks to remove it only if ``by`` is its own application.
             if owner == "code":
                 state.limits.by_scope[command.scope] = msgspec.structs.replace(known, by=limit.by)
             return Done()

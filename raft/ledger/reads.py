@@ -12,8 +12,10 @@
     firing       one time at which a schedule submits its task
     canonical    the order of ids on which all replicas agree: numbers ascending, then keys ascending
 
-A variable ``value`` is a task's state in the ledger. Only ``values`` is about the arguments that a handler's option
-``per`` names, such as one customer. A task needs a *permit* for those before it can be claimed.
+A *dead letter* is a task that has failed for good. A *reschedule* is a person's change of a waiting task's due
+time. The *task log* stores the submitted tasks. "Version N" is that of the ledger's rules. A variable ``value`` is
+a task's state in the ledger. Only ``values`` is about the arguments that a handler's option ``per`` names, such as
+one customer. A task needs a *permit* for those before it can be claimed.
 """
 
 from __future__ import annotations
@@ -82,8 +84,8 @@ class LedgerReads:
 
     @property
     def heard(self) -> Mapping[int, Heartbeat]:
-        """The last heartbeat of each live session; a Join counts as one. Snapshots lack them, so after a snapshot
-        was loaded, a session is missing until its next heartbeat."""
+        """The last heartbeat of each live session, by its number. The command that opened the session counts as
+        one. Snapshots lack them, so after a snapshot was loaded, a session is missing until its next heartbeat."""
         return MappingProxyType(self._state.heard)
 
     @property
@@ -91,16 +93,17 @@ class LedgerReads:
         return self._state.now_ms
 
     def time_at(self, wall_ms: int) -> int:
-        """Returns the ledger time from which to compute ages that people see. It is usually ``now_ms``. But that
-        stands still while no container runs. After more than five seconds of that, this adds about the time that
-        has passed until ``wall_ms`` (wall clock), but at most a quarter of the time for which ended tasks are
-        remembered. The ledger's clock will catch up by no more than that, either."""
+        """Returns the present ledger time, for ages that people see. It is usually ``now_ms``. But ledger time
+        stands still while no container runs, and catches up later. If it has stood for over five seconds at
+        ``wall_ms`` (the wall clock now), this returns about what it will show after catching up. Like the catch-up,
+        this adds at most a quarter of the time for which ended tasks are remembered."""
         return time_at(self._state, wall_ms)
 
     @property
     def firsts(self) -> FirstSubmits:
-        """For ids that may stand in the task log with different contents: a checksum of the arguments and options
-        of the submit that first asked to run, so that a different one cannot. Only ``apply`` may change them."""
+        """The task log may have several submits of one id, with different arguments or options. For such ids, this
+        has a checksum of the submit that first asked to run; one with another checksum may not run. The caller must
+        not change it: only ``apply`` may."""
         return self._state.firsts
 
     @property
@@ -110,10 +113,10 @@ class LedgerReads:
 
     @property
     def database_ms(self) -> int:
-        """The database's clock, as reported by the last ``Advance`` (the command that moves ledger time). The next
-        one sees from it how long ledger time has stood still (standstills.py). An ``Advance`` leaves it unchanged
-        if another one has changed it since the sender looked. 0 before the first, before version 8, and if the
-        nodes are not containers."""
+        """The clock of the containers' database (ms), as the last ``Advance`` has reported it. That is the command
+        that moves ledger time. The next one sees from this how long ledger time has stood still
+        (raft/ledger/standstills.py). An ``Advance`` that was overtaken by another is outdated, and does not change
+        it. 0 before the first, before version 8, and if the nodes have disks."""
         return self._state.database_ms
 
     @property
@@ -145,13 +148,14 @@ class LedgerReads:
 
     @property
     def codes(self) -> Mapping[bytes, WorkerCode]:
-        """The codes that remote workers have declared, by digest. It is empty only if there has never been such a
-        worker."""
+        """The codes that remote workers have declared, by digest. At least one stays when all workers have gone, so
+        it is empty only if there has never been a remote worker."""
         return MappingProxyType(self._state.codes)
 
     def queues_of(self, handler: str) -> tuple[str, ...]:
-        """Returns the last eight queues that present and former codes have declared for the handler. Empty before
-        version 8."""
+        """Returns the last eight queues that present and former codes have declared for the handler, the latest
+        last. The id of a task with an idempotency key depends on its queue, so nodes need these to recognise a key
+        after the handler has moved. Empty before version 8."""
         return self._state.handler_queues.get(handler, ())
 
     def declared_by(self, node: str) -> tuple[tuple[str, str], ...]:
@@ -160,7 +164,7 @@ class LedgerReads:
         return () if code is None else self._state.node_codes[code].handler_queues
 
     def claimed_by(self, holder: int) -> int:
-        """Returns how many open claims a session or lease has."""
+        """Returns how many tasks a session or lease has claimed now; 0 for an unknown one."""
         held = self._state.open.get(holder)
         return 0 if held is None else held.count
 
@@ -193,8 +197,9 @@ class LedgerReads:
         return self._state.last_session
 
     def highest_sequence(self, proposer: int) -> int:
-        """Returns the number of this proposer's latest proposal that was applied; 0 if the ledger has none, or has
-        forgotten the proposer (raft/ledger/tokens.py)."""
+        """Each sender of commands (*proposer*) has a random id, and numbers its batches of commands from 1. Returns
+        the highest such number that the ledger has applied; 0 if there is none, or the ledger has forgotten the
+        proposer (raft/ledger/tokens.py)."""
         return self._state.tokens.highest(proposer)
 
     @property
@@ -203,10 +208,12 @@ class LedgerReads:
         return bool(self._state.nodes)
 
     def classify(self, ids: Ids) -> tuple[Span, ...]:
-        """Returns what a Claim of a new session would answer, and changes nothing.
+        """Returns for each id what would keep a new session from claiming it, such as EXECUTED, HELD (it is
+        claimed) or EARLY (it is not due). Changes nothing.
 
-        The outcome is NEW for ids that are new, or waiting and due. A real claim may still be refused: by a limit,
-        for lack of a permit, as another submit of the id, or because of a reschedule's wall-clock time."""
+        The outcome is NEW for ids that are new, or waiting and due. A real claim of these may still be refused: by
+        a limit, for lack of a permit, because another submit of the id came first (``firsts``), or because
+        ``rescheduled_to_ms`` has not come yet."""
         spans: list[Span] = []
         for part, count, value in cut(ids, self._state.states.spans(ids)):
             if value is None:
@@ -280,8 +287,10 @@ class LedgerReads:
     def dead_letters(
         self, after: TaskId | None, limit: int, entries_max: int
     ) -> tuple[list[TaskId], TaskId | None]:
-        """Returns a page of dead letters in canonical order, and the id after which the next page begins (None:
-        there is none). It passes at most ``entries_max`` entries of failed tasks, so the page may be empty."""
+        """Returns up to ``limit`` dead letters after the id ``after`` (None: from the first) in canonical order,
+        and the ``after`` for the next page (None: there is none). Dead letters share a table with cancelled tasks,
+        and one call looks at no more than ``entries_max`` of its rows. So a page may be short or empty although
+        more follow."""
         return self._state.states.failed.dead_after(after, limit, entries_max)
 
     def suspicions(self, ids: Ids) -> list[tuple[int, Suspect | None]]:
@@ -304,9 +313,9 @@ class LedgerReads:
         """Returns the fence of the task's first claim that was put in doubt or given back. None if there was none,
         or if the task was since executed, forgotten, or revived after its end.
 
-        A node may die after it has sent the application the notice of a dead letter. The task may then fail again
-        under a new fence. Both notices have this fence in their idempotency key, so only one runs
-        (lost_fences.py)."""
+        A node tells the application of a dead letter by a task, a *notice*, before it tells the ledger. If it dies
+        in between, the task may fail again under a new fence, which makes a second notice. Both have this fence in
+        their idempotency key, so only one runs (raft/ledger/lost_fences.py)."""
         return self._state.lost_fences.get(task_id)
 
     def retries(self, ids: Ids) -> list[tuple[int, bool]]:
@@ -323,12 +332,13 @@ class LedgerReads:
         return self._state.claim_times.not_before_ms(fence)
 
     def retry_waits(self, ids: Ids, after_index: int) -> list[tuple[int, int]]:
-        """Returns (count, how many more real milliseconds their retry's delay may last) for the ids in their order.
-        It is 0 unless the task waits after a failed attempt whose fence is above ``after_index``. A node may lend
-        tasks to another one, which runs them. With the index at the loan, it finds those that have failed since.
+        """A node may lend tasks to another node, which runs them. When it takes them back, it must know which have
+        failed there, and how long their retry must wait. ``after_index``: the last applied entry at the time of the
+        loan. Returns (count, the most real milliseconds that the delay may still last) for the ids in their order.
+        That is 0 unless the task waits after a failed attempt whose fence is above ``after_index``.
 
-        The ledger's clock moves in steps, and the first step after a failure includes time from before it. So a
-        delay may last one step longer than that clock shows."""
+        The ledger's clock moves in steps, and the first step after a failure includes time from before it. So by
+        that clock alone the retry could start early, and the result has up to one step added."""
         state = self._state
 
         def wait_ms(value: object) -> int:
@@ -357,8 +367,9 @@ class LedgerReads:
         return self._claimed_in(self._state.steering.last_attempts, holder)
 
     def has_reschedules(self, ids: Ids) -> bool:
-        """Whether a reschedule works on one of these waiting tasks, or has done so. A claim usually makes the
-        ledger forget that."""
+        """Whether one of these waiting tasks is being rescheduled, or was rescheduled since it began to wait, with
+        or without success. The ledger forgets that when the task ends or is claimed, except for a successful
+        reschedule whose time is still ahead at the claim."""
         turns = self._state.steering.turns
         return bool(turns) and any(turn for _, turn in turns.spans(ids))
 
@@ -385,8 +396,10 @@ class LedgerReads:
         return self._state.steering.due_times.get(task_id) or 0
 
     def expires_from(self, ids: Ids) -> Iterator[tuple[Ids, int]]:
-        """Yields the ids in parts, each with the time (wall clock) from which its handler's ``expires`` counts
-        after a reschedule; 0: it had none. Unlike ``rescheduled_to_ms``, that time stays after a claim."""
+        """A task is cancelled if it waits for longer than its handler's ``expires`` after it was due. For a
+        rescheduled task, only the ledger knows when that was. Yields the ids in parts, each with that time (wall
+        clock); 0: not rescheduled. Unlike ``rescheduled_to_ms``, the time stays after a claim, because retries
+        expire, too."""
         for part, _, from_ms in cut(ids, self._state.steering.expires_from.spans(ids)):
             yield part, from_ms or 0
 
@@ -426,7 +439,8 @@ class LedgerReads:
         for index in list(state.suspects.values()):
             for fence in index.numbers():
                 yield from index.parts(fence)
-        # ``retiring`` lists each waiting task under the minute of its due time plus ``closed_retention_ms``.
+        # No index lists waiting tasks by due time, but ``retiring`` can serve: it lists each under the minute in
+        # which the ledger may forget it, which is a fixed time (``closed_retention_ms``) after it is due.
         last_step = (until_ms + state.settings.closed_retention_ms) // state.FORGET_STEP_MS
         for step in state.retiring.numbers():
             if step <= last_step:
@@ -493,8 +507,8 @@ class LedgerReads:
 
     @property
     def keys_kept_ms(self) -> int:
-        """How far back from now the ledger surely remembers that a task with an idempotency key ran. 0: back to
-        its beginning, because it is too young to have forgotten any."""
+        """A duration: the ledger still knows each task with an idempotency key that was executed within this time
+        before now. 0 means no bound: the ledger is too young to have forgotten any."""
         state = self._state
         kept_ms = min(state.settings.keyed_retention_ms, state.now_ms - state.key_keeping.known_from_ms)
         return kept_ms if state.now_ms > kept_ms else 0
@@ -548,9 +562,10 @@ class LedgerReads:
         return [task_id for ids, _, _ in parts for task_id in ids]
 
     def leads_of(self, ids: Ids) -> list[TaskId]:
-        """Returns the leads of those of the ids that were merged and have ended. The ledger keeps these only
-        briefly, so the caller must also look in the task log. The Raft leader copies them there first, except for
-        leads that are known to have submitted no tasks."""
+        """For those of the ids that were merged and have ended: returns their leads, each once. A task that waits
+        for all that a merged task has submitted must look at what the lead has submitted. The ledger keeps this
+        link only until the Raft leader has copied it to the task log, so the caller must look there, too. If the
+        lead has submitted no tasks, the link is dropped without a copy."""
         ended = self._state.values.ended
         return list(dict.fromkeys(lead for _, lead in ended.spans(ids) if lead is not None)) if ended else []
 

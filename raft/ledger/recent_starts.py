@@ -6,9 +6,10 @@ count for a customer. With the option ``ordered``, the name of the order replace
 that share an order also share the count, and must declare the same rate.
 
 The *ledger* is the replicated record of tasks, and a *fence* is the index of the Raft entry in which it granted a
-start. Its clock (*ledger time*) moves in steps. There may be millions of values, so nothing here is kept for each
-value except a count. The starts of one step of the ledger's clock are a *group*, with one string of keys. A step
-looks only at the oldest and the newest groups, and a snapshot only copies the strings.
+start. Its clock (*ledger time*) moves in steps. There may be millions of values, so only a count is kept for each.
+The starts themselves are kept in *groups*: those between two steps of the clock, under rates with the same window.
+A group has their keys in one string of bytes. So a step need look only at the oldest and the newest groups, and a
+snapshot only copies the strings.
 """
 
 from __future__ import annotations
@@ -36,11 +37,13 @@ class StartGroup(msgspec.Struct, array_like=True):
     keys: bytearray
     """The key of the value of each start, end to end."""
     within_ms: int = 0
-    """A node may start one of these tasks up to so long after it has asked for the grant: the longest such time in
-    the group. So all these starts count for that much longer than the window."""
+    """A task starts some time after its grant. Each node says how long after its request that may be, and this is
+    the longest such time in the group. All its starts count for the window plus this time, so that late starts
+    cannot exceed the rate."""
     steps: int = 0
-    """How many steps of ledger time have passed since the grants, up to 2. The window begins only at the second.
-    The leader may have read its clock for the first before the grants, and the second adds the time since then."""
+    """How many steps of ledger time have passed since the grants, up to 2. The window begins only at the second,
+    because both may add time from before the grants, which would end the window too early: the leader may have read
+    its clock for the first step before the grants, and the second adds the time since that reading."""
     at_ms: int = 0  # the ledger time of the last of these steps; 0 before the first
 
     def each_key(self) -> Iterator[bytes]:
@@ -56,7 +59,7 @@ class RecentStarts:
         changed the rate's window, the starts under the former window count here, too, until they are over."""
         self.total = 0
         """How many starts count in all. To bound the memory, further tasks with such a rate must wait while this
-        has reached STARTS_MAX (value_table.py)."""
+        has reached STARTS_MAX (raft/ledger/value_table.py)."""
         for group in groups:
             self._groups.setdefault(group.window_ms, deque()).append(group)
             self._counts.update(group.each_key())
@@ -98,8 +101,8 @@ class RecentStarts:
             self._drop(key)
 
     def tick(self, now_ms: int) -> list[bytes]:
-        """Counts one step of ledger time, even if ``now_ms`` is the same as at the last. Returns the value's key
-        for each start that does not count any more."""
+        """Call it at each step of ledger time, also at one that adds no time, such as a new leader's first. Drops
+        the starts whose window is over, and returns the value's key for each of them."""
         over: list[bytes] = []
         for window_ms in sorted(self._groups):
             groups = self._groups[window_ms]

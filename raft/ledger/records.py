@@ -25,24 +25,27 @@ class KeyKeeping(msgspec.Struct, frozen=True, array_like=True):
     wishes: tuple[tuple[str, int], ...] = ()
     """(node, milliseconds) for each node whose setting is not the default."""
     wanted_ms: int = LedgerSettings().keyed_retention_ms
-    """The longest time that any node wants. The time in force (``keyed_retention_ms``) rises to it at once. It
-    sinks to it by 18 % a day, because a task may wait for an executed one (``after``). The leader needs time to
-    renew that one's key, which is then remembered as if it had just been executed (raft/ledger/renewal.py)."""
+    """The longest time that any node wants. The time in force (``keyed_retention_ms``) rises to it at once. If this
+    is shorter, the time in force sinks only by 18 % a day. The reason: a task may wait for an executed one
+    (``after``), whose key the leader must *renew* (restart its time) before it is forgotten. A sudden cut would
+    leave no time for that (raft/ledger/renewal.py)."""
     known_from_ms: int = 0
-    """When the retention is raised, keys that the shorter one has dropped do not come back. So keys that were
-    executed before this ledger time may be missing. A node that reads an older task with a key that the ledger does
-    not know puts it in doubt. 0: no raise has left such a gap."""
+    """When the time in force is raised, the keys that were forgotten under the shorter one do not come back. So
+    keys that were executed before this ledger time may be missing; 0: no raise has left such a gap. If a node reads
+    such an old task, and the ledger does not know its key, the node does not run it, but puts it *in doubt*: nobody
+    knows whether it has taken effect."""
 
 
 class RunDoubt(msgspec.Struct, frozen=True, array_like=True):
-    """After a restore from a backup, a run of a workflow may start steps again that it had started before. So the
-    steps of older runs count as in doubt, until a person trusts the runs (raft/ledger/run_doubts.py). A check or a
-    person must decide each step in doubt, unless its handler is safe to repeat. Version 8."""
+    """After a restore from a backup, a run of a workflow may start steps again that it had started before. So nodes
+    put the further steps (tasks) of older runs in doubt instead of starting them, unless their handler is safe to
+    repeat. The handler's *check* (a function that looks for the effect) or a person must then decide each. That
+    goes on until a person *trusts* the runs (raft/ledger/run_doubts.py). Version 8."""
 
     before_ms: int = 0
     """The doubt is about the runs that were submitted before this time (wall clock); 0: there was no restore."""
     trusted_index: int = 0
-    """The entry by which a person has ended the doubt; 0: nobody has."""
+    """The index of the entry by which a person has trusted the runs, and so ended the doubt; 0: nobody has."""
 
     @property
     def is_open(self) -> bool:
@@ -70,7 +73,8 @@ class Session(msgspec.Struct, frozen=True, array_like=True):
     """Whether the node may own partitions of the task log, and takes tasks. A node that is set up to take tasks
     says False while it drains or finds itself unfit (node/session/fitness.py)."""
     http: str
-    """The address of the node's HTTP API."""
+    """The address of the node's HTTP API (host:port). It is only stored: nodes get each other's addresses from the
+    cluster's list of members."""
 
 
 class WorkerLease(msgspec.Struct, frozen=True, array_like=True):
@@ -87,7 +91,8 @@ class WorkerLease(msgspec.Struct, frozen=True, array_like=True):
     queues: tuple[str, ...]
     """Whose tasks the worker takes. Empty: those of all queues."""
     code: bytes
-    """A digest of its declared handlers and their ``scope``. The ledger keeps their ``WorkerCode`` under it."""
+    """A digest of the worker's handlers and of the queues that its access key allows. The ledger keeps the
+    ``WorkerCode`` with both under this digest."""
     host: str
     """Its machine's name, for people."""
     release: str
@@ -105,7 +110,8 @@ class WorkerCode(msgspec.Struct, frozen=True, array_like=True):
     """The encoded list of handlers. The ledger only stores it for the nodes."""
     scope: tuple[str, ...]
     """The queues that the worker's access key allows; empty: all. ``handlers`` may also have handlers of other
-    queues. Those have no schedule here, and count only if nobody else declares them."""
+    queues. These are stored without their schedules, and nodes use their options only if no other code declares the
+    same handler."""
     rank: int
     """Higher for a version of the application that the ledger first saw later, so that the newest can be told
     during a deploy. From version 8 on, old code that comes back keeps its rank, and if several sources have
@@ -124,8 +130,9 @@ class NodeCode(msgspec.Struct, frozen=True, array_like=True):
 
 
 class NodeSeen(msgspec.Struct, frozen=True, array_like=True):
-    """The highest incarnation of a node, so that a lower one cannot join. ``joined_ms``: when it joined last
-    (ledger time). Beyond ``nodes_max`` nodes, the one without a session that joined longest ago is forgotten."""
+    """The highest incarnation (see ``Session``) with which a node has joined, so that an older process of that node
+    cannot join again. ``joined_ms``: when it joined last (ledger time). Beyond the setting ``nodes_max``, the one
+    without a session that joined longest ago is forgotten."""
 
     incarnation: int
     joined_ms: int
@@ -143,7 +150,8 @@ class Access(msgspec.Struct, frozen=True, array_like=True):
     """A person or program that may use the cluster."""
 
     role: str
-    """What it may do. The nodes' HTTP API interprets this text."""
+    """What it may do, such as "admin", or "worker/mail,video" for a remote worker of two queues. The ledger only
+    stores this text, and the nodes' HTTP API interprets it."""
     digest: bytes
     """The digest of its key. No node stores the key itself."""
     expires_ms: int  # wall clock; 0: never
@@ -180,8 +188,8 @@ class Schedule(msgspec.Struct, frozen=True, array_like=True):
     paused: bool
     revision: int
     """The index of the entry that has last changed the schedule, or moved it after a jump of the clock. A pause or
-    a firing does not count. A leader's firing names it, and is refused if the schedule has changed since. A
-    person's change or deletion may name it for the same purpose."""
+    a firing does not count. The leader's command to fire names the revision that the leader has seen, and is
+    refused if that is outdated. A person's change or deletion may name one in the same way."""
     since_ms: int
     """Firings that were due up to this time never happen. It is when the schedule got its times or was resumed, or
     where the leader has moved it."""
@@ -200,11 +208,11 @@ class Schedule(msgspec.Struct, frozen=True, array_like=True):
 
 
 class SetAside(msgspec.Struct, frozen=True, array_like=True):
-    """A schedule as it was before it was deleted or got other times, because the code that declares it stopped
-    running. It is kept if that code may just be restarting. That is so if it is the application's newest version,
-    and always if the cluster has ever had a remote worker, because any schedule may be that of a worker that has
-    gone. If the code comes back within a day, the schedule goes on from here, or from a firing that it has had
-    meanwhile under the other times. Version 8."""
+    """If the code that declares a schedule stops running, the leader deletes the schedule, or gives it the times
+    that the remaining code declares. But that code may only be restarting. So this keeps the schedule as it was, in
+    two cases: the code is the application's newest version, or the cluster has ever had a remote worker (any
+    schedule may then be that of a worker that has gone). If the code comes back within a day, the schedule goes on
+    from here, or from its last firing if it has fired meanwhile under the other times. Version 8."""
 
     schedule: Schedule
     at_ms: int  # when it was set aside (ledger time)
@@ -224,7 +232,8 @@ class Leap(msgspec.Struct, frozen=True, array_like=True):
     moved the schedule, to follow a clock that was changed."""
     was_ahead: bool = False
     """Whether this jump has moved the schedule back into the times that the previous jump had missed. That shows
-    that the previous jump came from a clock that was ahead."""
+    that the previous jump came from a clock that was wrongly ahead. The leader then believes that this clock has
+    come back only if the present one is at most a second behind it, and not five minutes as usual."""
 
 
 class ScheduleClock(msgspec.Struct, frozen=True, array_like=True):
