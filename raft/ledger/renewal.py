@@ -4,7 +4,7 @@ The *ledger* is the replicated record of tasks. After a time, their *retention*,
 tasks, and executed ones whose id is not a number. It does not know which tasks wait for these. So the leader
 names the awaited ids again and again in ``Renew``, which restarts a retention that is half over
 (node/leader/memory_renewer.py). It also names ended tasks whose messages are still unread, as in a paused queue.
-If those were forgotten, they would start when they are read.
+If the ledger forgot such a task, it would look new when its message is read, and might run.
 
 A renewal never changes the state of an id. An id that the ledger does not know stays unknown.
 """
@@ -23,8 +23,9 @@ from oncekeeper.raft.ledger.commands import Renew
 from oncekeeper.raft.ledger.state import LedgerState
 
 RENEWS_WHEN_FULL_SINCE: Final = 8
-"""From this version of the ledger's rules on, a renewal is accepted even if the ledger stores as many task states
-as it may (``entries_max``). Earlier versions refuse it then."""
+"""The ledger may store only so many task states (the setting ``entries_max``). From this version of its rules on,
+it accepts a renewal even at that limit, because ended tasks do not count for it. Earlier versions reject the
+renewal."""
 
 
 def renew(state: LedgerState, command: Renew) -> Done:
@@ -38,7 +39,7 @@ def renew(state: LedgerState, command: Renew) -> Done:
 
 
 def is_fading(state: LedgerState, ids: Ids) -> bool:
-    """Whether a Renew of these ids would change something."""
+    """Whether the retention of any of these tasks is half over, so that a ``Renew`` would restart it."""
     return any(_closed_long_ago(state, ids)) or bool(state.executed.fading(ids.keys, state.now_ms))
 
 

@@ -1,17 +1,18 @@
 """Forgets ended tasks after a time, their *retention*: executed keys, and *failed* (dead or cancelled) tasks.
 
 A *key* is an id of 16 bytes: a hash, as of an idempotency key, or random. All other ids are numbers. A forgotten id
-counts as new again. Executed ids that are numbers are never forgotten. The retention is ``keyed_retention_ms`` for
-executed keys, and ``closed_retention_ms`` for failed tasks. The latter also holds for the state of a waiting task
-that was never claimed. Forgetting that state does not lose the task: it stays in the task log, and still runs.
-The leader has an ended task's retention begin anew while others wait for it, or its message is unread (renewal.py).
+counts as new again. Executed ids that are numbers are never forgotten. The retention is the setting
+``keyed_retention_ms`` for executed keys, and ``closed_retention_ms`` for failed tasks. The latter also holds for
+the state of a waiting task that was never *claimed* (allowed to run). Forgetting that state does not lose the task:
+it stays in the task log, and still runs. While other tasks wait for an ended task, or its message is unread, the
+leader keeps restarting its retention (raft/ledger/renewal.py).
 
 The *ledger* is the replicated record of tasks, and *ledger time* is its clock, which the command ``Advance`` moves.
-A task that was claimed (allowed to run) before and waits again has not ended: its queue may be paused for months.
-If it were forgotten, it would begin at attempt 1, with all its retries, and its worker would not look for what an
-earlier attempt has left. Nor is a task forgotten that has a *permit*: its right to run under the limits or the
-order of one account or the like (``per``). For example, a dead task with a permit holds back its account's later
-tasks.
+Two kinds of tasks stay even when their retention is over. One was claimed before and waits again, perhaps in a
+queue that is paused for months (before version 6 of the ledger's rules it was forgotten, too). If forgotten, it
+would begin at attempt 1, with all its retries, and its worker would not look for what an earlier attempt has left.
+The other has a *permit*: its turn under the limits or the order of one account or the like (the handler's option
+``per``). For example, a dead task with a permit must go on holding back its account's later tasks.
 
 A variable ``value`` is a task's state in the ledger. A task with a ``fence`` has been claimed before.
 """
@@ -41,16 +42,22 @@ def retire(state: LedgerState, before_ms: int) -> None:
     step = state.now_ms // state.FORGET_STEP_MS
     is_new_step = step != before_ms // state.FORGET_STEP_MS
     if is_new_step:
-        shrink(state)  # the retention of keys, if the nodes want a shorter one
-        note_ends(state)  # of the schedules' last tasks, before these may be forgotten
+        shrink(state)  # lowers ``keyed_retention_ms`` a little, if the nodes want a shorter time
+        # A schedule may skip a time while its last task has not ended. Note which of those tasks have ended,
+        # because once forgotten they would look as if they had not started.
+        note_ends(state)
         state.executed.retire(state.now_ms)
-        # Tasks that another one has replaced (``unique``, ``debounce``) count as executed, and the ledger counts
-        # them apart. That count must shrink with the groups of keys (*generations*) that were just forgotten.
+        # With ``unique`` or ``debounce``, a task counts as executed if another ran in its place. The ledger counts
+        # such tasks for each *generation*, a group of keys that are forgotten together. Drop the forgotten groups'
+        # counts.
         state.values.retire(state.executed.generation_starts)
         _retire_lost_leads(state)
         _retire_waiting(state, step)
-        retire_late(state)  # notes of attempts that were declared "not executed", but may have run on
-        state.firsts.retire(state.now_ms)  # checksums that tell a repeated submit from a different one
+        # An attempt may be declared "not executed" while its silent node or worker might still report a success.
+        # Drop the old notes of such attempts, and old warnings of a second effect that a person has dismissed.
+        retire_late(state)
+        # Drop the old checksums of executed tasks, which tell whether a later submit has the same arguments.
+        state.firsts.retire(state.now_ms)
     if state.version >= FAILED_APART_SINCE:
         _retire_failed(state, step, FORGOTTEN_AT_ONCE)
     elif is_new_step:
@@ -58,10 +65,11 @@ def retire(state: LedgerState, before_ms: int) -> None:
 
 
 def _retire_lost_leads(state: LedgerState) -> None:
-    """With ``unique`` or ``debounce``, one task (the *lead*) runs in place of others. A recovery from a backup may
-    not know which one did. Then a task that waits for a replaced one also waits for each possible lead. This
-    forgets each of those links when it is as old as the shorter of the two retentions. Otherwise a task could wait
-    for ever for a lead whose end the ledger has forgotten."""
+    """With ``unique`` or ``debounce``, one task (the *lead*) runs in place of others. After a recovery from a
+    backup, the ledger may not know which task was the lead of a replaced one, so it notes all possible leads. A
+    task that waits for the replaced one then waits for each of these. This function drops a note when it is as old
+    as the shorter of the two retentions. Otherwise a task could wait for ever for a lead whose end the ledger has
+    forgotten."""
     kept_ms = min(state.settings.keyed_retention_ms, state.settings.closed_retention_ms)
     state.values.lost_leads = state.values.lost_leads.newer_than(state.now_ms - kept_ms)
 
@@ -88,7 +96,8 @@ def _retire_failed(state: LedgerState, step: int, entries_max: int) -> None:
 
 def _forget(state: LedgerState, ids: Ids, value: TaskValue) -> None:
     """Forgets the tasks. Those that have a permit stay, and their retention begins anew."""
-    # A cancelled task never has a permit. Do not look for one, because one cancel may have named a million ids.
+    # A cancelled task never has a permit. Skip the search for one then, because it goes id by id, and one cancel
+    # may have named a million ids.
     if isinstance(value, Cancelled) or not state.values.permits or not any(state.values.of(ids)):
         state.forget(ids, len(ids), value)
         return

@@ -4,16 +4,20 @@ A *run* is one call of a workflow, and its *steps* are the tasks that it starts.
 the task log. If that log was restored from a backup (a *recovery*), the run starts steps that it may have started
 before. Such a step should be *in doubt*: it does not run until it is decided whether it took effect. But the backup
 lacks these steps. So the recovery notes a time in the *ledger* (the cluster's replicated state) instead. If a run
-was submitted before that time, nodes put each of its steps in doubt when they are about to run its first attempt,
-unless the step has ``on_doubt="rerun"`` (node/coordinator/base/restored_steps.py). A run that another run has
-started counts as being as old as that one. A person must decide each such step, even with ``on_doubt="skip"``,
-unless its handler has a *check* (a function that looks for the effect) that does not rely on the task's id.
-A node notes such a time, too, if only the log has gone back (node/session/log_loss.py).
+was submitted before that time, nodes put each of its steps in doubt instead of running its first attempt, unless
+the step is safe to repeat (``on_doubt="rerun"``; node/coordinator/base/restored_steps.py). For a run that another
+run has started, the submit time of that other run counts. A node also begins the doubt if it finds that the task
+log has lost its latest data while the ledger has not (node/session/log_loss.py).
+
+A person must decide each such step, even with ``on_doubt="skip"``, which would otherwise count it as executed. Only
+a *check* (the handler's function that looks for the effect) can decide instead, and only one that does not look by
+the task's id, because a repeated step may have another id than before.
 
 Nothing tells how far a run had come. Even a step that left no effect may have been tried: it may have failed, and
-the run may have gone on to later ones. So the doubt stays *open* until a person *trusts* the runs. The ledger notes
-the index of that Raft entry (``trusted_index``). A step that an earlier entry has granted to a node is still put in
-doubt, even if the node looks only after the trust.
+the run may have gone on to later ones. So the doubt stays *open* until a person *trusts* the runs, which lets their
+further steps run as usual. The ledger notes the index of that Raft entry (``trusted_index``). If an earlier entry
+has allowed a node to run a step, the node still puts that step in doubt, even if it comes to the step only after
+the trust.
 """
 
 from __future__ import annotations

@@ -29,9 +29,10 @@ class Timetable(msgspec.Struct, frozen=True, array_like=True):
     body: bytes  # the task's arguments, as JSON, which may be encrypted
     ttr_ms: int = 0  # the task's time limit; 0: the handler's own
     catch_up: str = "latest"
-    """Which overdue firings still happen if the first of them is *missed*: "none", the "latest", or "all" (at most
-    the newest 1,000). A firing is missed if it is overdue by more than the leader's ``schedule_late_ms``.
-    This option also decides if more than 1,000 firings are overdue, though none is missed."""
+    """What to do when the oldest overdue firing is *missed*, which means later than the leader's setting
+    ``schedule_late_ms`` allows, as after an outage. "none" leaves out all overdue firings, "latest" all but the
+    newest, and "all" runs the newest 1,000. If none is missed, all fire late; but with more than 1,000 overdue,
+    this option applies anyway."""
 
 
 class PutSchedule(msgspec.Struct, frozen=True, array_like=True, tag="P"):
@@ -49,14 +50,15 @@ class PutSchedule(msgspec.Struct, frozen=True, array_like=True, tag="P"):
     overlap: str = "allow"
     """"skip": a firing is left out while the task of the last one has not ended. Version 6."""
     seen_index: int = 0
-    """The last entry that the proposing leader has applied. The answer is Stale if a later entry has put or deleted
-    any schedule with a ``seen_index``, as the leader does for those that the code declares. 0: no such condition,
-    as in a person's command. Version 8."""
+    """Keeps a leader with an outdated view from undoing a newer deploy. When the leader puts or deletes a schedule
+    that the code declares, it names here the last entry that it has applied. The answer is Stale if a later entry
+    has made such a change, to any schedule. 0: no such condition, as in a person's command. Version 8."""
     sets_aside: bool = False
-    """If this command gives the schedule other times: whether the ledger keeps its former form for a day, because
-    the code that declared it may come back in a rollback. If the next PutSchedule of this name has the former owner
-    and times, the schedule goes on where it was, or after its last firing if that is later. ``catch_up`` decides
-    about the times since. A pause, a resume or a move drops the former form. Version 8."""
+    """Counts only if this command changes ``when`` or ``zone``. True: the ledger keeps the schedule's former form
+    for a day, because a rollback may bring back the code that declared it. If the next PutSchedule of this name has
+    the former owner and times, the schedule goes on from where the former form had come, or from its last firing if
+    that is later. ``catch_up`` decides about the times since. A pause, a resume or a MoveSchedule drops the former
+    form. Version 8."""
 
 
 class DeleteSchedule(msgspec.Struct, frozen=True, array_like=True, tag="D"):
@@ -73,12 +75,13 @@ class DeleteSchedule(msgspec.Struct, frozen=True, array_like=True, tag="D"):
 
 
 class MoveSchedule(msgspec.Struct, frozen=True, array_like=True, tag="MS"):
-    """Lets a schedule go on with the times after ``to_ms``, because the wall clock has jumped
-    (raft/ledger/leaps.py). A move to before the last firing is Stale while one of the schedule's firings still
-    waits for ``Launched``. Version 8."""
+    """The leader sends this when the wall clock has jumped: the schedule goes on with the times after ``to_ms``
+    (raft/ledger/leaps.py). A move back to before the last firing lets times fire again, under new ids
+    (``Launched.era``). It is Stale while a firing of the schedule still waits for ``Launched``, because that task's
+    id must not change. Version 8."""
 
     name: str
-    revision: int  # as in Fire
+    revision: int  # as ``Fire.revision``: Stale if the schedule was changed or moved since
     from_ms: int  # up to where the schedule had come (see ``Fire.after_ms``); Stale if that has changed
     to_ms: int  # wall clock; may be before ``from_ms``
 
@@ -111,12 +114,14 @@ class Fire(msgspec.Struct, frozen=True, array_like=True, tag="F"):
     runs: bool = True  # False: this time is left out because of ``catch_up``, and no task is made
     missed: int = 0
     """How many earlier firings ``catch_up`` leaves out, plus this one if ``runs`` is False. The ledger adds them to
-    the schedule's count. If there are any, it also notes a long gap before ``at_ms``, because the wall clock may
-    have jumped (``note_gap`` in raft/ledger/leaps.py)."""
+    the schedule's count. If there are any, and ``at_ms`` is over five minutes after the time up to which the
+    schedule had come, it also remembers that gap. The wall clock may have jumped ahead, and by the gap the leader
+    recognises the right clock when it is back (raft/ledger/leaps.py)."""
     after_ms: int = 0
-    """Up to where the schedule had come, as the leader knew it: the last time that has fired or was left out, or a
-    later one at which the schedule got its times, was resumed, or to which it was moved. Stale if the ledger has
-    another one by now; 0: no such condition. Version 7."""
+    """Up to where the schedule had come, as the leader knew it (wall clock). That is the last time that has fired
+    or was left out; or, if later, when the schedule got its times or was resumed, or where it was moved to. Stale
+    if the ledger has another time by now, so that a replaced leader cannot count times as missed which its
+    successor has fired. 0: no such condition. Version 7."""
 
 
 class Launched(msgspec.Struct, frozen=True, array_like=True, tag="N"):

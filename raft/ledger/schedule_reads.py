@@ -1,8 +1,9 @@
 """Reads of the codes and clocks by which the leader keeps the schedules. They change nothing.
 
-A *code* is one version of the application, which declares schedules. The leader makes the cluster's schedules equal
-to those of each application's newest running code. Remote workers add the schedules of handlers that no node has.
-The leader also compares the nodes' wall clocks to notice one that has jumped."""
+The *ledger* is the cluster's replicated state. A *code* is one version of the application, which declares
+schedules. The leader makes the cluster's schedules equal to those of each application's newest running code. Remote
+workers add the schedules of handlers that no node has. The leader also compares the nodes' wall clocks to notice
+one that has jumped."""
 
 from __future__ import annotations
 
@@ -18,9 +19,10 @@ from oncekeeper.raft.ledger.records import NodeCode, ScheduleClock
 class ScheduleReads(LedgerReads):
     @property
     def node_codes(self) -> Mapping[bytes, NodeCode]:
-        """The code that each node has declared last, and the newest code of each application, by digest. The newest
-        stays even if no node runs it, because its nodes may only be restarting. If the leader deletes or changes
-        its schedules meanwhile, it has the ledger keep them for a day, so that they can go on where they were."""
+        """By digest: the code that each node has declared last, and the newest code of each application, even if no
+        node runs it. The newest code's nodes may only be restarting. So if the leader deletes or changes a schedule
+        of that code meanwhile, it has the ledger keep the former schedule for a day, to go on where it was when the
+        code is back."""
         return MappingProxyType(self._state.node_codes)
 
     def code_of(self, node: str) -> bytes | None:
@@ -28,8 +30,8 @@ class ScheduleReads(LedgerReads):
         return self._state.code_of.get(node)
 
     def running_codes(self, asking: str) -> set[NodeCode]:
-        """Returns the codes of the nodes that are live, or silent but may still run tasks, and that of the node
-        which asks."""
+        """Returns the codes of the nodes that are live (send heartbeats), or are silent but may still run tasks.
+        The code of the node named ``asking``, the caller's own, counts even if that node is neither."""
         state = self._state
         nodes = running_nodes(state) | {asking}
         return {state.node_codes[code] for node, code in state.code_of.items() if node in nodes}
@@ -37,7 +39,8 @@ class ScheduleReads(LedgerReads):
     @property
     def declared_index(self) -> int:
         """The index of the last Raft entry in which a leader has changed the application's schedules; 0: none.
-        The ledger refuses such changes from a leader that had not applied that entry yet."""
+        The ledger refuses further changes from a leader that has not applied that entry yet, because they could
+        undo a newer deploy."""
         return self._state.declared_index
 
     def clocks(self) -> dict[str, int | None]:
@@ -47,5 +50,7 @@ class ScheduleReads(LedgerReads):
         return {each.node: state.clocks.get(number) or None for number, each in state.sessions.items()}
 
     def schedule_clock(self, schedule: str) -> ScheduleClock:
-        """Returns how this schedule has followed jumps of the wall clock; an empty record if it has had none."""
+        """Returns the last jumps in the times of the schedule with this name (from a changed wall clock, or a long
+        outage), and how often it was moved back to before a time that had fired. The record is empty if it has had
+        no jump."""
         return clock_of(self._state, schedule)

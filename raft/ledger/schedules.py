@@ -62,18 +62,19 @@ from oncekeeper.raft.ledger.state import LedgerState
 
 CATCH_UPS: Final = ("none", "latest", "all")
 """The choices for the option ``catch_up``. A time is *missed* if it is overdue by more than the leader's setting
-``schedule_late_ms``. If the first overdue time is missed, or over 1,000 are overdue, the option says which of them
-still fire. "all" fires at most the newest 1,000."""
+``schedule_late_ms``. If the oldest overdue time is missed, or over 1,000 are overdue, the option says which of the
+overdue times still fire: none, only the latest, or all (at most the newest 1,000). Otherwise all fire late."""
 OWNERS: Final = ("code", "hand")
 """Who has made a schedule: the application's code, or a person. Neither may replace or delete the other's.
 Anybody may pause it."""
 WHEN_BYTES_MAX: Final = 256  # of a cron line or interval (``when``), and of a time zone's name
 ASIDE_MS: Final = 86_400_000  # how long a schedule stays set aside, by the ledger's own clock
 AFTER_SINCE: Final = 7
-"""From this version on, a firing is refused unless ``Fire.after_ms`` is the schedule's last time, or 0 for any."""
+"""From this version of the ledger's rules on, ``Fire.after_ms`` must be the schedule's last time, or the answer is
+Stale. That stops a replaced leader (see the top of this file). An ``after_ms`` of 0 is always accepted."""
 _MISSED_MAX: Final = 2**40  # how many missed times one ``Fire`` may report
 _TTR_MS_MAX: Final = 2**40
-"""The longest time limit of a schedule's task."""
+"""The highest ``ttr_ms`` of a schedule's task: the time for which one attempt may run."""
 
 
 def put_schedule(state: LedgerState, command: PutSchedule) -> Done | Stale:
@@ -117,8 +118,8 @@ def _begin_change(state: LedgerState, command: PutSchedule | DeleteSchedule) -> 
     False if the leader has not seen the last entry that changed them (``declared_index``). Otherwise it notes this
     entry as that one, and drops what was set aside too long ago.
 
-    ``seen_index`` is the last entry that the leader had applied; 0 in a person's command. For such a command,
-    and before version 8, this only returns True."""
+    ``seen_index`` is the last entry that the leader had applied. It is 0 in a person's command. For that, and
+    before version 8 (RANKS_SINCE), this function checks and changes nothing, and returns True."""
     if state.version < RANKS_SINCE or not command.seen_index:
         return True
     if state.declared_index != state.index:
@@ -143,7 +144,8 @@ def _is_over(state: LedgerState, aside: SetAside) -> bool:
 
 
 def _take_aside(state: LedgerState, name: str, owner: str) -> Schedule | None:
-    """Removes what was set aside under this name. Returns it if this owner may go on with it."""
+    """Removes what was set aside under this name. Returns it if it has this owner (never so for ""), and is at most
+    ASIDE_MS old. Otherwise returns None; if the schedule was deleted, its other data is then forgotten, too."""
     aside = state.set_aside.pop(name, None)
     if aside is None:
         return None
@@ -156,8 +158,9 @@ def _take_aside(state: LedgerState, name: str, owner: str) -> Schedule | None:
 
 def _forget(state: LedgerState, name: str) -> None:
     state.overlaps.pop(name, None)
-    # The era stays, because it is a part of the tasks' ids. A new schedule of this name would otherwise take the
-    # ids of times that have fired too early, and these firings would be dropped as duplicates.
+    # The era stays, because it is a part of the tasks' ids. While the clock was wrongly ahead, future times have
+    # fired under an earlier era. If a new schedule of this name began at era 0 again, its tasks for those times
+    # could get the same ids, and be dropped as duplicates.
     if era := state.schedule_clocks.pop(name, ScheduleClock()).era:
         state.schedule_clocks[name] = ScheduleClock(era)
     state.set_aside.pop(name, None)
@@ -190,7 +193,8 @@ def delete_schedule(state: LedgerState, command: DeleteSchedule) -> Done | Stale
     if not _set_aside(state, command, known):
         _forget(state, command.name)
     elif (overlap := state.overlaps.get(command.name)) is not None:
-        # A deleted schedule leaves out no firings, so its streak of left-out ones ends.
+        # Reset the number of firings in a row that ``overlap`` has left out, and the time of the first of them. The
+        # schedule no longer fires, so it must not look held up by its last task.
         state.overlaps[command.name] = replace(overlap, in_a_row=0, held_since_ms=0)
     state.events.append(ScheduleChanged(command.name))
     return Done()
@@ -238,8 +242,9 @@ def fire(state: LedgerState, command: Fire) -> Done | Stale:
         if state.version >= OVERLAPS_SINCE:
             note_task(state, name, overlap, at_ms)
     if command.missed:
-        # Remember the missed span if it is over five minutes. If the wall clock was wrongly set ahead, and is
-        # corrected later, the leader can then tell that it is right again.
+        # Remember the span of missed times, if it is over five minutes. The cause may be a wall clock that was
+        # wrongly set ahead. When that clock is corrected, the leader can tell by the span that the former time was
+        # the wrong one.
         note_gap(state, name, last_ms, at_ms)
     state.schedules[name] = replace(
         known, fired_ms=at_ms, fired=known.fired + runs, missed=known.missed + command.missed

@@ -27,7 +27,7 @@ class Join(msgspec.Struct, frozen=True, array_like=True, tag="J"):
     incarnation: int  # grows with each start of the node, and when it joins anew after losing its session
     timeout_ms: int  # the session lapses after so much ledger time without a heartbeat, or by ``Lapse``
     consumes: bool = True  # whether the node may own partitions of the task log, and so takes tasks
-    http: str = ""  # host:port of its HTTP API. Only stored: nodes get addresses from the cluster roster
+    http: str = ""  # host:port of its HTTP API. Only stored: nodes take addresses from the list of members
     speaks: int = 1
     """The highest version of the ledger's rules that the node's program knows. The Join is rejected if the ledger
     has a higher one."""
@@ -35,18 +35,21 @@ class Join(msgspec.Struct, frozen=True, array_like=True, tag="J"):
 
 
 class Heartbeat(msgspec.Struct, frozen=True, array_like=True, tag="H"):
-    """Renews a session. An absent one becomes live again."""
+    """Renews a session. An absent one becomes live again. The answer is ``Gone`` if the session is closed."""
 
     session: int
     speaks: int = 1
-    """As in Join. It is repeated here, because the ledger's snapshots do not keep it."""
+    """As in Join. Each heartbeat repeats it, because the ledger's snapshots do not keep it: a node that starts from
+    a snapshot would otherwise never learn it."""
     checked: int = 0  # the last Raft index that the node had applied when it computed ``checksum``; 0: none
     checksum: bytes = b""
-    """A digest of its ledger, by which the nodes notice if their ledgers differ."""
+    """A digest of the node's copy of the ledger after the entry ``checked``. The nodes compare their digests of the
+    same entry, to notice a copy that differs. Empty: the node has none to tell."""
     queues: tuple[str, ...] = ()  # as in Join, and repeated for the same reason as ``speaks``
     offers: bytes = b""
-    """For each queue and handler: how many ready tasks other nodes may run for this one, encoded. The ledger only
-    passes this on. Empty: no news. An encoded empty list withdraws the earlier offers."""
+    """A busy node lends ready tasks to other nodes. This is its offer, encoded: for each queue and handler, how
+    many they may take. The ledger does not read it; the other nodes do. Empty: no news. An encoded empty list
+    withdraws the earlier offers."""
 
 
 class Leave(msgspec.Struct, frozen=True, array_like=True, tag="L"):
@@ -58,8 +61,9 @@ class Leave(msgspec.Struct, frozen=True, array_like=True, tag="L"):
 class Enlist(msgspec.Struct, frozen=True, array_like=True, tag="EN"):
     """Gives a remote worker a lease, or renews the one that it ``continues``. Version 6.
 
-    A new lease closes that of a lower incarnation. If that one is absent, the command only closes it, and answers
-    ``Gone``; the worker then asks again. The answer is also ``Gone`` if a higher incarnation has a lease.
+    A new lease closes the worker's lease of a lower incarnation. If the old lease is absent, the command only
+    closes it, and answers ``Gone`` ("you have no lease"); the worker then asks again. The answer is also ``Gone``
+    if a higher incarnation has a lease.
     """
 
     name: str  # no other worker or node ever has it
@@ -75,33 +79,37 @@ class Enlist(msgspec.Struct, frozen=True, array_like=True, tag="EN"):
     """The encoded list of the worker's handlers. The ledger only stores it for the nodes. It may be empty if the
     ledger has this ``code`` already."""
     scope: tuple[str, ...] = ()
-    """The queues that the worker's access token allows; empty: all. It takes tasks only from these. Its handlers
-    of other queues count only if nobody else declares them."""
+    """The queues that the worker's access token allows; empty: all. It takes tasks only from these. If it declares
+    a handler of another queue, nodes use that declaration only if nobody else declares the handler."""
     host: str = ""  # its machine's name, for people
-    release: str = (
-        ""  # of Oncekeeper. While an old one has a lease, nodes hold back the formats that it lacks
-    )
+    release: str = ""
+    """The worker's release of Oncekeeper, such as "0.3.0". While a worker of an old release has a lease, nodes
+    avoid formats that it cannot read."""
     source: str = ""  # a digest of its application's source; with ``code`` it names the application's version
     resumes: bool = False
-    """Whether the worker's program is able to go on under a lease that has become absent. The present program
-    always says so. An older one has killed its tasks by then, so its absent lease is closed. Version 7."""
+    """Whether the worker can go on under its lease if that has become absent. True makes such a lease live again.
+    This release of Oncekeeper always sends True. A worker of an older one sends False: it has killed its tasks by
+    then, so the ledger closes its absent lease. Version 7."""
     handler_queues: tuple[tuple[str, str], ...] = ()
-    """Pairs of (handler, queue). The ledger remembers each handler's last few queues, so that an idempotency key is
-    still recognised after its handler has moved to another one. The pairs that the worker declares come last.
-    Before them, the node that admits the worker names the queues that it knows for these handlers, because the
-    ledger lacks those from before version 8. A renewal ignores them. Version 8."""
+    """Pairs of (handler, queue). The id of a task with an idempotency key depends on its queue. So the ledger
+    remembers each handler's last few queues, and nodes still recognise a key after its handler has moved. The node
+    that admits the worker first lists the queues that it knew for these handlers, because the ledger may lack those
+    from before version 8. The pairs that the worker declares follow, as the newest. A renewal ignores this field.
+    Version 8."""
 
 
 class Keep(msgspec.Struct, frozen=True, array_like=True, tag="KP"):
-    """Renews those of the leases that are live. Version 6."""
+    """A node renews the leases (by number) of the remote workers that it has just heard from. Absent and closed
+    leases are ignored: only ``Enlist`` brings an absent one back. Version 6."""
 
     leases: tuple[int, ...]
 
 
 class Lapse(msgspec.Struct, frozen=True, array_like=True, tag="Z"):
     """The leader reports a silent node. Its session becomes absent, or closes if none of its tasks may still run.
-    By its own clock, the leader has seen no heartbeat for the session's ``timeout_ms``, less the one step of ledger
-    time (``advance_ms_max``) that a node adds to its timeout because that clock is coarse. Version 5.
+    The leader measures the silence by its own clock, because ledger time moves in steps, and would end the session
+    late. A node's ``timeout_ms`` includes one such step (``advance_ms_max``) as a margin. The leader's clock needs
+    none, so the leader waits that much less than ``timeout_ms``. Version 5.
 
     ``expires_ms`` is the session's expiry (ledger time), as far as the leader knows. Each renewal changes it, and
     so does a catch-up of ledger time after an outage. If the ledger has another value, the report is outdated, and
@@ -112,6 +120,7 @@ class Lapse(msgspec.Struct, frozen=True, array_like=True, tag="Z"):
 
 
 class Abandon(msgspec.Struct, frozen=True, array_like=True, tag="AB"):
-    """Closes an absent session or lease, because a person knows that it runs nothing any more. Version 7."""
+    """Closes an absent session or lease before its tasks' extra time is over, because a person knows that it runs
+    nothing any more. Its claimed tasks become suspects at once. Version 7."""
 
     session: int

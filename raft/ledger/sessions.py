@@ -15,8 +15,8 @@ only lapses later.
 
 Nodes without disks keep the ledger in a database, and so share the database's clock. Only with such nodes does
 ledger time catch up after a *standstill*, over five seconds without an ``Advance`` (from version 8 on), so that
-retries and rate limits count that time. The jump has a limit (raft/ledger/standstills.py). The deadlines of the
-sessions move by at least as much, because their nodes may still run tasks.
+retries and rate limits count that time. The jump has a limit (raft/ledger/standstills.py). The sessions' deadlines
+move ahead by at least that jump, so that it ends no session whose node may still run tasks.
 
 Ledger time moves in steps of up to a second, so it ends a session a step or two late, and later still if the leader
 has died. From version 5 on, the leader does not wait for that: it measures by itself how long a node has been
@@ -73,8 +73,8 @@ def join(state: LedgerState, command: Join) -> Joined:
     if live is not None and state.sessions[live].incarnation < command.incarnation:
         close(state, state.sessions[live], "replaced")
         live = None
-    # A repeated Join keeps its session. A new session gets the index of this Raft entry as its number, or the
-    # next unused number if that is higher.
+    # A repeated Join keeps its session. A new session gets the index of this Raft entry as its number. If the last
+    # session's number is that high already, as when one entry has several Joins, it gets the number after that.
     number = live if live is not None else max(state.index, state.last_session + 1)
     session = Session(
         session=number,
@@ -125,8 +125,8 @@ def heartbeat(state: LedgerState, command: Heartbeat) -> Renewed | Gone:
 
 
 def _unused(state: LedgerState, session: int | None, expires_ms: int) -> int:
-    """Returns ``expires_ms``, raised if needed so that it differs from that of the session's earlier renewals.
-    ``session`` None: the session is new."""
+    """Returns ``expires_ms``, raised if needed so that it is above that of the session's last renewal, because
+    ``Lapse`` tells the renewals apart by it. ``session`` None: the session is new."""
     if session is None or state.version < LAPSES_SINCE:
         return expires_ms
     return max(expires_ms, state.sessions[session].expires_ms + 1)
@@ -158,16 +158,17 @@ def advance(state: LedgerState, command: Advance) -> Advanced:
     before = state.now_ms
     catch_up(state, command)
     if command.timekeeper != state.timekeeper:
-        # The first Advance of a new timekeeper adds its time in two cases: the ledger has never had a timekeeper,
-        # or the clock has just caught up after a standstill, which leaves one step for this command to add.
+        # A new timekeeper's first Advance usually adds no time. It does in two cases: the ledger has never had a
+        # timekeeper, or ``catch_up`` has just moved the clock. That jump leaves out one ordinary step, which is
+        # added below.
         takes_over = state.timekeeper != ""
         state.timekeeper = command.timekeeper
         if takes_over and state.now_ms == before:
-            # A rate limit allows N starts in a window of time. The first two steps of the clock after a grant do
-            # not count for its window, because both may add time from before the grant: the timekeeper may have
-            # read its clock for the first one before it. This Advance adds no time, but it counts as one of those
-            # steps, because the next one measures from here. ``limits`` has the rates of queues and handlers, and
-            # ``values`` those for each value of a handler's option ``per``, such as for each customer.
+            # A rate limit allows N starts in a window of time. A start's window begins only at the second ``tick``
+            # after the start was granted, because the time that the first two steps add may have passed before the
+            # grant. This Advance adds no time, but still counts as a tick, because the next step is measured from
+            # here. ``limits`` has the rates of queues and handlers, and ``values`` those of each customer or the
+            # like (a handler's option ``per``).
             state.limits.tick(state.now_ms, state.sessions)
             state.values.tick(state.now_ms)
             return Advanced(state.now_ms)

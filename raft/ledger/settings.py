@@ -12,8 +12,9 @@ import msgspec
 class LedgerSettings(msgspec.Struct, frozen=True, array_like=True):
     """Limits and durations. They are part of the state: every replica of a cluster must have the same ones.
 
-    The defaults are those of ledger version 1 and never change, because old journals are replayed under them.
-    A new value, or a new field (at the end), comes with a new version: see raft/ledger/versions.py.
+    The defaults are those of ledger version 1 and never change, because a newer program must get the same answers
+    when it applies old Raft entries again. A new value, or a new field (at the end), comes with a new version: see
+    raft/ledger/versions.py.
 
     When a limit is reached, commands that could add more are answered ``Rejected``. That includes a cancel, but not
     the report of an attempt's end. Of nodes, proposers and remembered answers, the oldest are forgotten instead.
@@ -24,10 +25,11 @@ class LedgerSettings(msgspec.Struct, frozen=True, array_like=True):
     commands_max: int = 4096  # in one proposal
     session_claims_max: int = 4_194_304  # open claims of one session or lease, in ids
     entries_max: int = 8_388_608
-    """How many entries the map of task states may have. A run of consecutive ids in the same state is one entry,
-    and so is each keyed id. From version 7 on, cancelled tasks and *dead* ones (that have failed for good) do not
-    count. Executed ones never do. From half of this limit on, ``unique`` and ``debounce`` mostly stop merging
-    tasks, so that each runs itself."""
+    """How many entries the ledger's map from ids to task states may have, which bounds its memory. Consecutive
+    range ids in the same state are one entry, and each keyed id is one. Executed tasks do not count. From version 7
+    on, neither do cancelled ones and *dead* ones (that have failed for good). With a handler's option ``unique`` or
+    ``debounce``, one task runs in place of others, each of which takes an entry. From half of this limit on, such
+    tasks mostly run themselves instead, so that room is left for claims."""
     sessions_max: int = 1024
     """While so many sessions are live, no further node may join. Leases do not count, nor do the sessions of silent
     nodes that are only kept because their tasks may still run."""
@@ -37,22 +39,25 @@ class LedgerSettings(msgspec.Struct, frozen=True, array_like=True):
     range_ids_max: int = 1_048_576
     """How many range ids a client may reserve with one command."""
     queues_max: int = 4096
-    """How many queues may ever have been paused or resumed."""
+    """How many different queues may be paused or resumed. The ledger keeps a record of each for ever. Other queues
+    do not count."""
     classes_max: int = 65_536
-    """How many handlers may have a learned class (whether their tasks compute, and are long). The same number
-    bounds three other tables, each by itself. One has the limits of queues and handlers. One has the *orders*
-    (handlers' options ``ordered`` and ``debounce``) for which nodes have reported a search for *strays*: tasks in a
-    wrong partition of the task log, whose submitter did not know the order. The third has the handlers that these
-    reports name, and forgets the oldest when it is full."""
-    schedules_max: int = 10_000  # at the same time
+    """How many handlers may have a *class*: the nodes' finding whether their tasks compute or wait, and are short
+    or long. The same number also bounds each of three other tables. The first has the limits (of rate or
+    concurrency) of queues and handlers. The other two serve handlers with the option ``ordered`` or ``debounce``,
+    whose tasks nodes must search for if a submitter has put some into a wrong partition of the task log. The second
+    table has the names of the orders for which a search was reported. The third has the handlers that these reports
+    name; when it is full, it forgets the oldest."""
+    schedules_max: int = 10_000  # how many schedules may exist at the same time
     schedule_bytes_max: int = 65_536
     """The largest size of the arguments of a schedule's task."""
     session_timeout_ms_min: int = 50
     """With ``session_timeout_ms_max``: the timeouts that a session or lease may ask for."""
     session_timeout_ms_max: int = 600_000
     advance_ms_max: int = 1000
-    """One command (``Advance``) adds at most this time to the ledger's clock; more is cut off, not rejected. But
-    a ledger in a database catches up after a time in which no node reached it (raft/ledger/standstills.py)."""
+    """The ledger's clock moves by the command ``Advance``. One such command adds at most this time; more is cut
+    off, not rejected. The exception is a ledger that nodes without disks keep in a database: its clock jumps ahead
+    after an outage (raft/ledger/standstills.py)."""
     retry_delay_ms_max: int = 400 * 86_400_000
     """The longest delay of a retry. It also bounds other waits, such as the time for which a silent node's tasks
     may run on. A command that asks for more is rejected."""
@@ -62,22 +67,24 @@ class LedgerSettings(msgspec.Struct, frozen=True, array_like=True):
     nodes can change this setting (raft/ledger/key_keeping.py)."""
     closed_retention_ms: int = 35 * 86_400_000
     """How long dead and cancelled ids are remembered after their end; then they count as new. The time begins anew
-    while another task waits for them (``after``), while their message is still unread, or if a dead one holds back
-    later ones (``ordered``).
+    while another task waits for them (``after``), while their message is still unread, or while a dead task makes
+    the later tasks of its order wait (``ordered``).
 
     The ledger keeps three more things for up to so long: the state of a waiting task that was never claimed (the
     task still runs afterwards); an attempt that was declared "not executed", but whose silent node or worker may
     yet report a success; and a warning that a task may have taken effect twice, once a person has dismissed it."""
     tokens_per_proposer: int = 256
     """A node that gets no answer sends its proposal again, and must then get the first answer. The ledger remembers
-    the answers to so many of each proposer's last proposals."""
+    the answers to so many of each proposer's last proposals, and refuses a repeat of an older one. (A *token* is a
+    proposer's id with the number of one of its proposals.)"""
     token_spans_max: int = 1_048_576
-    """Bounds the memory of these answers, for all proposers together. The unit is the *span*: one outcome for some
-    neighbouring ids."""
+    """Bounds the memory of those remembered answers, for all proposers together. The unit is the *span*: a part of
+    an answer that gives one outcome for some neighbouring ids."""
     proposers_max: int = 4096
     """For how many proposers these answers are remembered. Beyond this or ``token_spans_max``, the proposer that
     has been idle longest is forgotten."""
     proposer_idle_ms: int = 3_600_000
     """A proposer is forgotten after so long without a new proposal. A repeated one is then applied again."""
     firings_max: int = 4096
-    """How many tasks of schedules may be decided, and not yet known to be in the task log."""
+    """When a schedule is due, the ledger first stores its task (a *firing*), until the leader reports that the task
+    log has it. This is how many may be stored, for all schedules together."""

@@ -11,9 +11,10 @@ The ledger's rules have versions. A field that a later version adds must be at t
 ``LedgerSettings``), with a default. It is written only from that version on (``_FIELDS``), so that the bytes and
 digests of older versions stay as they are.
 
-``freeze`` runs on the event loop. It takes only shallow copies or views (which keep the old content of what changes
-later) of the six large tables in ``FrozenState``. Another thread makes their bytes piece by piece, while entries
-are applied. ``freeze`` encodes all other tables at once, even ``value_permits``, which may be large, too.
+``freeze`` runs on the event loop, so it must be quick. Of the six large tables in ``FrozenState`` it takes only
+shallow copies or *views*, which go on showing the old content when the table changes. Another thread makes their
+bytes piece by piece, while the loop applies further Raft entries. ``freeze`` encodes all other tables at once, even
+``value_permits``, which may be large, too.
 
     from version 7 on   tag | length | the row (``_Body``, as MessagePack) | failed tasks | executed set
     before              the row, with the failed tasks and the executed set in it
@@ -82,7 +83,8 @@ class _Body(msgspec.Struct, frozen=True, array_like=True):
     """The ledger's own clock. It starts at 0, and only reports of elapsed time (``Advance``) move it."""
     timekeeper: str
     """The node that last reported elapsed time; "": none yet. The first report of another node adds no time,
-    because the former node may have reported the same time already. The exception is a gap (``database_ms``)."""
+    because the former node may have reported the same time already. The exception is a report that lets the clock
+    catch up after an outage (see ``database_ms``)."""
     next_id: int
     """The first number of the next range of task ids. The ledger never gives out a lower one."""
     last_session: int  # the number of the newest *session*, a node's registration; 0: none yet
@@ -99,8 +101,9 @@ class _Body(msgspec.Struct, frozen=True, array_like=True):
     """The answers to each node's recent batches of commands, so that a repeated batch changes nothing
     (``LedgerState.tokens``)."""
     values: tuple[TaskValue, ...]
-    """The distinct states in the map from ids to states, in the order of their first ids. From version 7 on, this
-    and the next two fields lack the failed (dead and cancelled) tasks, which follow the row."""
+    """The distinct states in the map of states (not ``LedgerState.values``). Each is stored once, in the order in
+    which ``runs`` and then ``keyed`` first name it. From version 7 on, these three fields lack the failed (dead and
+    cancelled) tasks, which follow the row."""
     runs: tuple[tuple[int, int, int], ...]
     """The map's runs, ascending: (start, count, position in ``values``)."""
     keyed: tuple[tuple[tuple[bytes, ...], int], ...]
@@ -116,8 +119,8 @@ class _Body(msgspec.Struct, frozen=True, array_like=True):
     recent starts that count for that. Also each queue's share of the workers (raft/ledger/limits.py)."""
     stopped: tuple[tuple[Ids, str], ...] = ()
     """Tasks that were cancelled while they ran, and by whom. If such a task would wait for another attempt, the
-    ledger cancels it instead. An entry stays while its task is *in doubt* (it may or may not have taken effect),
-    but is removed if a person must decide that."""
+    ledger cancels it instead. An entry stays while its task is *in doubt* (it may or may not have taken effect). It
+    is removed if the doubt is left to a person, who then decides whether the task runs again."""
     access: tuple[tuple[str, Access], ...] = ()
     """The people and programs that have an access key of their own, by name. The cluster's token, and the tokens of
     roles, work without an entry here."""
@@ -125,17 +128,18 @@ class _Body(msgspec.Struct, frozen=True, array_like=True):
     """What a task's earlier attempts mean for its next: for example, how many were lost in crashes and so use up no
     retry. Few tasks have an entry. It stays until the task is executed or forgotten (dedup/pasts.py)."""
     limit_tickets: tuple[LimitTicket, ...] = ()
-    """The nodes' pools of workers that wait for room under ``limits``, in the order in which they get it
-    (``LedgerState.limits.queue.tickets``)."""
+    """The queue for ``limits``: each pool of workers, of any node, that a limit has refused a start, in the order
+    in which they get their turn (``LedgerState.limits.queue.tickets``)."""
     leases: tuple[WorkerLease, ...] = ()  # the registrations of the live remote workers
     leases_given: int = 0  # how many leases there have ever been; the next one's number follows from it
     codes: tuple[tuple[bytes, WorkerCode], ...] = ()
-    """The handlers that remote workers have declared, by digest."""
+    """Each list of handlers that remote workers have declared, by the digest of the list."""
     value_permits: ValuesRow = ValuesRow()
-    """The permits that let tasks run under the limits or the order of one customer or the like (``per``), and the
-    starts that count for such rates. From ``LedgerState.values``."""
+    """A handler's option ``per`` limits or orders its tasks for each customer or the like, and such a task runs
+    only with a *permit*. This has the permits, and the recent starts that count for each customer's rate (from
+    ``LedgerState.values``)."""
     overlaps: tuple[tuple[str, Overlap], ...] = ()
-    """By the schedule's name: whether its tasks may overlap, and its last task."""
+    """By the schedule's name: its last task, and whether it skips a due time while that task has not ended."""
     absent_sessions: tuple[Session, ...] = ()
     """With ``absent_leases``: the silent nodes and remote workers whose tasks may still run
     (``LedgerState.absent``)."""
@@ -144,15 +148,17 @@ class _Body(msgspec.Struct, frozen=True, array_like=True):
     """For how long each node asks the ledger to remember executed keys. The longest time counts: the ledger raises
     ``settings.keyed_retention_ms`` to it at once, or lowers it slowly."""
     queues_of_permits: tuple[tuple[TaskId, str], ...] = ()
-    """With a handler's option ``unique="waiting"``, the ledger merges new tasks into one that has not started,
-    unless only that one's queue is paused. So this has the queue of each such task (``ValueTable.queues``)."""
+    """With a handler's option ``unique="waiting"``, a task that has not started also does the work of later ones,
+    which then never run. That must not happen if its queue is paused and theirs is not. So this has the queue of
+    each task that still takes in later ones, by id (``ValueTable.queues``)."""
     overruled: tuple[tuple[Ids, Overruled], ...] = ()
-    """Attempts that the handler's check, ``on_doubt`` or a person has declared "not executed", after their node or
-    worker had gone silent or registered anew. Each stays until that one reports, ``settings.closed_retention_ms``
-    have passed, or there are too many. So a late report of success can still prevent a second run."""
+    """Attempts that were in doubt because their node or worker had gone silent or registered anew, and were then
+    declared "not executed": by a person, the handler's option ``on_doubt``, or its function that looks for the
+    effect. If the node or worker reports a success after all, that can still prevent a second run. Each stays until
+    it reports, ``settings.closed_retention_ms`` have passed, or there are too many."""
     late_effects: tuple[tuple[Ids, LateEffect], ...] = ()
-    """Tasks that may have taken effect twice, because such an attempt has finished after all, or still ran when
-    its silent node or worker should have killed it. These notes only inform people."""
+    """Tasks that may have taken effect twice, because an attempt in ``overruled`` has finished after all, or still
+    ran when its silent node or worker should have killed it. These notes only inform people."""
     added_to_values: AddedRow = AddedRow()
     """The tables that version 8 has added to ``LedgerState.values``, such as the submit times of unique and
     debounced tasks. In ``value_permits`` they would change the bytes of older versions."""
@@ -171,12 +177,14 @@ class _Body(msgspec.Struct, frozen=True, array_like=True):
     and how often the leader has moved it back to before a time that had fired. That count is part of its tasks'
     ids, so such a time can fire again."""
     set_aside: tuple[tuple[str, SetAside], ...] = ()
-    """Schedules as they were before the leader deleted them or changed their times, if the code that declares them
-    may come back: it is an application's newest and no node runs it, or the ledger has remote workers' ``codes``.
-    If that code returns within a day, they go on from here. A name may be in ``schedules``, too."""
+    """By name: schedules as they were before the leader deleted them or changed their times, kept in case the code
+    that declares them comes back. If it does within a day, they go on from here. The leader asks for this if that
+    code is an application's newest and no node runs it. It always does if the ledger has ``codes``, because any
+    schedule may then be that of a remote worker that has gone. A changed schedule is in ``schedules``, too, in its
+    new form."""
     declared_index: int = 0
-    """The last entry in which the leader changed the schedules that the code declares. A change from a leader that
-    has not seen this entry is refused."""
+    """The last entry in which the leader changed the schedules that the code declares. 0: none. A change from a
+    leader that has not seen this entry is refused, because it could undo a newer deploy."""
     database_ms: int = 0
     """If the ledger is in PostgreSQL: the database's clock at the timekeeper's last report; otherwise, and before
     the first, 0. ``now_ms`` stands still while no node reaches the database. The next report sees the gap by this
@@ -191,16 +199,18 @@ class _Body(msgspec.Struct, frozen=True, array_like=True):
     named. For such an id, this has a checksum of handler, arguments and some options of the first submit that asked
     to run. A submit with another checksum cannot run; an equal one is the same task (dedup/first_submits.py)."""
     lost_fences: tuple[tuple[Ids, int], ...] = ()
-    """A node tells the application that a task has failed for good (a *notice*) before it tells the ledger. If it
-    dies in between, the attempt is put in doubt or given back unstarted, and the task may fail again. So this has
-    the *fence* (the Raft index that granted it) of each task's first attempt that ended in one of these ways. A
-    notice's idempotency key has this fence, or without an entry that of the failed attempt, so the application gets
-    only one. The entry is removed when the task is executed or forgotten, or when a person's retry or a recovery
-    from a backup lets a dead or cancelled task wait again."""
+    """Ensures that the application gets only one *notice* that a task has failed for good. A node stores the notice
+    before it tells the ledger. If it dies in between, the attempt is put in doubt or given back unstarted, and the
+    task may fail again, with a second notice. So this has the *fence* (the Raft index that granted it) of each
+    task's first attempt that ended in one of these two ways. A notice's idempotency key has that fence; without an
+    entry, it has the failing attempt's own. Both notices thus have the same key. The entry is removed when the task
+    is executed or forgotten, or when a person's retry or a recovery from a backup lets a dead or cancelled task
+    wait again."""
     run_doubt: RunDoubt = RunDoubt()
     """After the task log was restored from a backup, any workflow that was submitted before ``before_ms`` (wall
-    clock; 0: there was no restore) may repeat a *step*, one of its tasks. Nodes put the first attempts of their
-    steps in doubt, unless these have ``on_doubt="rerun"``. A person ends that for all workflows at once."""
+    clock; 0: there was no restore) may repeat a *step*, one of its tasks. So nodes put each step of these workflows
+    in doubt instead of running its first attempt, unless it is safe to repeat (``on_doubt="rerun"``). A person ends
+    that for all workflows at once."""
     handler_queues: tuple[tuple[str, tuple[str, ...]], ...] = ()
     """For each handler, the last few queues that its code has declared. Handlers and queues are in the order in
     which they were last declared. A key's id depends on the queue, so after a handler has moved, a node needs these
@@ -217,11 +227,12 @@ _FIELDS = {
     7: (33, 22),
     8: (49, 22),
 }
-"""By version of the ledger: how many of the first fields are written, (of _Body, of LedgerSettings)."""
+"""For each version of the ledger: (how many fields of _Body, how many of LedgerSettings) its snapshots have,
+counted from the first. The remaining fields get their defaults when a snapshot is read."""
 
 
 BINARY_BYTES_MAX = 2**32 - 1
-"""The largest byte string in MessagePack: some 200 million keyed ids.
+"""The size of the largest byte string in MessagePack. An executed set of some 200 million keys is that large.
 
 Before version 7 the executed set is a byte string in the row. Only if it is larger than this does it follow the
 row, and its field in the row is then empty."""
@@ -238,10 +249,11 @@ class FrozenState:
     def __init__(self, state: LedgerState, fields: dict[str, list[bytes]]) -> None:
         self._version = state.version
         self._fields = fields
-        """The encoded fields of the row, by name, each in parts. Those of the large tables are only
-        placeholders."""
+        """The fields of the row, by name, each as the pieces of its bytes. Those of the large tables are still
+        empty here; ``_encode_row`` puts the real ones in their place."""
         self._unended = state.states.unended.copy()
-        """With the next five: copies or views of the large tables, which are encoded only later."""
+        """The map of states without the failed tasks. This field and the next five are the copies or views of the
+        large tables, which are encoded only later."""
         self._pasts = state.pasts.copy()
         self._lost_fences = state.lost_fences.copy()
         self._failed = state.states.failed.view()
@@ -271,7 +283,7 @@ class FrozenState:
         self.free()
 
     def free(self) -> None:
-        """Frees what was kept for the pieces. The caller must ask for no more pieces."""
+        """Frees the old content that the view of the executed set has kept. After this, do not call ``pieces``."""
         self._executed.free()
 
     def _large_fields(self) -> dict[str, list[bytes]]:

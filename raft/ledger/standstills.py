@@ -34,19 +34,21 @@ STANDSTILL_MS: Final = 5_000
 """Only a longer gap between two ``Advance`` commands, by the database's clock, is a standstill. A change of the
 leader usually takes less."""
 RETURN_MS_MAX: Final = 60_000
-"""After an outage of the database, other containers may come back later than the first. So all holders get as much
-extra time as the outage lasted, but this much at most."""
+"""After an outage of the database, other containers may come back later than the first. So the deadlines of all
+holders move further than the clock: by the length of the outage, but at most by this. If the proposer was not
+registered before the standstill, it counts as a time in which no container ran, and there is no such extra time."""
 RETENTION_PARTS: Final = 4
 """The ledger remembers for a time, the *retention*, how tasks have ended. One standstill counts for at most the
-retention (of executed keys or of dead and cancelled tasks, whichever is shorter) divided by this number. Other
-tasks may wait for ended ones, and the leader must be able to renew their memory before it is forgotten
-(node/leader/memory_renewer.py)."""
+retention (of executed keys or of dead and cancelled tasks, whichever is shorter) divided by this number. A longer
+jump could make the ledger forget an ended task for which others still wait, before the leader has had time to
+restart its retention (node/leader/memory_renewer.py)."""
 
 
 def catch_up(state: LedgerState, command: Advance) -> None:
-    # ``state.database_ms`` is the database's clock at the previous Advance (0: none yet), and ``after_ms`` is what
-    # the proposer last saw there. If they differ, another Advance has come between, and this command's time
-    # is outdated. It then makes only an ordinary step.
+    # ``command.database_ms`` is the database's clock when the command was made, and ``state.database_ms`` that at
+    # the previous Advance (0: none yet). ``after_ms`` is ``state.database_ms`` as the proposer last saw it. If
+    # these two differ, another Advance has come between, and this command's time is outdated. It then makes only an
+    # ordinary step.
     if state.version < STANDSTILLS_SINCE or not command.database_ms or command.after_ms != state.database_ms:
         return
     away_ms = command.database_ms - state.database_ms if state.database_ms else 0  # by the database's clock
@@ -62,8 +64,10 @@ def catch_up(state: LedgerState, command: Advance) -> None:
     # the database was away. *Absent*: its session has expired, but its tasks may still run.
     has_outlived = command.timekeeper in state.session_of or absent_named(state, command.timekeeper)
     _prolong_holders(state, leap_ms + (min(away_ms, RETURN_MS_MAX) if has_outlived else 0))
-    # A limit of N starts per window begins to count a start's age only at the second step of the clock after it.
-    # Take both steps now, so that the standstill counts. ``values`` has such limits for each customer or the like.
+    # A rate limit allows N starts in a window of time. A start's window begins only at the second ``tick`` after
+    # it, because the first two steps of the clock may add time from before the start. Tick twice before the jump,
+    # so that the standstill counts for all windows. ``limits`` has the rates of queues and handlers, and ``values``
+    # those of each customer or the like.
     for _ in range(2):
         state.limits.tick(state.now_ms, state.sessions)
         state.values.tick(state.now_ms)
@@ -72,8 +76,8 @@ def catch_up(state: LedgerState, command: Advance) -> None:
 
 
 def time_at(state: LedgerState, wall_ms: int) -> int:
-    """Returns about what the clock would show if it caught up at this time of the wall clock. It is only for times
-    that people see, because it rests on a single clock."""
+    """Estimates the ledger time after a catch-up at the wall clock time ``wall_ms``. Use it only for times that
+    people see: unlike ``catch_up``, it trusts one wall clock without checking it against the database's."""
     passed_ms = wall_ms - max(state.database_ms, state.worked_ms)
     if not state.database_ms or passed_ms <= STANDSTILL_MS:
         return state.now_ms

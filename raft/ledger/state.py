@@ -15,10 +15,10 @@ Every id that is neither new nor executed has one value in ``states``; executed 
 other id is new. Commands change an id's value only by ``move``, ``amend``, ``execute`` and ``forget``. These also
 update the indexes and counters beside that map. If they find a contradiction, they raise ``LedgerCorrupt``. Then
 the node must stop, because the ledger could grant a task a second start. Old keys leave ``executed`` in another
-way, and so become new again (retention.py).
+way, and so become new again (raft/ledger/retention.py).
 
 Nothing here reads a clock or draws a random number, and every loop runs in an order that is the same on all
-replicas. The rules that decide which change to make are in the modules beside this one (see ledger.py).
+replicas. The rules that decide which change to make are in the modules beside this one (see raft/ledger/ledger.py).
 """
 
 from __future__ import annotations
@@ -87,9 +87,10 @@ TaskValue = task_states.TaskValue
 STOPPED_SINCE = 2
 """The first version of the ledger that remembers which running tasks were cancelled."""
 SEEN_ENDS_SINCE = 7
-"""From this version on, a person's retry names the Raft index and the ledger time that its sender had seen, and
-does not undo a later cancel. But before version 8 it may miss a cancel if the ledger's clock has not moved in
-between (steering.py)."""
+"""A person's retry of a dead or cancelled task may arrive late, after the task was cancelled anew. From this
+version on, the command names the Raft index and the ledger time that its sender had seen, and does not undo a later
+cancel. Version 7 may still undo one that came before the ledger's clock moved again; version 8 does not
+(raft/ledger/steering.py)."""
 FAILED_APART_SINCE = 7
 """The first version of the ledger in which *failed* tasks (dead, cancelled or closed; dedup/failed.py) do not count
 for ``entries_max``, are forgotten a few at a time, and have their own part of a snapshot."""
@@ -110,8 +111,9 @@ class Counts(msgspec.Struct, frozen=True):
     rescheduled."""
 
     executed: int
-    """Without forgotten keys. A key that is remembered for longer, as when a task waits for it (renewal.py), counts
-    twice, until it would have been forgotten otherwise."""
+    """Keys that the ledger has forgotten do not count. If the ledger restarts the time for which it remembers a
+    key, as when a task waits for it (raft/ledger/renewal.py), it stores the key a second time. That key counts
+    twice until the older copy is forgotten."""
     claimed: int
     suspect: int
     held: int
@@ -123,17 +125,18 @@ class Counts(msgspec.Struct, frozen=True):
     them out."""
     merged: int = 0
     """How many tasks wait for the end of another one that runs in their place."""
-    spared: int = 0  # those of ``executed`` that were merged, and never ran
+    spared: int = 0  # those of ``executed`` that never ran, because another task was executed in their place
 
 
 class LedgerState:
     """The whole state of one ``Ledger``, which alone may change it."""
 
     FORGET_STEP_MS = 60_000
-    """An id's *retention* is the time for which the ledger remembers it. Its end is noticed only when ledger time
-    reaches the next multiple of this (retention.py).
+    """An id's *retention* is the time for which the ledger remembers it. Its end takes effect only when ledger time
+    reaches the next multiple of this, so that ids are forgotten in batches (raft/ledger/retention.py).
 
-    This is a rule of the ledger, so only simulations may change it."""
+    Replicas with different values would forget at different times, and so differ. Only simulations may change
+    it."""
 
     def __init__(self, bloom_seed: int, settings: LedgerSettings, speaks: int) -> None:
         self.bloom_seed = bloom_seed
@@ -145,18 +148,21 @@ class LedgerState:
 
         No rule may depend on it, because it differs between replicas."""
         self.heard: dict[int, Heartbeat] = {}
-        """The last heartbeat of each live session, by its number. A Join counts as one.
+        """The last heartbeat of each live session, by its number; a Join counts as one. It tells the other nodes,
+        for example, which queues the node serves and which versions of the rules it knows.
 
         No rule may depend on it, because a replica that started from a snapshot knows fewer heartbeats."""
         self.clocks: dict[int, int] = {}
-        """The wall clock of each live session's node at its last heartbeat, by the session's number; 0 from
-        older programs. A Join sets none. So the leader can notice a clock that has jumped. Snapshots lack it, so no
-        rule may depend on it."""
+        """The wall clock (ms) of each live session's node at its last heartbeat, by the session's number; 0 if its
+        program is too old to send it, and no entry before its first heartbeat. The leader compares these to notice
+        a clock that has jumped. Snapshots lack this table, so no rule may depend on it."""
         self.claim_times = ClaimTimes()
-        """When recent claims were asked for, by the proposer's wall clock. Snapshots lack it, so no rule may depend
-        on it either."""
+        """When recent claims were asked for (the proposer's wall clock), by fence. If a suspect has left no record
+        in the user's database, that proves "no effect" only if the records are complete since that time. Snapshots
+        lack this table, so no rule may depend on it either."""
         self.wall_ms = 0
-        """The proposer's wall clock, in the proposal that is being applied; 0 from older programs."""
+        """The wall clock (ms) that the proposal which is being applied carries from its proposer; 0 if that program
+        is too old to send it. All replicas see the same time here, so rules may use it."""
         self.settings = settings
         self.index = 0
         """The index of the entry that is being applied, or was applied last."""
@@ -169,7 +175,7 @@ class LedgerState:
         self.database_ms = 0
         """Only for containers: their database's clock at the last ``Advance``. The ledger's clock stands still
         while no container runs or reaches the database. The next ``Advance`` sees from this how long that has
-        lasted, and catches up (standstills.py). 0 before the first, and for nodes with disks."""
+        lasted, and catches up (raft/ledger/standstills.py). 0 before the first, and for nodes with disks."""
         self.worked_ms = 0
         """The proposer's wall clock at the last ``Advance``, or at a later command that claims tasks, reports their
         results, or begins a wait (``note_work``). The clock catches up by at most the shorter of two times: that
@@ -197,7 +203,8 @@ class LedgerState:
         self.leases_given = 0
         """How many leases this ledger has given. The newest has the number LEASES_FROM plus this."""
         self.codes: dict[bytes, WorkerCode] = {}
-        """The lists of handlers that remote workers have declared, by the digest of each (worker_codes.py)."""
+        """The lists of handlers that remote workers have declared, by the digest of each
+        (raft/ledger/worker_codes.py)."""
         self.node_codes: dict[bytes, NodeCode] = {}
         """The versions of applications that nodes run, each with its handlers and their schedules, by the digest
         that ``code_of`` and ``ranks`` use, too. An application's newest version stays even if no node runs it. Its
@@ -208,30 +215,32 @@ class LedgerState:
         self.ranks: dict[bytes, int] = {}
         """For each version of the application, by a digest of handlers and source: a number that grows in the order
         in which nodes and remote workers first ran them. The highest is the newest. Of the versions that nobody
-        runs, only the newest are remembered (code_versions.py)."""
+        runs, only the newest are remembered (raft/ledger/code_versions.py)."""
         self.handler_queues: dict[str, tuple[str, ...]] = {}
         """For each handler, the queues that versions of the application have declared for it. Handlers and queues
         are in the order in which they were last declared. If there are too many, the first ones are forgotten
-        (handler_queues.py)."""
+        (raft/ledger/handler_queues.py)."""
         self.states = TaskStates()
         """The state of each task that is neither new nor executed."""
         self.steering = Steering()
-        """What keeps a command that arrives late from undoing a person's cancel or reschedule, and which running
-        tasks get no further attempt."""
+        """Notes on cancels and reschedules (raft/ledger/steering.py). With them, a person's retry that arrives late
+        does not undo a cancel, and no copy of a rescheduled task starts before the new time. They also name the
+        tasks that may finish their present attempt, but get no further one."""
         self.run_doubt = RunDoubt()
         """A *run* is one call of a workflow. After the task log was restored from a backup, a run may start tasks
         again that it had started before. This has the time before which such runs were submitted (wall clock; 0: no
         restore). Until a person trusts these runs, nodes put their tasks in doubt instead of starting them, unless
-        their handler has ``on_doubt="rerun"`` (run_doubts.py)."""
+        their handler has ``on_doubt="rerun"`` (raft/ledger/run_doubts.py)."""
         self.firsts = FirstSubmits()
-        """For ids of which the task log may have several submits: a checksum of the first that asked to run, so
-        that a submit with another checksum cannot run. It covers the handler, the arguments and a few options. If
-        the log stores every submit, a person's retry replaces the checksum by that of the retried message."""
+        """The task log may have several submits of one id, as Kafka does for a repeated idempotency key. For such
+        an id, this has a checksum of the first submit that asked to run, and a submit with another checksum cannot
+        run. It covers the handler, the arguments and a few options. If the log stores every submit, a person's
+        retry replaces the checksum by that of the retried message."""
         self.executed = ExecutedSet(bloom_seed, settings.keyed_retention_ms)
         """The ids of the executed tasks. Keys are forgotten after their retention, range ids never."""
         self.key_keeping = KeyKeeping()
         """For how long each node wants executed keys to be remembered. The longest wish counts. The time in force,
-        ``settings.keyed_retention_ms``, rises to it at once, or sinks to it slowly (key_keeping.py)."""
+        ``settings.keyed_retention_ms``, rises to it at once, or sinks to it slowly (raft/ledger/key_keeping.py)."""
         self.open: dict[int, IdIndex] = {}
         """The claimed ids of each session or lease, by its number. Each index lists them by fence."""
         self.suspects: dict[str, IdIndex] = {}
@@ -246,16 +255,20 @@ class LedgerState:
         """What the nodes have measured of each handler, or its code declares, by its name: whether its tasks
         compute or wait, and are short or long."""
         self.limits = LimitTable()
-        """The limits of queues and handlers, and what is used of them."""
+        """How many tasks of a queue or handler may run at once, or start within a time, and the running tasks and
+        recent starts that count for that."""
         self.values = ValueTable()
-        """The *permits* of tasks with ``per``, which limit or order the tasks of each customer or the like. A node
-        claims such a task with ``Claim.needs_permit``, and only then does the ledger require a permit."""
+        """A handler's option ``per`` limits or orders its tasks for each customer or the like. This table has the
+        *permits*: the tasks whose turn it is. The ledger does not know the handlers' options, so it requires a
+        permit only if the node's claim says so (``Claim.needs_permit``)."""
         self.merged = IdIndex()
         """The tasks that never run, because another one, their *lead*, runs in their place (``unique``,
-        ``debounce``). They are listed under a number in the lead's permit (``Permit.merge``)."""
+        ``debounce``). Each is listed under the number that its lead's permit has as ``Permit.merge``, so that all
+        can be found when the lead ends."""
         self.stopped: RunMap[str] = RunMap()
-        """The tasks that were cancelled while they ran, and by whom. They stay here while they are in doubt, unless
-        a person must decide. A change that would let such a task run again makes it cancelled instead."""
+        """The tasks that were cancelled while they ran, and by whom. If such a task would wait for another attempt,
+        it becomes cancelled instead. It stays here while it is in doubt. But it is removed if the doubt is left to
+        a person, who then decides whether it runs again."""
         self.pasts: RunMap[Past] = RunMap()
         """What is known of a task's earlier attempts, such as how many were lost in crashes. Few tasks have
         this. It is dropped when the task is executed or forgotten."""
@@ -263,15 +276,17 @@ class LedgerState:
         """A node tells the application that a task has failed for good, and only then the ledger. If the node dies
         in between, the claim is put in doubt, or given back unstarted, and the task may fail again under a new
         fence. So this has the fence of a task's first claim that ended in one of these ways. The notices of both
-        failures have it in their idempotency key, so the application gets only one (lost_fences.py). It is dropped
-        when the task is executed or forgotten, or when a person's retry or a recovery revives it after its end."""
+        failures have it in their idempotency key, so the application gets only one (raft/ledger/lost_fences.py). It
+        is dropped when the task is executed or forgotten, or when a person's retry or a recovery revives it after
+        its end."""
         self.overruled = OverruledClaims()
         """The claims that were in doubt, and were resolved as "not executed" after their holder had timed out or
-        registered anew. The holder may still report that the task has finished. They are forgotten after
-        ``closed_retention_ms``, or sooner if there are too many."""
+        registered anew. They are kept because the holder may still report that the task has finished, which can
+        prevent a second run. A claim is forgotten with the holder's report, after ``closed_retention_ms``, or
+        sooner if there are too many."""
         self.late_effects: RunMap[LateEffect] = RunMap()
-        """The tasks whose overruled attempt went on after all, so that they may have taken effect twice. A note
-        stays until a person dismisses it, and for ``closed_retention_ms`` after that."""
+        """Warnings for people: the tasks whose attempt in ``overruled`` went on after all, so that they may have
+        taken effect twice. A note stays until a person dismisses it, and for ``closed_retention_ms`` after that."""
         self.access: dict[str, Access] = {}
         """The people and programs that have an access key of their own, by name. The cluster's token, and the
         tokens of roles, work without being listed here. So an empty table neither opens nor locks the cluster."""
@@ -287,12 +302,13 @@ class LedgerState:
         self.schedule_clocks: dict[str, ScheduleClock] = {}
         """If a wall clock was far ahead and is set right, the leader moves a schedule back, and times that came too
         early get a task again. By the schedule's name, this has how often that happened, so that these tasks get
-        new ids, and the last jumps in its times, by which the leader recognises a corrected clock (leaps.py).
-        Missed times that span over five minutes are a jump, too. A schedule without any jump is not listed."""
+        new ids, and the last jumps in its times, by which the leader recognises a corrected clock
+        (raft/ledger/leaps.py). Missed times that span over five minutes are a jump, too. A schedule without any
+        jump is not listed."""
         self.set_aside: dict[str, SetAside] = {}
         """Schedules as they were before they were deleted or got other times, because the code that declares them
-        stopped running. If a rollback brings it back within ASIDE_MS (schedules.py), they go on from there. By
-        name."""
+        stopped running. If a rollback brings it back within ASIDE_MS (raft/ledger/schedules.py), they go on from
+        there. By name."""
         self.declared_index = 0
         """The index of the last entry in which the leader changed the schedules that the code declares. A change
         from a leader that has not seen this entry is refused. 0: there was none."""
@@ -302,13 +318,15 @@ class LedgerState:
             settings.proposers_max,
             settings.proposer_idle_ms,
         )
-        """The answers to recent proposals, so that a repeated proposal changes nothing."""
+        """The answers to recent proposals, by proposer and the proposal's number (together its *token*). A repeated
+        proposal gets these answers again, and changes nothing."""
         self.events: list[Event] = []  # what the proposal that is being applied will tell all nodes
         self.retiring = IdIndex()
-        """The ids in the state Waiting, by the number of the step of ``FORGET_STEP_MS`` in which their retention
-        ends, ``closed_retention_ms`` after their ``due_ms``. Then those that were never claimed, such as a new task
-        that was only rescheduled, are forgotten unless they have a permit. For the others the retention begins
-        anew. Before version 6, claimed ones were forgotten, too (retention.py)."""
+        """The ids in the state Waiting, listed by when their retention ends: ``due_ms`` plus
+        ``closed_retention_ms``, divided by ``FORGET_STEP_MS``. At that time the ledger forgets the state of a task
+        that has no permit and was never claimed, such as one that was only rescheduled. The task stays in the task
+        log, and still runs. For the others the retention begins anew. Before version 6, claimed ones were
+        forgotten, too (raft/ledger/retention.py)."""
         self.count_by_state: dict[type[TaskValue], int] = {
             OpenClaim: 0,
             Suspect: 0,
@@ -336,7 +354,9 @@ class LedgerState:
     # --- changes ----------------------------------------------------------------------------------------------
 
     def note_work(self) -> None:
-        """Moves ``worked_ms`` to the present, so that a time which this command begins is not cut short."""
+        """Call it when a command begins a delay or the like. Moves ``worked_ms`` to the proposer's wall clock. If
+        the ledger's clock then catches up after an outage, it adds only the time since this command, and so does
+        not cut that delay short."""
         if self.database_ms:
             self.worked_ms = max(self.worked_ms, self.wall_ms)
 
@@ -410,7 +430,8 @@ class LedgerState:
         self.suspects_version += 1
         self.held += count * (bool(new.held_by) - bool(old.held_by))
         if new.held_by and self.stopped:
-            # The person decides whether the task runs again, unless ``steering.last_attempts`` forbids that.
+            # The task may have been cancelled while it ran. Forget that, because the person now decides whether it
+            # runs again. Only a cancel of its further attempts (``steering.last_attempts``) still holds.
             self.stopped.remove(ids)
 
     def execute(self, ids: Ids, count: int, old: TaskValue) -> None:
@@ -448,7 +469,7 @@ class LedgerState:
             self.lost_fences.remove(ids)
 
     def remember(self, ids: Ids, change: Callable[[Past], Past]) -> None:
-        """Changes ``pasts`` for ``ids``, which must have a value. Does nothing in older versions of the ledger."""
+        """Changes ``pasts`` for ``ids``, which must have a value. Does nothing before version 6 (PASTS_SINCE)."""
         if self.version < PASTS_SINCE:
             return
         for part, _, past in cut(ids, self.pasts.spans(ids)):

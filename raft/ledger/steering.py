@@ -11,8 +11,8 @@ not undo a later cancel. But the state of a cancelled task has only the time, an
 So if a cancel follows a retry within one step, the ledger also keeps the index of the cancel's entry (``cancels``).
 
 A reschedule changes the due time of all copies that the task log has of a task. But a leader that was frozen in the
-middle of a person's retry may append another copy of the task at any time, with the old due time. And the task may
-be on its way to another node, which runs it for the partition's owner. So the ledger keeps the new time
+middle of a person's retry may append another copy of the task at any time, with the old due time. And a busy node
+may just have lent the task to another node, which is about to claim it. So the ledger keeps the new time
 (``due_times``), and grants no claim before it, by the clock of the claiming node.
 
 If two reschedules overlapped, the task log could keep the time of one, and the ledger that of the other. The task
@@ -51,16 +51,18 @@ class Turn(msgspec.Struct, frozen=True, array_like=True):
     """The index of the Raft entry that gave it. The reschedule's later commands name it, to show whose turn it
     is."""
     until_ms: int
-    """From this ledger time on, another reschedule may take over. When this one ends, it sets the present time."""
+    """From this ledger time on, another reschedule may take the turn, in case this one has died. A reschedule that
+    ends sets it to the present, which frees the turn at once."""
     is_stored: bool = False
     """Whether the reschedule has ended, and the task log has its time. If not, the task's time in ``due_times``
     only says that it must not start earlier: the reschedule may have failed, or may still be at work."""
 
 
 _ONLY_STORED: Final = Turn(0, 0, is_stored=True)
-"""Replaces the turn of a successful reschedule if its task is claimed or put in doubt before the new time, as by a
-recovery from a backup. No reschedule has this turn. It only keeps ``is_stored``: if the task log is restored from
-an older backup later, the recovery writes only the times of successful reschedules into it."""
+"""A turn that belongs to no reschedule, and only remembers ``is_stored``. It replaces the turn of a successful
+reschedule if the task is claimed or put in doubt before its new time, which a recovery from a backup may do. The
+flag must stay for a later recovery: if that restores an older task log, it writes only the times of successful
+reschedules into it."""
 
 
 class SteeringRow(msgspec.Struct, frozen=True, array_like=True):
@@ -82,9 +84,10 @@ class Steering:
         self.revived_ms = row.revived_ms
         """The ledger time of the last retry of any dead or cancelled task; -1: there was none."""
         self.cancels = _map_of(row.cancels)
-        """For tasks that had a state in the ledger, and were cancelled while its clock still showed ``revived_ms``:
-        the index of the entry that did it. The clock cannot tell whether such a cancel came before or after a
-        retry."""
+        """For tasks that were cancelled while the ledger's clock still showed ``revived_ms``: the index of the Raft
+        entry that did it. The clock cannot tell whether such a cancel came before or after a retry, so a retry is
+        refused if its sender had not seen this entry. Tasks that were new to the ledger when they were cancelled
+        are not listed."""
         self.due_times = _map_of(row.due_times)
         """For waiting tasks that were rescheduled: the time before which no copy of them may start (wall clock). If
         the log stores every submit, as Kafka does, a person's retry also notes the parked message's due time, if
@@ -101,9 +104,10 @@ class Steering:
         """For waiting tasks: the turn of their last reschedule, even if that has ended. When a task stops waiting,
         its entry is removed, or becomes ``_ONLY_STORED``, which stays if the task waits again before its time."""
         self.expires_from = _map_of(row.expires_from)
-        """For tasks that were rescheduled with success: when they are or were due (wall clock). Unlike
-        ``due_times``, it stays after a claim and for a dead letter, because retries expire, too. A cancel removes
-        it, because a cancelled task that is retried waits for its original time."""
+        """For tasks that were rescheduled with success: the time from which their handler's ``expires`` counts
+        (wall clock). That is the new due time, or the time of the reschedule if that is later. Unlike
+        ``due_times``, it stays after a claim and for a task that has failed for good, because retries expire, too.
+        A cancel removes it, because a cancelled task that is retried waits for its original time."""
 
     def row(self) -> SteeringRow:
         return SteeringRow(
@@ -119,8 +123,10 @@ class Steering:
         self, ids: Ids, old: TaskValue, new: TaskValue, index: int, now_ms: int, wall_ms: int
     ) -> None:
         """Call it when ids that had a state in the ledger get another one. Their notes stay if they go on waiting,
-        or go on running or being in doubt. A due time that is still ahead stays until the task ends. ``index`` is
-        that of the entry being applied, and ``wall_ms`` the clock of the node that sent it."""
+        or go on running or being in doubt. Otherwise the notes are dropped, with two exceptions: a due time that is
+        still ahead stays until the task ends, and ``expires_from`` is dropped only by a cancel. ``index`` is that
+        of the entry being applied, ``now_ms`` the ledger time, and ``wall_ms`` the clock of the node that sent the
+        entry."""
         stays_waiting = isinstance(old, Waiting) and isinstance(new, Waiting)
         stays_at_work = isinstance(old, OpenClaim | Suspect) and isinstance(new, OpenClaim | Suspect)
         if not (stays_waiting or stays_at_work):
@@ -165,7 +171,8 @@ class Steering:
             self.turns.remove(ids)
 
     def has_turn(self, ids: Ids, number: int, now_ms: int) -> bool:
-        """Whether the reschedule with this turn may work on all these tasks. ``number`` 0: one that begins now."""
+        """Whether the reschedule whose turn has this ``number`` still has the turn of all these tasks. With 0:
+        whether a new reschedule may take it, because no earlier turn lasts beyond ``now_ms`` (ledger time)."""
         turns = (turn for _, turn in self.turns.spans(ids))
         if number:
             return all(turn is not None and turn.number == number for turn in turns)
@@ -173,8 +180,9 @@ class Steering:
 
     def reschedule(self, ids: Ids, due_ms: int, is_stored: bool) -> None:
         """Notes the new time of these tasks. A reschedule takes several steps, and its node may die after any of
-        them. Until the task log has the new time (``is_stored``), either time may turn out to hold. So until then
-        the new time only replaces a later one, and no task is held back for too long."""
+        them. Until the task log has the new time (``is_stored``), either the old or the new time may turn out to
+        hold. So until then ``due_times`` keeps the earlier of the two, and a task without an entry gets none. That
+        way the ledger never holds a task back beyond the time that the log ends up with."""
         for part, _, former_ms in cut(ids, self.due_times.spans(ids)):
             if is_stored or (former_ms is not None and due_ms < former_ms):
                 self.due_times.set(part, due_ms)

@@ -25,14 +25,16 @@ if somebody has made this attempt its last (``Cancel.after_attempt``). So does o
 
 Only the holder can testify (a remote worker through a node), in the incarnation that had the claim or a later one.
 Each incarnation can testify once about a suspect; its later testimonies change nothing. (The ledger checks this
-only for the first eight that testify.) If the holder settles its claim (reports the attempt's result in the usual
-way) when it is a suspect already, that counts as the testimony of the claim's incarnation. So does a doubt that it
-reports. For a remote worker's testimony, its node therefore names the incarnation after that of the claim.
+only for the first eight that testify.) The usual report of an attempt's result is a *settlement*. A *late* one,
+which comes when the claim is a suspect already, counts as the testimony of the claim's incarnation. So does a doubt
+that the holder reports itself. A remote worker's one testimony may be used up in that way, so its node sends the
+worker's own report under the next incarnation.
 
-A claim that is resolved as "not executed" is *overruled* if its holder had gone silent or registered anew. The
-holder may yet report that the attempt went on. If it has finished, a task that waits or is in doubt again counts as
-executed. Unless it has finished while the task still waited, or a second run does no harm, the ledger notes a
-possible second effect (late_reports.py).
+A claim that is resolved as "not executed" is *overruled* if its holder had gone silent or registered anew. That
+holder may yet report that the attempt has finished, or ran on. If it has finished, and the task now waits or is in
+doubt again, the task counts as executed. The ledger also warns people of a possible second effect, with two
+exceptions: the task still waited and is now executed, or the resolution said that a second run does no harm
+(raft/ledger/late_reports.py).
 
 The testimony "failed" makes a task waiting even after its last allowed failure. The ledger does not know how many
 retries a handler allows, and a task may be called dead only once a node has *parked* its message (stored it for a
@@ -80,7 +82,8 @@ class HolderReport(NamedTuple):
 
 
 def standing(value: TaskValue) -> tuple[Outcome, int, int]:
-    """Returns the answer to a command that cannot act on an id with this value: where the task stands instead.
+    """Returns what to answer if a command cannot act on an id with this value: an outcome that names the task's
+    state.
 
     The answer is (outcome, fence, detail). ``Outcome.HELD`` means that the task is claimed, and its detail is the
     holder's session; it has nothing to do with ``Verdict.HELD``. Only SUSPECT has a fence, that of the lost claim.
@@ -102,7 +105,7 @@ def suspect_claim(
     """Turns an open claim into a suspect. Call it only when the holder has ended, or the claim's grace is over: a
     holder that cannot reach the ledger kills its tasks before then, unless its machine is frozen. ``why``: the
     holder has signed off ("left"), was silent ("lapsed"), or has registered anew ("replaced"). A doubt that the
-    holder reports itself is handled in claims.py."""
+    holder reports itself is handled in raft/ledger/claims.py."""
     suspect = Suspect(
         claim.fence, holder.session, holder.node, holder.incarnation, claim.attempt, why, state.now_ms
     )
@@ -136,9 +139,9 @@ def testify(state: LedgerState, command: Testify) -> Answered:
     spans: list[Span] = []
     holders = state.overruled.holders_named(command.node)
     for testimony in command.testimonies:
-        # For an overruled claim the ledger takes one last report, and then forgets the claim. "Unknown" must not be
-        # that report. A node that has joined again says "unknown" of tasks that its workers have not reported yet,
-        # and their report may be "finished".
+        # For an overruled claim the ledger takes one last report, and then forgets the claim. So it ignores
+        # "unknown" here. A node that has joined again says that of tasks about which its workers have not reported
+        # yet, and their later report, which may be "finished", must still count.
         for holder in holders if testimony.fact is not Fact.UNKNOWN else ():
             hear_late(state, holder, testimony.fence, testimony.ids, testimony.fact)
         _testify_of(state, command, testimony, spans)
@@ -243,8 +246,9 @@ def _rule_suspect(state: LedgerState, command: Rule, ids: Ids, count: int, suspe
         if command.gave_up or command.failed:
             _failed(state, ids, suspect, command.gave_up)
         else:
-            # The handler has not failed, so this attempt uses up no retry. But nodes make a dead letter of a task
-            # whose attempts exceed those that its handler allows by more than the setting ``lost_attempts_max``.
+            # The handler has not failed, so the attempt counts as *lost*, and uses up no retry. That cannot go on
+            # for ever: nodes give a task at most ``1 + retries + lost_attempts_max`` attempts in all, and then make
+            # it a dead letter.
             state.remember(ids, lambda past: replace(past, lost=past.lost + 1))
         # ``may_repeat``: a second run does no harm, so nobody need be told if this attempt finishes after all.
         overrule(state, ids, suspect, command.may_repeat)

@@ -36,21 +36,24 @@ class TaskState(msgspec.Struct, frozen=True):
     """The number of the present or last attempt; for new and waiting ids that of the next one. 0 for unallocated
     ids, and for executed, cancelled and merged tasks, even if they had attempts."""
     due_ms: int = 0
-    """From when a waiting task may be claimed. It must also wait for ``LedgerReads.rescheduled_to_ms``."""
+    """From when a waiting task may be claimed. If a person has given the task a new start time, it must also wait
+    for that one, which is by the wall clock and not shown here (``LedgerReads.rescheduled_to_ms``)."""
     since_ms: int = 0
-    """Since when a suspect, waiting, dead or cancelled task is in this state. The ledger forgets the last two some
-    weeks after this time. So it sets the time anew while other tasks wait for them, while their messages are unread
-    (as in a paused queue), or while a dead one has a permit, and so holds back later tasks (renewal.py,
-    retention.py)."""
+    """Since when a suspect, waiting, dead or cancelled task is in this state. The ledger forgets a dead or
+    cancelled task some weeks after this time. To keep such a task longer, it moves this time forward, so then it is
+    no longer that of the task's end. It does so while other tasks wait for the task, while its message is unread
+    (as in a paused queue), or while a dead task has a permit, and so holds back later ones (raft/ledger/renewal.py,
+    raft/ledger/retention.py)."""
     why: str = ""
     """Why the id is in this state.
 
     Suspect: its holder went silent ("lapsed"), registered anew ("replaced"), signed off ("left"), or reported that
     it does not know the result ("doubt").
 
-    Waiting: an attempt failed ("retry"), its claim was given back ("released"), a doubt was ended by the holder's
-    report ("testimony") or by another decision ("ruled"), it was retried after its end ("revived"), or a reschedule
-    delayed it before its first claim ("held").
+    Waiting: an attempt failed ("retry"), its claim was given back ("released"), its holder reported that a suspect
+    had failed or never started ("testimony"), somebody else decided that a suspect was not executed ("ruled"), it
+    was retried after it was dead or cancelled ("revived"), or it got a new start time before its first claim
+    ("held").
 
     Cancelled: "closed" if it was a dead letter that was given up, by a person, its workflow or a recovery."""
     by: str = ""
@@ -62,9 +65,10 @@ class TaskState(msgspec.Struct, frozen=True):
     """With ``held_reason``: who ruled that a person must decide about the suspect, and why."""
     held_reason: str = ""
     reason: str = ""
-    """Why the dead letter was closed."""
+    """With ``why`` "closed": the reason that was given for giving up the dead letter."""
     into: TaskId | None = None
-    """The task that stands for a merged one."""
+    """In the state "merged": the task that stands for this one. None in all others, also once the merged task
+    counts as executed or cancelled."""
 
     @property
     def is_closed(self) -> bool:

@@ -8,13 +8,13 @@ counts as one more.
 A node that got no answer proposes the same again. It must then get the first answers, and the commands must not
 take effect twice. The memory is limited: it holds the last sequences of each proposer, a number of proposers, and a
 total size. A sequence so old that its answers may be forgotten is refused, because it may have been applied before.
-So a proposer must not run so far ahead that an unanswered sequence is forgotten (node/effects/proposer.py). It
-takes a new random id at each start, because its sequences begin at 1 again.
+So while one of its proposals is unanswered, a proposer must not send so many newer ones that a repeat would be
+refused (node/effects/proposer.py). It takes a new random id at each start, because its sequences begin at 1 again.
 
 A proposer is forgotten after ``idle_ms`` of ledger time (by default an hour) without a new proposal. So is the
 least recently used one if there are too many proposers or spans. In both cases the ledger takes its next proposal
-for that of a new proposer, and applies it even if it is a repeat. Only the size of the limits makes that unlikely.
-So commands that a node repeats without a time limit must be safe to apply twice.
+for that of a new proposer, and applies it even if it is a repeat. Nothing prevents that; the limits are only so
+large that it is unlikely. So commands that a node repeats without a time limit must be safe to apply twice.
 """
 
 from __future__ import annotations
@@ -35,7 +35,8 @@ def is_forgotten(effects: Effects) -> bool:
 
 
 class ProposerRow(msgspec.Struct, frozen=True, array_like=True):
-    """A ``_Proposer`` as it is stored in a snapshot, with its id. The rows are ordered by last use."""
+    """A ``_Proposer`` as it is stored in a snapshot, with its id (``proposer``). See that class for the other
+    fields. The least recently used proposer's row comes first."""
 
     proposer: int
     highest: int
@@ -48,10 +49,11 @@ class _Proposer(msgspec.Struct, eq=False):
     highest: int
     """The highest sequence that was applied."""
     floor: int
-    """A sequence up to this one is refused unless ``window`` has it, because its answers may be forgotten. 0: none
-    are forgotten yet."""
+    """Sequences up to this one are refused: ``window`` no longer has them, so the ledger cannot tell whether they
+    were applied. 0: none is refused yet."""
     used_ms: int = 0
-    """The ledger time of its last new proposal. ``Tokens.prolong`` moves it on."""
+    """The ledger time of its last new proposal; the proposer is forgotten ``idle_ms`` later. When ledger time leaps
+    ahead after an outage, ``Tokens.prolong`` adds the leap, so that it does not count as idle time."""
     spans: int = 0
     """The size of the answers in ``window``."""
     window: dict[int, tuple[Answer, ...]] = {}

@@ -1,10 +1,10 @@
 """The ledger's commands for tasks that are limited, ordered or merged by their value.
 
 The *ledger* is the replicated record of who may run which task, and how tasks have ended. A handler's option
-``per`` names some arguments, a task's *value*, such as one customer. Such a task needs a *permit* under the value's
-limits or order. With ``unique`` or ``debounce``, tasks of a value are *merged*: one runs, the first with ``unique``
-and the newest with ``debounce``, and *stands for* the others. A *dead letter* is a task that has failed for good. A
-*recovery* rebuilds the ledger after its last changes were lost.
+``per`` names some arguments, a task's *value*, such as one customer. Such a task runs only with a *permit*, which
+says that the value's limits or order give it a turn. With ``unique`` or ``debounce``, tasks of a value are
+*merged*: one runs, the first with ``unique`` and the newest with ``debounce``, and *stands for* the others. A *dead
+letter* is a task that has failed for good. A *recovery* rebuilds the ledger after its last changes were lost.
 
 ``ids`` are the tasks that a command is about. Words in capitals are the ``Outcome`` that the ledger answers for a
 task.
@@ -32,31 +32,35 @@ class Admit(msgspec.Struct, frozen=True, array_like=True, tag="AD"):
     also gets a permit. A dead letter, or a suspect that waits for a person, gets it even if none is free. Any other
     suspect gets LIMITED then.
 
-    A debounced task may ask late, as after a delay. It gets EXECUTED if a newer one has run in its place, and HELD
-    (ask again) while a newer one, cancelled as it ran, has not ended."""
+    A debounced task may ask late, as after a delay, when a newer task of its value has overtaken it. It gets
+    EXECUTED if the newer one has run. It gets HELD (ask again) if the newer one was cancelled while it ran, and
+    nobody knows yet whether that one counts as executed."""
 
     ids: Ids
     handler: str
     rule: ValueRule  # the handler's options that hold for each value: limits, order, unique, debounce
     keys: bytes
-    """The *key* of each task's value: a hash of 16 bytes, of the value and of the handler's name, or of
-    ``rule.ordered``, which names an order that handlers may share. The keys follow each other without a gap."""
+    """The *key* of each task's value, 16 bytes each, end to end. It is a hash of the value and the handler's name.
+    For an ordered rule, the order's name (``rule.ordered``) replaces the handler's, so that handlers with the same
+    order share their keys."""
     partition: int
     offsets: tuple[int, ...]
-    """With ``partition``: where each task stands in the task log. A recovery asks for tasks that wait for a person,
-    and stand in no partition. It names the offset 0, and ``partition`` only says whose owner looks after their
-    permits."""
+    """With ``partition``: where each task stands in the task log. A recovery also asks for permits for tasks that
+    wait for a person, and so are stored outside of the partitions. It names the offset 0 for these, and
+    ``partition`` then only chooses the node that looks after their permits: the one that owns that partition."""
     times_ms: tuple[int, ...] = ()
     """Only with debounce: when each task was submitted, or became ready if that was later, as after a delay or
     a wait for other tasks (wall clock). The debounce counts from this time."""
     parents: tuple[TaskId, ...] = ()
     """For each task, the task whose handler has submitted it, or 0. Empty if none has a parent, or the rule is not
-    ``unique="unfinished"``. A task is not merged into its own parent. Version 7."""
+    ``unique="unfinished"``. A task is not merged into its own parent, because the parent's run is nearly over, and
+    cannot do the new task's work. Version 7."""
     queue: str = ""
-    """The tasks' queue. With ``unique="waiting"``, they are not merged into a task that waits in a paused queue,
-    unless theirs is paused, too. Version 7 has it only with that rule. From version 8 on, the ledger also counts
-    each queue's permits that wait for a first claim. With ``unique="unfinished"`` it is the queue of each value's
-    first task in the command; the later ones may have another. "": the sender names none."""
+    """The tasks' queue; "": the sender names none. It has two uses. From version 7 on, with ``unique="waiting"``:
+    the tasks are not merged into one that waits in a paused queue, unless their own is paused, too. From version 8
+    on, with any rule: the ledger counts the permits under which no attempt has begun yet, by queue, and nodes bound
+    each count. With ``unique="unfinished"``, a value's tasks in the command may be of several queues. Only the
+    first takes a permit, so this is the queue of that one."""
     submits: tuple[SubmitTimes, ...] = ()
     """For each task, when it was submitted and whether later submits may have overtaken it. By this the ledger
     tells which task of a value is newer, and when it expires. Empty unless the rule merges. Version 8."""
@@ -65,10 +69,10 @@ class Admit(msgspec.Struct, frozen=True, array_like=True, tag="AD"):
     0: never, or the rule does not merge. The ledger needs it only with ``unique``: a task must not be merged into
     one that has expired, or will expire before its retry. Version 8."""
     fingerprints: tuple[bytes, ...] | None = None
-    """The task log may have several submits of one id, and only the first may run. This is a checksum of each task,
-    and the answer is STALE if the ledger knows another for its id. Empty, as a whole or for one task: STALE if it
-    knows any. None: nothing is compared, because the log has only one submit of each id, or a recovery asks.
-    Version 8."""
+    """The task log may have several submits of one id, and only the first that asks may run. So this has a checksum
+    of each task, and the answer is STALE if the ledger has another one for that id. If the tuple or a task's
+    checksum is empty, the node has computed none: the answer is STALE if the ledger has any for the id. None:
+    nothing is compared, because the log has only one submit of each id, or a recovery asks. Version 8."""
 
 
 class ChangeRule(msgspec.Struct, frozen=True, array_like=True, tag="CU"):
@@ -81,9 +85,10 @@ class ChangeRule(msgspec.Struct, frozen=True, array_like=True, tag="CU"):
 
 
 class NoteStrays(msgspec.Struct, frozen=True, array_like=True, tag="NS"):
-    """Tells all nodes to search for *strays* of this order, for at least the next ``ms`` of the ledger's clock.
-    Those are ordered or debounced tasks whose submitter did not know their rule, so they may stand in any
-    partition. ``ms`` 0 only records that a search was made, and has found none. Version 8."""
+    """The ordered or debounced tasks of one value belong into one partition of the task log. A *stray* may stand in
+    any, because its submitter did not know the rule. This tells all nodes to search all partitions for strays of
+    this order, for at least the next ``ms`` of the ledger's clock. Nodes also search while an order has no such
+    report. So ``ms`` 0 reports a search that has found none. Version 8."""
 
     order: str
     """The name of the order (``ValueRule.ordered``); for a debounce without one, the handler's name."""
@@ -91,20 +96,23 @@ class NoteStrays(msgspec.Struct, frozen=True, array_like=True, tag="NS"):
     rules: tuple[tuple[str, str], ...] = ()
     """Each handler of this order in the sender's code, with a text of its ``per`` and ``ordered``
     (``ValueRule.grouping``). Which tasks are strays depends on these, so nodes whose code has others must not rely
-    on this report. The text "" says that a deploy has removed the handler's order. The field ``order`` then has the
-    handler's name."""
+    on this report. If a deploy has removed a handler's order, its text is "", ``order`` is the handler's name, and
+    ``ms`` is 0."""
 
 
 class NoteLostMerges(msgspec.Struct, frozen=True, array_like=True, tag="LM"):
-    """A recovery may not know into which task another was merged. This command names all possible ones, so that
-    tasks which wait for the merged one wait for those, too (raft/ledger/lost_leads.py). Version 8."""
+    """A recovery may count a merged task as executed without knowing which task runs in its place. This command
+    names all that might, so that a task which waits for the merged one (``after``) waits for each of them, too
+    (raft/ledger/lost_leads.py). Version 8."""
 
     merges: tuple[LostMerge, ...]
     """Each has some tasks of one value, and the tasks into which they may have been merged."""
 
 
 class ForgetLeads(msgspec.Struct, frozen=True, array_like=True, tag="FL"):
-    """Lets the ledger forget into which tasks (their *leads*) these ended tasks were merged, because the leader
-    has copied that to the task log, or found that the lead has submitted no tasks. Version 6."""
+    """A task may wait for a merged one and for all that its handler submits. That handler ran only for the *lead*,
+    the task that stood for the merged one. So the ledger remembers the lead of each merged task that has ended.
+    With this command the cluster's leader removes that note for the merged tasks ``ids``, once it has copied the
+    note to the task log, or has found that the lead submitted no tasks. Version 6."""
 
     ids: Ids

@@ -10,8 +10,10 @@ until no newer one of its value has come for ``debounce_ms``, but at most until 
 The ledger keeps no list of the tasks that wait for a permit: the nodes do. A *lead* is a task that runs in place of
 others, which were *merged* into it (``unique``: the first of them runs; ``debounce``: the last). It *stands for*
 them. It normally takes in new tasks until its first claim, or with ``unique="unfinished"`` until it has ended. Each
-merged task has a state in the ledger, but no permit. *Ledger time* is the ledger's own clock. A *recovery* rebuilds
-the ledger after its last changes were lost. *The log* is the task log, not Raft's.
+merged task has a state in the ledger, but no permit. That state names the lead by a number, which the lead's permit
+has as ``Permit.merge`` (0: none was merged into it). A value's *key* is a hash of the value and of its handler's or
+order's name. *Ledger time* is the ledger's own clock. A *recovery* rebuilds the ledger after its last changes were
+lost. *The log* is the task log, not Raft's.
 
     the rule has       the task keeps its permit until
     only limits        its attempt has ended or is in doubt; a retry needs a new permit
@@ -55,11 +57,11 @@ still have several permits, for example after a recovery, after a running task w
 submitted the next task of its own value. From this version of the ledger on, only the task with the first permit
 can be claimed. In earlier versions, that holds only for a debounce."""
 SUBMITS_SINCE = 8
-"""From this version on, the ledger has the tables of ``AddedRow``. One of them says when each unique or debounced
-task with a permit was submitted, and from when its time until expiry counts."""
+"""From this version on, the ledger has the tables of ``AddedRow``. One of them, ``submits``, says when each unique
+or debounced task with a permit was submitted, and from when its time until expiry counts."""
 UNCLAIMED_MAX = 32
-"""How many tasks of one value may have a permit and no open claim, if its rule does not merge. Otherwise one
-value could fill a node's whole list of tasks that wait for workers."""
+"""How many tasks of one value may have a permit while they are not claimed, if its rule does not merge. Otherwise
+one value could fill a node's whole list of tasks that wait for workers."""
 PERMITS_MAX = 1_048_576
 """When all values together have this many permits, further tasks must wait. Only a task that waits for a person (a
 dead letter, or one in doubt) still gets a permit, because no node would ask for it again."""
@@ -67,12 +69,12 @@ STARTS_MAX = 8_388_608
 """How many recent starts the ledger remembers for the rates of all values. Beyond that, values with a rate get no
 permit, with the same exception as for PERMITS_MAX."""
 RUNNING_LOOK_MS = 50
-"""After how long a node should look again whether a task may be claimed, if other tasks of its value are in the
-way."""
+"""A task with a permit may still have to wait, because too many tasks of its value run, or it is not the first in
+turn. Its node should then check again after this time."""
 RATE_LOOK_MS_MAX = 600_000
-"""If the value's rate is used up, a node looks again after a tenth of the mean time between two starts, but after
-RUNNING_LOOK_MS at the earliest, and this time at the latest. It also bounds the longer waits that a node chooses
-for a task which a limit has held back for long."""
+"""If the value's rate is used up, a node checks again after a tenth of ``window_ms / starts``, but after
+RUNNING_LOOK_MS at the earliest, and after this time at the latest. A node also checks less often the longer a task
+has had its permit (node/coordinator/line_up.py), with the same upper bound."""
 FOR_EVER = -1
 """The key in ``ValueTable.spared`` for tasks whose id is a number (a *range id*). The ledger never forgets that
 these were executed."""
@@ -82,7 +84,8 @@ class _Value(msgspec.Struct, gc=False):
     """What is known of one value that has permits."""
 
     permits: dict[TaskId, Permit] = {}
-    """Its permits. If its tasks take turns (see IN_TURNS_SINCE), only the first one may be claimed."""
+    """Its permits, by task, in the order in which they were given (but see ``put_before_newer``). If its tasks take
+    turns (see IN_TURNS_SINCE), only the first one may be claimed."""
     running: int = 0
     """How many of these tasks are claimed."""
     open: Permit | None = None
@@ -124,50 +127,54 @@ class ValueTable:
         """How many permits there are, by handler and rule. By this a node sees that some permits still have a rule
         that a deploy has replaced (node/coordinator/waiting/former_turns.py)."""
         self.unclaimed: dict[tuple[int, str, str], int] = {}
-        """How many permits wait for their first claim (``was_claimed`` is False), by (partition, handler, queue).
-        Nodes bound each of these numbers, so a paused queue does not use up the room of another. The queue is "" if
-        it is not known."""
+        """How many permits wait for their first claim (``was_claimed`` is False), by (partition, handler, queue). A
+        node asks for no more permits while such a number is too high. Each queue has its own, so the permits of a
+        paused queue do not block another queue. The queue is "" if it is not known."""
         self.unclaimed_queues = dict(added.unclaimed_queues)
-        """The queue of each of these tasks, where it is known. From version 8 on."""
+        """The queue of each task that ``unclaimed`` counts, by id, so that the right count is lowered later. No
+        entry: the queue is not known, as always before version 8."""
         self.leads: dict[int, Permit] = {}
         """The permits into whose tasks others were merged, by ``Permit.merge``."""
         self.queues: dict[TaskId, str] = {}
-        """With ``unique="waiting"``, new tasks are merged into the open one (``is_open``). But if its queue
-        is paused and theirs is not, they must run themselves. So raft/ledger/values.py notes here the queue of each
-        open task. Without an entry, the queues count as equal. From version 7 on. It is in neither row:
-        raft/ledger/snapshot.py saves and restores it."""
+        """With ``unique="waiting"``, new tasks are merged into their value's *open* task, the one that still takes
+        them in. But if its queue is paused and theirs is not, they must run themselves. So raft/ledger/values.py
+        notes here the queue of each open task, by id. Without an entry, the queues count as equal. From version 7
+        on. Neither ``ValuesRow`` nor ``AddedRow`` has this table: raft/ledger/snapshot.py saves and restores it."""
         self.submits = dict(added.submits)
         """When each task with a permit was submitted and from when its expiry counts, if its rule merges. A permit
         from before version 8, or from a recovery, may have no entry."""
         self.last_runs = LastRuns(added.last_runs)
-        """The last executed task of a limited number of debounced values, so that an older one does not run after
-        it."""
+        """For debounced values: the task that was executed last. If an older task asks for a permit later, it must
+        not run, because its arguments are outdated. Only a limited number of values is remembered."""
         self.lost_leads = LostLeads(added.lost_leads)
-        """A recovery takes a task for executed if the nodes had read past it in the log, and it waits nowhere else.
-        But it may only have been merged, into a lead that has yet to run. For each such task, this has the possible
-        leads: the tasks of its value that had not ended, or had submitted tasks (directly or not) that had not. A
-        task that waits for the merged one (``after``) waits for these, too."""
+        """A recovery counts a task as executed if the nodes had read past it in the log, and it waits nowhere else.
+        But the task may only have been merged, into a lead that has yet to run, and the recovery cannot tell into
+        which. So this has all possible leads of each such task: the tasks of its value that had not ended, or whose
+        submitted tasks (direct or not) had not all ended. A task that waits for the merged one (``after``) waits
+        for these, too."""
         self.strays_until_ms = dict(added.strays_until_ms)
         """All tasks of an ordered or debounced value belong into one partition. But a client that does not know the
         rule may put its task (a *stray*) into any. Nodes must then search all partitions for earlier tasks, which
-        is slow. This says until when (ledger time), by the name of the order (``ValueRule.ordered``), which several
-        handlers may share, or for a debounce by the handler's name. A node that knows of a stray keeps moving that
-        time on. No entry: no search was reported yet, so nodes must search (node/coordinator/waiting/strays.py)."""
+        is slow. This table says until when they must (ledger time). Its key is the name of the order
+        (``ValueRule.ordered``), which several handlers may share, or for a debounce the handler's name. A node that
+        knows of a stray keeps moving that time on. No entry: no search was reported yet, so nodes must search
+        (node/coordinator/waiting/strays.py)."""
         self.noted_rules = dict(added.noted_rules)
         """By handler: a text of its ``per`` and ``ordered`` in the code of the node that last reported on strays;
         "" if a deploy has removed its order. Which tasks are strays depends on these options. So a node whose code
         has others cannot rely on that report, and must search."""
         self.merges_given = row.merges_given
-        """The highest ``Permit.merge`` so far."""
+        """The highest ``Permit.merge`` so far; 0: none. The next task that becomes a lead gets the number after
+        it."""
         self.spared = Counter(dict(row.spared))
         """How many merged tasks count as executed without having run. People want to know how many tasks have
         really run, so views subtract this. The set of executed ids forgets idempotency keys in groups
         (*generations*), and this count must shrink with it. So such tasks are counted under the start of their
         generation (ledger time), and range ids under FOR_EVER."""
         self.ended: RunMap[TaskId] = RunMap()
-        """A task may wait for another and for all that its handler submits. If that other task was merged, the
-        handler ran only for its lead. So this has the lead of each merged task that has ended in any way, until
-        the cluster's leader has stored that in the task log, or has found that the lead has submitted no task."""
+        """The lead's id for each merged task that has ended in any way. A task may wait for a merged one and for
+        all that its handler submits, and that handler ran only for the lead. An entry stays until the cluster's
+        leader has copied it to the task log, or has found that the lead has submitted no task."""
         for ids, lead in row.ended:
             self.ended.set(ids, lead)
         self.starts = RecentStarts(row.starts)
@@ -294,12 +301,14 @@ class ValueTable:
         return in_spans(allowed)
 
     def have_lined_up(self, ids: Ids, carries_rule: bool) -> list[tuple[int, bool]]:
-        """Divides the ids into (how many in a row, whether their permit proves that they wait for no other task).
-        A node asks for a permit only when the task's wait for others (``after``) is over.
+        """A task may have to wait for other tasks (``after``), and a node asks for its permit only when that wait
+        is over. So a permit usually proves the end of the wait. Divides the ids into (how many in a row, whether
+        they have such a permit).
 
-        But a recovery gives permits to tasks that wait for a person, without that check, and with the offset 0. It
-        takes the rule from the task's message, which has one only if the submitter knew it (``carries_rule``). So
-        if the message has a rule, a permit with the offset 0 proves nothing."""
+        The exception is a recovery, which gives permits to tasks that wait for a person without checking ``after``.
+        These permits have the offset 0. A recovery gives one only if the task's message has a rule, because its
+        submitter knew one (``carries_rule``). So for such a message, a permit with the offset 0 proves nothing. For
+        other messages, 0 is a real offset."""
         if not self.permits:
             return [(len(ids), False)]
         first = 1 if carries_rule else 0
@@ -369,7 +378,7 @@ class ValueTable:
             self.rules[name] = count
 
     def close(self, permit: Permit) -> None:
-        """No further task is merged into this one."""
+        """Stops merging further tasks into this one. It keeps its permit, and the tasks that it stands for."""
         if permit.is_open:
             permit.is_open = False
             self._values[permit.key].open = None

@@ -13,13 +13,14 @@ it took effect.
 submit of its id has asked first), or else the state that the task is in, such as HELD (it is claimed). A late
 debounced task (see below) also gets HELD if it must ask again, and EXECUTED if a newer one has run in its place.
 The other commands here keep the table up to date: ``ChangeRule``, ``Expire``, ``ForgetLeads``,
-``NoteLostMerges`` and ``NoteStrays``. Old Raft entries must replay as they did, so later rules ask for the ledger's
-version: IN_TURNS_SINCE brought ``Admit.queue`` and ``Admit.parents``, and SUBMITS_SINCE ``Admit.submits``.
+``NoteLostMerges`` and ``NoteStrays``. Old Raft entries must replay as they did, so a rule that was added later
+first tests the ledger's version. Version 7 (IN_TURNS_SINCE) brought ``Admit.queue`` and ``Admit.parents``, and
+version 8 (SUBMITS_SINCE) ``Admit.submits``.
 
 **Exclusion and limits.** A task gets a permit only if its rule allows one more, with two exceptions. With a rule
 that merges, the limits are checked only at the claim. And if a *dead letter* (a task that has failed for good) or a
-suspect waits for a person, and must hold back later tasks, it gets a permit even if none is free. These are stored
-outside of the task log's partitions, so no node would ask for them a second time.
+suspect waits for a person, and must hold back later tasks, it gets a permit even if none is free. Such a task is
+stored outside of the task log's partitions, so after a refusal no node would ask for its permit again.
 
 **Order.** ``Admit`` does not check that ordered tasks ask in the right order. Those of one value stand in one
 partition of the task log (but see ``note_strays``), and the node that owns it asks for them in the order of the
@@ -40,7 +41,7 @@ open task that has expired stands for no new one: it is cancelled when the new o
 **Older arguments must not run last.** A debounced task may ask late, because it has waited or a person has retried
 it. So for debounced tasks the ledger does compare offsets and submit times. It merges the late task into a newer
 one of its value, even if that one has started or was executed. It remembers the last executed task only for a
-limited number of values (last_runs.py).
+limited number of values (raft/ledger/last_runs.py).
 
 A merged task does not run. It counts as executed when its lead is executed, and is cancelled if the lead dies or is
 cancelled; a person can then retry it. Another task may wait for the merged one and for all tasks that its handler
@@ -135,8 +136,8 @@ def change_rule(state: LedgerState, command: ChangeRule) -> Done:
 
 
 def forget_leads(state: LedgerState, command: ForgetLeads) -> Done:
-    """Forgets the leads of these merged tasks that have ended: the task log has them now, or they have submitted
-    no tasks."""
+    """Removes these merged tasks from ``state.values.ended``. For each, the task log now says which task was its
+    lead, or that lead has submitted no tasks, so that nobody needs to know it."""
     state.check_ids("ids", command.ids)
     state.values.ended.remove(command.ids)
     return Done()
@@ -144,8 +145,9 @@ def forget_leads(state: LedgerState, command: ForgetLeads) -> Done:
 
 def expire(state: LedgerState, command: Expire) -> Done:
     """Cancels those of ``command.ids`` that still wait. The sender has found them expired: they were submitted and
-    due before ``command.before_ms`` (wall clock). The ledger uses that time only to spare tasks of which the
-    sender may know too little: a rescheduled one, and a lead that stands for a task which has not expired."""
+    due before ``command.before_ms`` (wall clock). The ledger trusts that, except for two kinds of tasks of which it
+    may know more than the sender. It keeps a task that was rescheduled to ``before_ms`` or later, and a lead if it
+    or a task that it stands for has not expired."""
     state.check_ids("ids", command.ids)
     values = state.values
     fresh = {
@@ -195,7 +197,8 @@ def note_strays(state: LedgerState, command: NoteStrays) -> Done:
         check_text("rules", rule)
     noted = state.values.noted_rules
     noted.update(command.rules)
-    # Handlers come and go with deploys. If one is forgotten that still exists, that only costs a search.
+    # Handlers come and go with deploys, so bound the table: drop those that were noted first. If one of them still
+    # exists, nodes only search for its strays once more, and report it anew.
     for handler in [*noted][: max(0, len(noted) - state.settings.classes_max)]:
         del noted[handler]
     until_ms[command.order] = max(until_ms.get(command.order, 0), state.begin_wait(command.ms))
@@ -221,7 +224,8 @@ def _check(state: LedgerState, command: Admit) -> None:
 
 @lru_cache(maxsize=4096)
 def _checked(rule: ValueRule) -> ValueRule:
-    """Returns one object for all equal rules, so that the permits share it."""
+    """Rejects an invalid rule. The cache returns one object for all equal rules, so that the permits share its
+    memory."""
     check_text("rule", rule.text)
     if rule.problem:
         reject(f"rule: {rule.problem}")
@@ -230,7 +234,8 @@ def _checked(rule: ValueRule) -> ValueRule:
 
 def _bound_standings(state: LedgerState, command: Admit) -> Iterator[tuple[Ids, int, Outcome, int, int]]:
     """Like ``_standings``, but the outcome is STALE for a task that must not run: the task log has several submits
-    of its id with different arguments or options, and another of them has asked first (fingerprints.py)."""
+    of its id with different arguments or options, and another of them has asked first. A submit that is the first
+    to ask *binds* its id here: the ledger stores its checksum (raft/ledger/fingerprints.py)."""
     for ids, count, may_go_on in bind(state, command.ids, command.fingerprints):
         yield from _standings(state, ids) if may_go_on else [(ids, count, Outcome.STALE, 0, 0)]
 
@@ -292,10 +297,10 @@ def _admit_one(state: LedgerState, command: Admit, task_id: TaskId, at: int) -> 
     # for their first worker.
     permit.was_claimed = isinstance(task_state, Suspect | Dead)
     if rule.debounce_ms:
-        # The permit's wait ends at the latest after ``debounce_max_ms`` and CLOCKS_APART_MS (5 s) of ledger time.
-        # On nodes without disks, that clock stands still in an outage, and then jumps ahead (standstills.py). If
-        # this command comes before the jump, adding the whole outage would cut the wait short. So ``note_work``
-        # records the present wall clock, and the jump adds only the time since then.
+        # A debounce ends at the latest when the permit is older than ``debounce_max_ms`` plus CLOCKS_APART_MS (five
+        # seconds), by the ledger's own clock. On nodes without disks, that clock stands still in an outage, and
+        # then jumps ahead (raft/ledger/standstills.py). If this command comes before the jump, the whole outage
+        # would count as the permit's age. After ``note_work``, the jump adds only the time since this command.
         state.note_work()
         permit.first_ms = permit.last_ms = command.times_ms[at]
     submit = _submit_of(state, command, at, task_id)
@@ -317,9 +322,10 @@ def _admit_one(state: LedgerState, command: Admit, task_id: TaskId, at: int) -> 
             _cancel_expired(state, other.id)
             permit.is_open = True
         elif state.entries + values.ended.runs < state.settings.entries_max // 2:
-            # The ledger may hold only ``entries_max`` entries. A merged task takes one, also while it is in
-            # ``ended`` (``runs`` counts those). Merging stops at half of the limit, so that there is room for
-            # claims. Beyond that, the task gets a permit of its own below, and runs itself.
+            # The ledger may store only ``entries_max`` task states. A merged task takes one, and after its end an
+            # entry in ``values.ended``, of which there are ``runs``. Merging stops when both together reach half of
+            # the limit, so that there is room for claims. Then the task gets a permit of its own below, and runs
+            # itself.
             return _merge(state, permit, submit, other, _queue_of(state, command))
     values.add([permit], _queue_of(state, command))
     if submit is not None:
@@ -328,9 +334,9 @@ def _admit_one(state: LedgerState, command: Admit, task_id: TaskId, at: int) -> 
         values.queues[task_id] = command.queue
     if rule.debounce_ms and permit.was_claimed:
         # The permits of a value must be in the order of the submits, because only the first can be claimed. This
-        # task is a suspect, which is never merged. After a recovery, it may ask when a newer task has a permit
-        # already. Other tasks need no sorting: they ask in the order of the log, or are late and were compared
-        # with the newer ones above.
+        # task is a suspect (``was_claimed``), and those are never merged. After a recovery, it may ask when a newer
+        # task has a permit already, so it must be moved before that one. Other tasks need no sorting: they ask in
+        # the order of the log, or are late and were compared with the newer ones above.
         values.put_before_newer(permit)
     return Outcome.SETTLED
 
@@ -385,8 +391,9 @@ def _merge_into_newer(state: LedgerState, late: Permit, submit: SubmitTimes) -> 
 
 
 def _is_outdated_by(task: SubmitOrder, run: SubmitOrder) -> bool:
-    # If Kafka's topic was created again since the run, offsets have begun at 0 again, and a new task seems to be
-    # before the run. So the submit times must not contradict the offsets.
+    # ``run`` is the value's last executed task, and ``is_before`` compares offsets if it can. But if Kafka's topic
+    # was created again since that run, offsets have begun at 0 again, and a new task seems older. So the task also
+    # must not have been submitted after ``run``, allowing CLOCKS_APART_MS (5 s) for clocks that differ.
     return task.is_before(run) and task.at_ms <= run.at_ms + CLOCKS_APART_MS
 
 
@@ -451,7 +458,9 @@ def _merge(state: LedgerState, new: Permit, submit: SubmitTimes | None, old: Per
     if new.partition == old.partition:
         is_newer = new.offset > old.offset
     elif submit is not None and (own := values.submits.get(old.id)) is not None:
-        # Not ``last_ms``: that may be when a delay ended, or belong to a task that was merged into ``old``.
+        # Offsets of different partitions tell no order, so compare the submit times. ``last_ms``, from which the
+        # debounce counts, is only the fallback: it may be when a delay ended, or belong to a task that ``old`` has
+        # replaced.
         is_newer = submit.at_ms >= own.at_ms
     else:
         is_newer = new.last_ms >= old.last_ms

@@ -8,9 +8,9 @@ The leader proposes the next version when every node has reported that its progr
 newest version that it speaks. With the setting ``ledger_version_max``, a program acts as if it knew no later
 version than that. This keeps a way back to the former release.
 
-With Kafka, version 8 also waits until no remote worker of release 0.3 or older is registered. From that version on,
-all workers must look in Kafka for what a crashed attempt has submitted. Those do not, so the submits could be lost
-or made twice (node/views/cluster/old_workers.py).
+With Kafka, the leader also puts off version 8 while a remote worker of release 0.3 or older is registered. From
+that version on, a worker must look in Kafka for the tasks that a crashed attempt has submitted. The old workers do
+not, so those tasks could be lost or submitted twice (node/views/cluster/old_workers.py).
 
 What version 1 answers, and the bytes and digests of its state, never change, because new programs replay old
 *journals* (Raft's log on disk). The same holds for every version that was released.
@@ -23,8 +23,8 @@ apply other rules than the rest of the cluster.
 
 1. To change a rule, test ``state.version >= N``, and keep the old rule in the other branch. Never let a rule depend
    on what this program speaks (``state.speaks``), or the others by their heartbeats (``state.heard``).
-2. To add a command, add it to raft/ledger/commands.py, to ``_RULES`` in ledger.py, and to ``NEW_COMMANDS`` with its
-   version. Nodes may propose it only when ``ledger.version >= N``.
+2. To add a command, add it to raft/ledger/commands.py, to ``_RULES`` in raft/ledger/ledger.py, and to
+   ``NEW_COMMANDS`` with its version. Nodes may propose it only when ``ledger.version >= N``.
 3. To add a field to a command, add it at the end, with a default that means the old behaviour. Older programs
    ignore it, so only rules from version N on may read it.
 4. To change a default of ``LedgerSettings``, leave the default as it is, and put the new value into
@@ -88,14 +88,16 @@ Below, a *claim* is the ledger's grant to run a task. A task is *in doubt* if no
 effect, and a *dead letter* if it has failed for good.
 
 Version 2 adds the limits of queues and handlers, and the cancelling of running tasks.
-Version 3 has the same rules as version 2. From version 3 on, the members of the cluster may change, because
-programs that know only version 2 would count other majorities (raft/messages.py, MEMBERS). The later ones add:
+Version 3 has the same rules as version 2. It only shows that all nodes can follow a change of the cluster's
+members, which is allowed from then on. A program that knows only version 2 would go on counting majorities among
+the former members (raft/messages.py, MEMBERS). The later versions add:
 
 4  People and programs with an access key of their own (raft/ledger/access.py).
 5  A leader may end the registration (*session*) of a silent node (raft/ledger/sessions.py).
-6  The nodes that wait for limits stand in one order, by the priority and age of their tasks. With an order for each
-   queue and handler, two nodes could wait for each other for ever (raft/ledger/limit_queue.py).
-   The ledger remembers how attempts were lost (dedup/pasts.py), and forgets no task that waits for a retry.
+6  Nodes whose tasks a limit holds back wait in one line for all limits, by the priority and age of their tasks.
+   With a line for each limit, two nodes could wait for each other for ever (raft/ledger/limit_queue.py).
+   The ledger counts the attempts that were lost in crashes, so that they use up no retry (dedup/pasts.py).
+   It forgets no task that waits for a retry.
    Dead letters can be given up for good (*closed*).
    Tasks need *permits* under the limits or the order of one customer or the like (raft/ledger/values.py).
    The options ``unique`` and ``debounce`` *merge* tasks of one customer or the like, so that only one runs.
@@ -103,19 +105,20 @@ programs that know only version 2 would count other majorities (raft/messages.py
    A schedule can skip a due time while its last task has not ended (raft/ledger/overlaps.py).
 7  Dead, cancelled and closed tasks do not count for the ledger's size limit (``FAILED_APART_SINCE``).
    The nodes choose for how long idempotency keys are remembered (raft/ledger/key_keeping.py).
-   A running task outlasts a pause of its node or remote worker (raft/ledger/absences.py).
-   A schedule fires only if the leader knows its last due time that has fired or was left out. So a leader that was
-   frozen cannot count times as missed which its successor has fired (raft/ledger/schedules.py).
+   If a node or remote worker goes silent, its tasks get time to finish before they are in doubt
+   (raft/ledger/absences.py).
+   A leader that fires a schedule must name the due time that it follows. So a leader that was frozen cannot count
+   times as missed which its successor has fired (raft/ledger/schedules.py).
    With ``ordered`` or ``unique="unfinished"``, several tasks of a customer may have permits, as after a recovery.
    Only the one that got its permit first may run, as was already so with ``debounce`` (``IN_TURNS_SINCE``).
    No task is merged into one that was cancelled while it ran, or whose handler has submitted the new one.
-   A permit can get new limits after a deploy (raft/ledger/values.py).
+   After a deploy, a task that has its permit already can get the handler's new limits (raft/ledger/values.py).
    A person's retry that arrives late does not undo a cancel that came after it was sent (``SEEN_ENDS_SINCE``).
    A claim can name other tasks that must be executed first (raft/ledger/claims.py).
 8  A lost node may report that a task went on, after its doubt was resolved as "not executed". The task then becomes
    executed, or the ledger notes that it may have taken effect twice, or both (raft/ledger/late_reports.py).
-   A task that runs in place of newer ones does not expire before they would, and a late debounced task is merged
-   into a newer one that the ledger knows of (``SUBMITS_SINCE``).
+   A task that runs in place of newer ones does not expire (``expires``) before they would. A debounced task that a
+   newer one has overtaken, as during a delay, is merged into that one (``SUBMITS_SINCE``).
    Permits that wait for their first claim are counted for each queue. Nodes bound each count, so a paused queue
    does not use up the room of another (``ValueTable.unclaimed``).
    A recovery from a backup can tell the ledger which tasks may run in place of a merged one. Tasks that wait for
@@ -124,24 +127,26 @@ programs that know only version 2 would count other majorities (raft/messages.py
    lack steps that have run (raft/ledger/run_doubts.py).
    The ledger notes until when a rule that orders tasks may have some in the wrong partition, as when a client did
    not know the rule. Until then nodes search all partitions for them (node/coordinator/waiting/stray_notes.py).
-   A late retry names the ledger's time that its sender had seen, but that clock moves in steps. Version 7 could
-   miss a later cancel with the same time; now that cancel stands, too (raft/ledger/steering.py).
-   A task that is appended to the task log again undoes no reschedule (raft/ledger/steering.py).
+   A person's retry that arrives late does not even undo a cancel within the same step of the ledger's clock, which
+   version 7 could not tell from an earlier one (raft/ledger/steering.py).
+   A rescheduled task does not start before its new time, even if the task log gets a copy with the old one.
    A rescheduled task expires by its new time, which the ledger keeps for that.
    The ledger knows which of the application's versions is the newer (raft/ledger/code_versions.py).
    It remembers the queues that each handler has had. A keyed task's id depends on its queue, so nodes need these to
    recognise an idempotency key that was used before the handler moved (raft/ledger/handler_queues.py).
    Schedules follow a wall clock that has jumped (raft/ledger/leaps.py).
-   An id is bound to the arguments and options of its first submit (dedup/first_submits.py).
+   If an id was submitted with different arguments or options, only the submit that asks first can run
+   (dedup/first_submits.py).
    If the nodes have no disks, and keep the ledger in a database, its clock catches up after a time in which none of
    them ran (raft/ledger/standstills.py).
    The ledger remembers a task's first lost attempt, so that ``on_dead``, the application's hook for dead letters,
    is told once (raft/ledger/lost_fences.py).
-   A remote worker may name more queues (``MANY_QUEUES_SINCE``).
+   A remote worker may name 1,024 queues instead of 64 (``MANY_QUEUES_SINCE``).
    Under a limit of starts per period, a claim names how soon its node will start the tasks, and they count for
    that much longer. The claims of one entry of Raft's log share one record, which now keeps the longest such time,
    and not that of the last claim (``LONGEST_START_SINCE``).
-   A ledger that is full still renews its memory of tasks that others wait for (raft/ledger/renewal.py).
+   Even at its size limit, the ledger lets the leader keep it from forgetting ended tasks that others wait for
+   (raft/ledger/renewal.py).
    A cancel can forbid further attempts without interrupting the present one (``Cancel.after_attempt``).
    A workflow closes the dead letter of a failed *step* (one of its tasks). A retry of the whole workflow can
    reopen that letter."""
@@ -228,9 +233,10 @@ def raise_version(state: LedgerState, command: RaiseVersion) -> Done:
         raise NewerLedger(command.version, state.speaks)
     state.version = command.version
     if command.version == FIRSTS_SINCE:
-        # From this version on, the ledger may keep a checksum of a task's first submit. Tasks that were claimed so
-        # far have none, so its lack proves nothing about them. Note the boundary as the index in Raft's log, by
-        # which claims are numbered, and by the wall clock for executed tasks, whose claims are not kept.
+        # From this version on, the ledger may keep a checksum of a task's first submit. If a node reads a task that
+        # needs one, but its id was claimed without one, it concludes that another task had the id first. That does
+        # not hold for claims from before this version. So note the boundary: as the Raft index, by which claims are
+        # numbered, and by the wall clock for executed tasks, whose claims are not kept.
         state.firsts.note_unknown(state.index, state.wall_ms)
     changed = NEW_SETTINGS.get(command.version)
     if changed:
