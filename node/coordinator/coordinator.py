@@ -7,6 +7,9 @@
                                           and the store returns it when it may run
                      suspect -> (testimony, check, policy) -> ready | settled
 
+node/coordinator/waiting/delays.py gets tasks back from the store, and node/coordinator/suspects.py decides what
+becomes of suspects.
+
 The *log* has the submitted tasks, and the *store* beside it those that wait on disk. A partition's *position* is
 the offset at which its next owner would begin to read. The *ledger* (the cluster's replicated record of tasks)
 grants the *claim* to run a task, under a number, the *fence*. To *settle* is to tell the ledger how the attempt has

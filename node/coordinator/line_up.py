@@ -304,7 +304,7 @@ class LineUp:
 
     def may_go_next(self, piece: TaskSlice) -> bool:
         """Whether a dependent could start here as soon as the tasks that it awaits have succeeded: nothing else
-        holds it back, and one of this node's own workers is free."""
+        holds it back, this node's own pool has room to claim it, and no other task waits for that pool."""
         if self._other_apps.is_unfit(piece.ids):
             return False
         if self._lanes.rule_of(piece) is not None or not self._is_plain(piece):

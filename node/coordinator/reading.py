@@ -214,8 +214,8 @@ class Reading:
     def read_more(self, is_routine: bool) -> None:
         """Asks for the next reads of the log, and the next reads and writes of the store. ``is_routine``: only
         events of steady work have come (submits, reads, the ledger's answers, workers' reports). To keep such calls
-        cheap, they skip the store if ``per`` is not in use and the store is *idle*, which means that there is
-        nothing to ask of it now. Its periodic reload then waits for a call that is not routine."""
+        cheap, they skip the store if ``per`` is not in use and the store is *idle*: no loaded row waits for its
+        time, and only time or an answer can bring it work. Its periodic reload then waits for a later call."""
         # ``has_met_rules``: this node has met a *rule* (a ``per`` option) in a task, the store or the ledger.
         skips_store = is_routine and not self._lines.has_met_rules and self._delays.is_idle
         if skips_store and self._partitions.are_read:

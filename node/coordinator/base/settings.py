@@ -41,9 +41,9 @@ class ValueSettings(msgspec.Struct, frozen=True):
     sweep_ms: int = 15_000  # the least time between two periodic sweeps
     idle_ms: int = 5_000
     """The time for two checks, and also the interval between them. First, a blocked line goes to the store if it
-    has got no permit for this long. (One that only waits for its turn to ask usually stays 120 times as long.)
-    Second, a task that has had its permit for this long may be stuck in a line or in the store, where it blocks its
-    value. So the node looks for it there, and lets it go on."""
+    has got no permit for this long. (A line that is not blocked, and only waits for its turn to ask, usually stays
+    120 times as long.) Second, a task that has had its permit for this long may be stuck in a line or in the store,
+    where it blocks its value. So the node looks for it there, and lets it go on."""
     read_max: int = 512
     """Tasks of one read, if the partition's last read put at least half as many tasks into lines one by one. Each
     may need a new line, and a large read would block the event loop, which also replicates the ledger. The

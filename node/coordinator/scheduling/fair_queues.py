@@ -363,8 +363,9 @@ def _among_queues(stream: Stream) -> tuple[int, float]:
 def _goes_ahead(piece: TaskSlice, since_ms: int | None) -> bool:
     """Whether the piece gets one level more than the other tasks of its queue and priority. Delayed tasks do when
     they are due. So do those of ``_has_waited_for_queue``, except under a limit: there they are queued by their
-    real age (``since_ms``), which puts them ahead anyway. A piece that has a sort key already keeps the answer that
-    is in the key's level. Retries and debounced tasks come with a key of level 0, and so do not go ahead."""
+    real age (``since_ms``), which puts them ahead of newer tasks anyway. A piece that has a sort key already keeps
+    the answer that is in the key's level. Retries and debounced tasks come with a key of level 0, and so do not go
+    ahead."""
     if piece.sort_key is not None:
         # A lifted key has the level of the tasks that passed the piece.
         return goes_ahead(level_of(piece.sort_key) if piece.lift is None else piece.lift[0])

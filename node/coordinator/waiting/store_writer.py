@@ -216,7 +216,7 @@ class StoreWriter:
         cancel, or show a task as cancelled that a person has retried since.
 
         A piece that waits for a permit or for room in memory is not returned, and the position may pass it at once,
-        unless the replica shows that one of their tasks has ended. The node loads their rows again when their turn
+        unless the replica shows that one of its tasks has ended. The node loads its row again when its turn
         comes. It then sees the cancel, and deletes the row.
         """
         unsure: list[TaskSlice] = []

@@ -44,7 +44,7 @@ class ValueOverflows:
     """When the next step of writes may begin (monotonic clock). Too much memory starts writes at once."""
     _writing: TaskSlice | None = None
     """The tasks that were sent to the store last; None before the first. While their write is unfinished, a step
-    sends nothing, so that writes do not pile up."""
+    sends nothing, so that writes do not pile up, unless the overflows take too much memory."""
 
     def next_look_ms(self) -> int | None:
         return self._step_ms if self._lines.overflows else None
