@@ -56,8 +56,9 @@ class LateEffect(msgspec.Struct, frozen=True, array_like=True):
 
 class OverruledClaims:
     """The overruled claims. Each is kept until its holder reports what became of the task. The report "unknown" is
-    ignored, because "finished" may still follow. The ledger also drops claims after its setting
-    ``closed_retention_ms`` (weeks), or if there are more than ENTRIES_MAX (raft/ledger/late_reports.py)."""
+    ignored, and so is a settlement that says only "started", because "finished" may still follow. The ledger also
+    drops claims after its setting ``closed_retention_ms`` (weeks), or if there are more than ENTRIES_MAX
+    (raft/ledger/late_reports.py)."""
 
     def __init__(self, rows: Iterable[tuple[Ids, Overruled]] = ()) -> None:
         self.by_holder: dict[int, RunMap[Overruled]] = {}

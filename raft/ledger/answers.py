@@ -58,8 +58,8 @@ class Outcome(IntEnum):
     UNALLOCATED = 9  # a range id that the command ``AllocateIds`` has not given out yet
     LAPSED = 10
     """To a Claim: nothing is granted, because the claiming session, or the lease for which it claims, is absent or
-    closed. To a Settle (a holder's report on how its tasks ended): the holder is closed, and the task is a suspect.
-    The report was taken as testimony."""
+    closed. To a Settle (a holder's report on how its tasks ended): the holder is closed, and the task was a
+    suspect. The report was taken as testimony, which may have ended the doubt."""
     FENCED = 11  # the command is about another claim than the ledger has, or contradicts an earlier report
     SETTLED = 12
     """What the command asks for is done, now or by an earlier command. To an ``Admit``: the task has its permit. To

@@ -17,6 +17,7 @@ These fields mean the same wherever they occur:
     node         the name of that node or worker; ``incarnation`` grows each time that it registers anew
     fence        the index of the entry that granted a claim; it names that claim
     by, reason   who has asked for it, and why, in words for people; code looks for a few fixed texts in ``by``
+                 (see ``Rule`` and raft/ledger/cancel_causes.py)
 
 A *claim* is the right to run a task, and its *holder* is the session or lease that has it. To *settle* is to close
 a claim with a result. A *suspect* is a task in doubt, because its holder was lost, or does not know the result.
@@ -400,9 +401,9 @@ class Hold(msgspec.Struct, frozen=True, array_like=True, tag="O"):
 
 
 class Renew(msgspec.Struct, frozen=True, array_like=True, tag="RN"):
-    """The ledger forgets ended tasks after some weeks, except executed ones with a range id. This command makes
-    that time begin anew for those of the tasks for which half of it is over. The leader sends it for tasks whose
-    end must stay known, as when others wait for them (raft/ledger/renewal.py). Version 6."""
+    """The ledger forgets ended tasks after a time (by default 35 days), except executed ones with a range id. This
+    command makes that time begin anew for those of the tasks for which half of it is over. The leader sends it for
+    tasks whose end must stay known, as when others wait for them (raft/ledger/renewal.py). Version 6."""
 
     ids: Ids
 

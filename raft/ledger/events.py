@@ -107,10 +107,10 @@ class Resolved(msgspec.Struct, frozen=True, array_like=True, tag="re"):
 
 
 class Freed(msgspec.Struct, frozen=True, array_like=True, tag="fr"):
-    """These tasks wait for an attempt again, or a delay of theirs has ended. A task whose retry has a delay can be
-    claimed only after that. A task that was cancelled during its attempt may be named, too, although it is
-    cancelled now (``Deleted``). If a task's message was *parked* (stored apart, for a person), the leader appends
-    it to the task log again on this event."""
+    """These tasks wait for an attempt again, or a ``Hold`` has ended their delay early. A task whose retry has a
+    delay can be claimed only after that, and no event tells when the delay runs out. A task that was cancelled
+    during its attempt may be named, too, although it is cancelled now (``Deleted``). If a task's message was
+    *parked* (stored apart, for a person), the leader appends it to the task log again on this event."""
 
     ids: Ids
 

@@ -179,8 +179,8 @@ def revive(state: LedgerState, command: Revive) -> Answered:
         elif isinstance(value, Dead | Cancelled):
             # ``_was_cancelled_later`` compares times, but the ledger's clock advances in ticks. If another retry
             # has revived the task and it was cancelled again, all in the tick in which the proposer looked, that
-            # cancel has exactly the time ``seen_ms``, and is missed. For a cancel in the same tick as any revive,
-            # ``steering.cancels`` has the index of its Raft entry. So compare that with ``seen_index``, too.
+            # cancel has exactly the time ``seen_ms``, and is missed. If a cancel follows any revive within one
+            # tick, ``steering.cancels`` has the index of its Raft entry. So compare that with ``seen_index``, too.
             for some, number, index in cut(part, state.steering.cancels.spans(part)):
                 if index is not None and 0 < command.seen_index < index:
                     put(spans, number, Outcome.CANCELLED)

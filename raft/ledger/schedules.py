@@ -145,7 +145,7 @@ def _is_over(state: LedgerState, aside: SetAside) -> bool:
 
 def _take_aside(state: LedgerState, name: str, owner: str) -> Schedule | None:
     """Removes what was set aside under this name. Returns it if it has this owner (never so for ""), and is at most
-    ASIDE_MS old. Otherwise returns None; if the schedule was deleted, its other data is then forgotten, too."""
+    ASIDE_MS old. Otherwise returns None; if the schedule was deleted, all but its era is then forgotten."""
     aside = state.set_aside.pop(name, None)
     if aside is None:
         return None

@@ -35,8 +35,8 @@ STANDSTILL_MS: Final = 5_000
 leader usually takes less."""
 RETURN_MS_MAX: Final = 60_000
 """After an outage of the database, other containers may come back later than the first. So the deadlines of all
-holders move further than the clock: by the length of the outage, but at most by this. If the proposer was not
-registered before the standstill, it counts as a time in which no container ran, and there is no such extra time."""
+holders move further than the clock: by the length of the outage, but at most by this. If the proposer has no
+live or absent session, the standstill counts as a time in which no container ran, and there is no extra time."""
 RETENTION_PARTS: Final = 4
 """The ledger remembers for a time, the *retention*, how tasks have ended. One standstill counts for at most the
 retention (of executed keys or of dead and cancelled tasks, whichever is shorter) divided by this number. A longer

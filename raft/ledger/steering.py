@@ -182,7 +182,7 @@ class Steering:
         """Notes the new time of these tasks. A reschedule takes several steps, and its node may die after any of
         them. Until the task log has the new time (``is_stored``), either the old or the new time may turn out to
         hold. So until then ``due_times`` keeps the earlier of the two, and a task without an entry gets none. That
-        way the ledger never holds a task back beyond the time that the log ends up with."""
+        way the ledger holds the task back too long in neither case."""
         for part, _, former_ms in cut(ids, self.due_times.spans(ids)):
             if is_stored or (former_ms is not None and due_ms < former_ms):
                 self.due_times.set(part, due_ms)

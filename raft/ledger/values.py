@@ -146,8 +146,8 @@ def forget_leads(state: LedgerState, command: ForgetLeads) -> Done:
 def expire(state: LedgerState, command: Expire) -> Done:
     """Cancels those of ``command.ids`` that still wait. The sender has found them expired: they were submitted and
     due before ``command.before_ms`` (wall clock). The ledger trusts that, except for two kinds of tasks of which it
-    may know more than the sender. It keeps a task that was rescheduled to ``before_ms`` or later, and a lead if it
-    or a task that it stands for has not expired."""
+    may know more than the sender. It keeps a task if its reschedule was made at ``before_ms`` or later, or names
+    such a time. And it keeps a lead if that, or a task that it stands for, has not expired."""
     state.check_ids("ids", command.ids)
     values = state.values
     fresh = {

@@ -3,8 +3,8 @@
 A *code* is the list of handlers of one version of the workers' application, known by its digest. The *ledger*, the
 cluster's replicated state, keeps these lists, and all nodes learn the workers' handlers from them. A code's *scope*
 is the queues that its worker's access key allows; empty: all. Even when all workers have gone, each of their queues
-keeps a code whose scope includes it. So nodes without an application of their own still know the handlers, accept
-their tasks and fire their schedules.
+keeps a code whose scope includes it, unless there are more than CODES_MAX codes. So nodes without an application of
+their own still know the handlers, accept their tasks and fire their schedules.
 
 A worker's *lease* is its registration in the ledger. It is *live* while the worker renews it, and after that
 *absent* for as long as the worker's tasks may still run.
