@@ -328,7 +328,7 @@ class App:
         is in doubt: a thread gets TimeIsUp, a coroutine is cancelled, and a cpu worker is killed. "none": no limit.
         ``retries``: how often a task is tried again after its handler
         raised. The first retry comes after ``retry_delay``; the delay doubles each time, up to ``retry_delay_max``.
-        ``retry_on``: retry only after these exceptions. ``give_up_on``: never retry after these exceptions.
+        ``retry_on``: retry only after these exceptions and ``Retry``. ``give_up_on``: never retry after these.
         ``doubt_on``: after these exceptions the task is in doubt, unless its check can tell. "no_answer" means
         every error of a request that is not known to be safe. ``strict``: an exception that none of these options
         names puts the task in doubt, unless it has a check or ``on_doubt="rerun"``; with ``on_doubt="skip"`` it
@@ -337,7 +337,7 @@ class App:
         crash. Until then the check is asked again if it finds no effect. It is 10 seconds, or 0 for a check that
         is sure, such as ``checks.sql`` and ``checks.file``.
         ``on_doubt``: what happens with a task in doubt, which may or may not have taken effect.
-        "hold" (the default) keeps it until a person decides, so it never runs twice by itself. "rerun" runs it
+        "hold" (the default) keeps it until a person decides. "rerun" runs it
         again: for effects that may happen twice. "skip" counts it as executed: for effects that may be lost.
         "check" asks the function decorated with ``.check``; a strategy such as ``checks.sql(engine)`` can be given
         instead. ``schedule``: a cron line such as "0 9 * * mon-fri" in the time zone ``tz`` (UTC if none is named),
