@@ -106,8 +106,9 @@ class CoordinatorState:
         """How much the limits of rate and concurrency, of queues and handlers, let this node claim."""
         self.bodies = BodyRoom(settings.bodies_bytes_max)
         """Bounds the memory that batches with large arguments take (over 1 KiB per task on average). When there is
-        no room, further such tasks stay on disk, and are read again later. Delayed tasks and those with ``per`` are
-        not left in the log, even then."""
+        no room, further such tasks stay on disk, and are read again later. But delayed tasks, and those whose
+        message has ``per``, go from the log into memory even beyond the bound, and may move to the store later. In
+        the log, their due time would go unnoticed, or one value's backlog would hide all other values."""
         self.copies = SecondCopies(ledger, self.partitions, self.numbers)
         """Some logs (Kafka) store every submit of an idempotency key. This finds the later submits of a task that
         still waits for its first claim, so that one without a delay, for example, does not start the task early."""
@@ -139,8 +140,8 @@ class CoordinatorState:
         """If a value's tasks must start in order, submitters put them all into one partition. But one that lacks
         the handler's present ``per``, such as older code, may use any. Its tasks are *strays*. This keeps the order
         across partitions: of the first tasks of a value's lines, the one that was submitted earliest goes first.
-        A stray may itself wait for a task and all that this task submits. ``dependents.flows`` tells whether that
-        wait is over."""
+        An earlier task may be overtaken while it waits for another task and all that this one submits, but not
+        afterwards. So the value's lines wait until ``dependents.flows`` has found out whether that wait is over."""
         self.lines = ValueLines(
             settings.values,
             ledger,
@@ -208,8 +209,9 @@ class CoordinatorState:
         """The settlements that were not sent to the ledger yet."""
         self.moved_keys = MovedKeys(ledger)
         """A deploy may move a handler to another queue, where an idempotency key gets another id. This finds the
-        tasks whose key was used before in the other queue, so that they are not run as if they were new. They are
-        not dropped as duplicates: they are put in doubt, and wait for a person."""
+        tasks whose key the handler may have used before in the other queue. They are neither run as new nor dropped
+        as duplicates: they are put in doubt, and wait for a person. But a task with ``unique`` or ``debounce``
+        runs, because new tasks may be merged into it, which a resolution as executed would lose."""
         self.suspects = Suspects(ledger, settings, self.numbers, self.other_apps, self.moved_keys)
         """The tasks *in doubt*, which may or may not have taken effect."""
         self.parking = Parking(self.numbers)
