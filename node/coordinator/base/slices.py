@@ -175,9 +175,13 @@ class TaskSlice(msgspec.Struct, eq=False):
     The time is when this node queued them. Under a limit of rate or concurrency, except for retries, it is
     ``ready_ms`` (if 0: the submit or due time), converted to that clock. After a debounce, it is when that ended.
 
-    Each level of urgency subtracts more than any wait can make up for. Priority counts first, then the order of
-    queues in Celery's workers, then whether the tasks go ahead of the others in their queue, as most delayed ones
-    do when they are due. The level may be raised, so that no piece starves."""
+    Each level of urgency subtracts more than any wait can make up for. Priority counts first, then the rank of the
+    queue, then whether the tasks go ahead of the others in their queue, as most delayed ones do when they are due.
+    The level may be raised, so that no piece starves.
+
+    Usually all queues have the same rank. But workers of Celery, another task system, can take their tasks from
+    Oncekeeper, and may be set up to empty their queues in a fixed order. They tell the node that order, and a queue
+    that is earlier in it is more urgent (node/coordinator/scheduling/urgency.py)."""
     lift: tuple[int, int] | None = None
     """If the level of urgency was raised against starving: (the tasks' own level, the raised one). None: it was
     not. ``sort_key`` has only the raised level, and a debounced task gets a new key each time that it is queued

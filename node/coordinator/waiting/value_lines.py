@@ -123,10 +123,14 @@ class OwnedLines(msgspec.Struct, eq=False):
     missing_holders: dict[TaskId, int] = {}
     """A task may hold its value's permit while this node does not have it in memory, for example because a former
     owner asked for that permit. The whole value might then wait for ever. So the next loads look for these tasks in
-    the store, by id. The number beside each id is the latest due time (wall clock) with which its row is fetched. A
-    row that is due later stays, because a person may have chosen its time. The number is about the end of the
-    permit's debounce, or near 0 without a debounce. It is ALL (no limit) if a node has chosen the row's time
-    (node/coordinator/waiting/value_holders.py)."""
+    the store, by id. If a task's row waits for a time, it is fetched and made due only if that time (wall clock) is
+    at most the number beside the id, which node/coordinator/waiting/value_holders.py sets:
+
+    - ALL (no limit) with ``unique`` or ``debounce``, unless the task waits for a retry. A node has then computed
+      the row's time from the rule, perhaps from an older rule or with a wrong clock.
+    - Otherwise the row's time may be a retry's delay or a person's choice, and must stay. So the number is the end
+      of the permit's debounce, plus 100 ms because rows' times are rounded up. Without a debounce that end is 0,
+      so the number is 100, and every real time is above it."""
     to_read_whole: deque[int] = msgspec.field(default_factory=deque)
     """Two values can have the same short hash, and a sweep reads only the first tasks of each hash. If the value of
     those tasks is stuck, the other value would never be found. So these hashes, which have more rows than a sweep
