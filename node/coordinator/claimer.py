@@ -304,9 +304,11 @@ class Claimer:
 
         Guests that have arrived are first. Then slots are kept for tasks that other nodes offer, if those are more
         urgent than this node's own. Then come its own tasks, and last any other offered ones. For offered tasks,
-        this sends a request (a *wish*), and yields nothing yet. The caller adds to ``enough`` the handlers of which
-        it wants no more tasks. A lane stops after a piece of such a handler, and the last step (the other offered
-        tasks) is then left out."""
+        this sends a request (a *wish*), and yields nothing yet.
+
+        The caller adds a handler to ``enough`` when the proposal has its fill of expired tasks. After a piece of
+        such a handler, its whole lane yields no more, not even tasks of other handlers. And once ``enough`` has any
+        handler, the last step (the other offered tasks) is left out."""
         state = self._state
         borrower = self._borrower
         yield from borrower.guests(state.paused, state.now_ms)

@@ -24,11 +24,15 @@ if somebody has made this attempt its last (``Cancel.after_attempt``). So does o
 (``Cancel.running``), unless it was held for a person since.
 
 Only the holder can testify (a remote worker through a node), in the incarnation that had the claim or a later one.
-Each incarnation can testify once about a suspect; its later testimonies change nothing. (The ledger checks this
-only for the first eight that testify.) The usual report of an attempt's result is a *settlement*. A *late* one,
-which comes when the claim is a suspect already, counts as the testimony of the claim's incarnation. So does a doubt
-that the holder reports itself. A remote worker's one testimony may be used up in that way, so its node sends the
-worker's own report under the next incarnation.
+Each incarnation can testify once about a suspect; its later testimonies change nothing. A suspect lists only the
+first eight that testify, or a node that restarts again and again would make the list grow without end. A ninth can
+therefore testify again, and each report counts like the first one of a new incarnation: "finished" or "failed" ends
+the doubt, and "never started" is refused, as after any earlier testimony.
+
+The usual report of an attempt's result is a *settlement*. A *late* one, which comes when the claim is a suspect
+already, counts as the testimony of the claim's incarnation. So does a doubt that the holder reports itself. A
+remote worker's one testimony may be used up in that way, so its node sends the worker's own report under the next
+incarnation.
 
 A claim that is resolved as "not executed" is *overruled* if its holder had gone silent or registered anew. That
 holder may yet report that the attempt has finished, or ran on. If it has finished, and the task now waits or is in
@@ -44,8 +48,8 @@ task before.
 
 In this file an id's *value* is its state in the ledger, such as an OpenClaim or a Suspect. It is None if the task
 is new or executed. A command's answer is a list of *spans*, each with the outcome for some neighbouring ids.
-SETTLED means that the command was accepted, and FENCED that it is about another claim, or contradicts what is
-known.
+SETTLED means that the command was accepted, and FENCED that it is about another claim, or is a testimony that
+the ledger refuses (``take_report``).
 """
 
 from __future__ import annotations
@@ -171,8 +175,9 @@ def take_report(
 ) -> bool:
     """Records the testimony of this incarnation of the suspect's node, and closes the suspect if it is sufficient.
 
-    Returns False if the testimony is refused: this incarnation has testified before and now names a result, or it
-    says "never started" after any earlier testimony."""
+    Returns False if the testimony is refused, which happens in two cases. This incarnation has testified before and
+    now names a result: that is refused even if both reports agree, as "started" and then "finished" do. Or it says
+    "never started" after an earlier testimony of any incarnation."""
     if incarnation in suspect.testified:
         # This incarnation has told a fact of ``_OPEN`` before. Any of those is accepted again, and changes nothing.
         return report.fact in _OPEN

@@ -162,8 +162,12 @@ class TaskSlice(msgspec.Struct, eq=False):
     ready_ms: int = 0
     """Since when the tasks could run (wall clock): when the log got them, when they were due, or when a debounce or
     their wait in memory for other tasks ended. 0: unknown, as after a wait in the store for anything but a time. It
-    is used for statistics, ``sort_key``, joining, and moving old tasks to the store. A debounce counts from it, and
-    it helps to tell the first submit of an id from a later one, which must not run."""
+    is used for statistics, ``sort_key``, joining, and moving old tasks to the store. A debounce counts from it.
+
+    It also helps to tell the first submit of a range id from a later one, if the ledger has no checksum for the id
+    (``fingerprints``). It is then compared with when the id was cancelled, when the ledger began to keep checksums,
+    or how long it keeps them. A task that is newer than that is suspected of being a later submit, which must not
+    run (node/coordinator/waiting/later_submits.py)."""
     weight: int = 0
     """The bytes of all bodies of the batch, because the piece keeps them all in memory. 0 if they have at most
     1 KiB on average: such tasks are bounded by their number."""
@@ -190,7 +194,8 @@ class TaskSlice(msgspec.Struct, eq=False):
     """Tasks that more urgent ones keep passing earn credit towards a ``lift``. This saves that progress while they
     are being claimed or are lent, so that they need not earn it again if they come back. Its parts:
 
-    1. since when the first passing task had been ready (ms, monotonic clock);
+    1. when the first passing task became ready (ms, monotonic clock). Only tasks that became ready a certain time
+       after that give credit, so that a short burst of urgent tasks passes as a whole;
     2. the credit, in microseconds of the passing tasks' running. It begins below 0, and earns the lift at 0;
     3. a value that identifies the tasks that passed last, so that those count only once.
 
