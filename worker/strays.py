@@ -79,16 +79,29 @@ def kill_strays(variable: str, wait_s: float) -> bool:
     return True
 
 
-def wake_marked(variable: str) -> None:
-    """Lets the stopped processes with this value of the variable go on, on Linux. A reaper is among them.
+def wake_reaper(variable: str) -> None:
+    """Lets the reaper of the journal with this value of the variable go on, if it is stopped. Only on Linux.
 
-    Killing them instead could kill a task's program before its worker, which would then note the task as failed.
-    It would also end the reaper, which alone knows the programs that have lost their marks."""
+    It kills its worker if its node is gone. The worker and its programs stay stopped until then, because their
+    task may have run again. Killing them from here could kill a program before its worker, which would then note
+    the task as failed. And only the reaper knows the programs that have lost their marks."""
     entry = f"\0{VARIABLE}={variable}\0".encode()
     for pid in processes() if IS_LINUX else ():
-        if _has_entry(entry, pid):
+        if _has_entry(entry, pid) and _has_locked(variable, pid):
             with suppress(ProcessLookupError, PermissionError):
                 os.kill(pid, signal.SIGCONT)
+
+
+def _has_locked(variable: str, pid: int) -> bool:
+    """Whether the process holds the journal's lock. Of all that have the variable, only the reaper does."""
+    descriptors: list[str] = []
+    with suppress(OSError):  # it has ended
+        descriptors = os.listdir(f"/proc/{pid}/fd")
+    for fd in descriptors:
+        with suppress(OSError), open(f"/proc/{pid}/fdinfo/{fd}", "rb") as info:  # OSError: it was closed
+            if b"\nlock:" in info.read() and variable_of(f"/proc/{pid}/fd/{fd}") == variable:
+                return True
+    return False
 
 
 def processes() -> Iterator[int]:

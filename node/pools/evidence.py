@@ -41,7 +41,7 @@ from oncekeeper.raft.ledger.commands import Fact, Testimony
 from oncekeeper.raft.storage.files import birth_ns
 from oncekeeper.worker import work_journal as layout
 from oncekeeper.worker.messages import Mode
-from oncekeeper.worker.strays import kill_strays, variable_of, wake_marked
+from oncekeeper.worker.strays import kill_strays, variable_of, wake_reaper
 from oncekeeper.worker.work_journal import State
 
 MANIFEST = "manifest.json"
@@ -138,8 +138,11 @@ def name_incarnation(work_dir: Path, incarnation: int, number: int) -> None:
 
 
 def forget(work_dir: Path, incarnation: int) -> None:
-    """Deletes the journals of an incarnation. Call it when the ledger has no claim
-    and no suspect of it any more."""
+    """Deletes the journals of an incarnation, and has its workers killed, which nobody could find afterwards. Call
+    it when the ledger has no claim and no suspect of it any more."""
+    for path in (work_dir / str(incarnation)).glob("*.journal"):
+        with suppress(OSError), path.open("rb") as journal:  # OSError: the directory is damaged
+            _end_worker(journal.fileno())
     shutil.rmtree(work_dir / str(incarnation), ignore_errors=True)
 
 
@@ -216,10 +219,8 @@ def weigh(
 def _read_file(path: Path, deadline: float) -> bytes:
     fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     try:
-        if not try_lock(fd, shared=True):
-            # A stopped reaper has not killed its worker, whose task could go on after it has run again.
-            wake_marked(variable_of(fd))
-            _await_lock(fd, deadline)
+        _end_worker(fd)
+        _await_lock(fd, deadline)
         # The reaper may have been killed together with the node.
         if not kill_strays(variable_of(fd), max(1.0, deadline - time.monotonic())):
             raise Unsound("programs that its worker has started do not end")
@@ -254,6 +255,14 @@ def _first_words(data: bytes) -> list[int]:
         layout.ENTRIES_AT : layout.ENTRIES_AT + layout.ENTRY_BYTES * layout.ENTRY_COUNT
     ]
     return entries.cast("Q").tolist()[:: layout.ENTRY_BYTES // 8]
+
+
+def _end_worker(fd: int) -> None:
+    """Has the worker of a former incarnation killed, if its journal is still locked. Does not wait for that.
+
+    A stopped reaper has not killed its worker, whose task could go on after it has run again."""
+    if not try_lock(fd, shared=True):
+        wake_reaper(variable_of(fd))
 
 
 def _await_lock(fd: int, deadline: float) -> None:

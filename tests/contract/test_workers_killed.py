@@ -5,6 +5,7 @@ Effects are recorded outside of the system, in a file opened with O_APPEND, and 
 
 from __future__ import annotations
 
+import fcntl
 import os
 import random
 import re
@@ -20,8 +21,9 @@ import pytest
 
 from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.dedup.ids import Ids
-from oncekeeper.node.pools.evidence import Evidence, read_testimony
+from oncekeeper.node.pools.evidence import Evidence, forget, read_testimony
 from oncekeeper.raft.ledger.commands import Fact
+from oncekeeper.worker import strays
 from oncekeeper.worker.deadlines import POLL_NS
 from tests.support.recorder import lines
 from tests.support.worker_node import NodeProcess
@@ -150,10 +152,12 @@ def test_what_workers_spawned_has_ended_before_testimony_also_if_their_reapers_d
     assert [is_running(int(pid)) for pid in lines(child)] == [False] * 3
 
 
-def test_a_stopped_worker_that_outlives_its_node_has_no_effect_after_the_testimony(
-    tmp_path: Path, start: Start
+@pytest.mark.parametrize("is_decided", [False, True], ids=["in doubt", "decided"])
+def test_a_stopped_worker_that_outlives_its_node_has_no_effect_once_the_node_is_back(
+    tmp_path: Path, start: Start, is_decided: bool
 ) -> None:
-    """Its reaper is stopped too, and so kills nothing. Both would wake after the task had run again."""
+    """Its reaper is stopped too, and so kills nothing. Both would wake after the task had run again. If a check has
+    decided meanwhile, the node deletes the journals without reading them."""
     node = start(lease_ms=600_000, cpu_workers=1)
     effects = tmp_path / "effects"
     go = tmp_path / "go"
@@ -171,17 +175,46 @@ def test_a_stopped_worker_that_outlives_its_node_has_no_effect_after_the_testimo
             each.suspend()
         node.signal(signal.SIGKILL)
         node.process.wait()
-        evidence = read_testimony(tmp_path / "work", 1)
+        go.touch()  # a worker that wakes goes on to the second task
+        if is_decided:
+            forget(tmp_path / "work", 1)
+        else:
+            evidence = read_testimony(tmp_path / "work", 1)
+            assert (evidence.complete, ids_with(evidence, Fact.STARTED)) == (True, {1})
         eventually("all have ended", lambda: not any(is_running(each.pid) for each in frozen))
     finally:
-        go.touch()
         for each in frozen:
             with suppress(psutil.NoSuchProcess):
                 each.resume()
         for bystander in bystanders:
             bystander.kill()
             bystander.wait()
-    assert (evidence.complete, ids_with(evidence, Fact.STARTED), effects_of(effects)) == (True, {1}, [1])
+    assert effects_of(effects) == [1]
+
+
+def test_of_a_journals_stopped_processes_only_the_one_with_its_lock_is_woken(tmp_path: Path) -> None:
+    """A real reaper kills its worker so soon that the worker's waking would rarely show."""
+    journal = tmp_path / "journal"
+    journal.touch()
+    variable = strays.variable_of(str(journal))
+    marked = {**os.environ, strays.VARIABLE: variable}
+    with journal.open() as locked, journal.open() as unlocked, (tmp_path / "other").open("w") as other:
+        for file in (locked, other):
+            fcntl.flock(file, fcntl.LOCK_EX)
+        started = [
+            psutil.Popen(["sleep", "600"], stdin=file, env=marked) for file in (locked, unlocked, other)
+        ]
+    try:
+        for each in started:
+            eventually("it has its environment", each.environ)
+            each.suspend()
+        eventually("all are stopped", lambda: all(each.status() == psutil.STATUS_STOPPED for each in started))
+        strays.wake_reaper(variable)
+        assert [each.status() == psutil.STATUS_STOPPED for each in started] == [False, True, True]
+    finally:
+        for each in started:
+            each.kill()
+            each.wait()
 
 
 def test_a_released_task_is_forgotten_and_a_doubtful_one_is_not(tmp_path: Path, start: Start) -> None:
