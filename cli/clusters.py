@@ -258,7 +258,7 @@ def restored(
 ) -> None:
     """Tell the nodes that their directory was restored from a snapshot, or was only moved."""
     from oncekeeper.node.cluster.containers import ContainerDirectory, open_here
-    from oncekeeper.node.pools.evidence import forget, incarnations
+    from oncekeeper.node.pools.evidence import end_former_workers, forget, incarnations
 
     cluster = open_here(directory_of(dir))
     if running := sorted(held_locks(cluster)):
@@ -275,6 +275,7 @@ def restored(
         said = "nodes take this directory for the original"
     else:
         for home in homes:
+            end_former_workers(home / "work")
             # Delete the work journals. They may be older than the last run of the nodes. They would then say
             # "never started" about tasks that did start.
             for incarnation in incarnations(home / "work"):

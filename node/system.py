@@ -48,7 +48,14 @@ from oncekeeper.node.mode import RaftMode
 from oncekeeper.node.node import Node
 from oncekeeper.node.peers import PeerClient
 from oncekeeper.node.pools.events import PoolEvent, PoolSettings
-from oncekeeper.node.pools.evidence import Evidence, forget, incarnations, name_incarnation, read_testimony
+from oncekeeper.node.pools.evidence import (
+    Evidence,
+    end_former_workers,
+    forget,
+    incarnations,
+    name_incarnation,
+    read_testimony,
+)
 from oncekeeper.node.pools.last_proposal import ProposalNote
 from oncekeeper.node.pools.pools import WorkerPools
 from oncekeeper.node.ports import HttpPart, LogNews, LogPart, Parts, ShippingPart, WakePart
@@ -189,6 +196,7 @@ def pool_settings(config: NodeConfig, umask: int = -1) -> PoolSettings:
 
 def real_parts(config: NodeConfig, secret: bytes, tls: NodeTls | None, umask: int = -1) -> Parts:
     """``umask``: the workers' umask, for files that handlers make."""
+    end_former_workers(config.data_dir / "work")
     incarnations = Incarnations(config.data_dir)
     evidence = WorkJournals(config)
     restore_note = note_of(config)

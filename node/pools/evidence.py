@@ -50,6 +50,7 @@ NAMED_HERE = 0
 """This value in the file ``also`` says that the file lists all numbers. Without it, the directory's number counts,
 too."""
 LOCK_POLL_S = 0.01
+STRAYS_WAIT_S = 1.0  # for the end of the killed programs of one worker
 
 _FACTS = {
     State.NOT_STARTED: Fact.NEVER_STARTED,
@@ -138,11 +139,8 @@ def name_incarnation(work_dir: Path, incarnation: int, number: int) -> None:
 
 
 def forget(work_dir: Path, incarnation: int) -> None:
-    """Deletes the journals of an incarnation, and has its workers killed, which nobody could find afterwards. Call
-    it when the ledger has no claim and no suspect of it any more."""
-    for path in (work_dir / str(incarnation)).glob("*.journal"):
-        with suppress(OSError), path.open("rb") as journal:  # OSError: the directory is damaged
-            _end_worker(journal.fileno())
+    """Deletes the journals of an incarnation. Call it when the ledger has no claim
+    and no suspect of it any more."""
     shutil.rmtree(work_dir / str(incarnation), ignore_errors=True)
 
 
@@ -153,6 +151,20 @@ def forget_unused(work_dir: Path) -> None:
     for incarnation, numbers in incarnations(work_dir).items():
         if not numbers or not (work_dir / str(incarnation) / MANIFEST).exists():
             forget(work_dir, incarnation)
+
+
+def end_former_workers(work_dir: Path) -> None:
+    """Has the workers and programs killed that have outlived the node, because their tasks may have run again.
+
+    Call it only while the node has no workers, and before journals are deleted, by which they are found. It does
+    not wait for those that are slow to end: ``read_testimony`` does."""
+    for path in work_dir.glob("*/*.journal"):
+        with suppress(OSError), path.open("rb") as journal:  # OSError: the directory is damaged
+            variable = variable_of(journal.fileno())
+            if try_lock(journal.fileno(), shared=True):
+                kill_strays(variable, STRAYS_WAIT_S)
+            else:
+                wake_reaper(variable)
 
 
 def read_testimony(work_dir: Path, incarnation: int, wait_s: float = 10.0) -> Evidence:
@@ -219,8 +231,9 @@ def weigh(
 def _read_file(path: Path, deadline: float) -> bytes:
     fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     try:
-        _end_worker(fd)
-        _await_lock(fd, deadline)
+        if not try_lock(fd, shared=True):
+            wake_reaper(variable_of(fd))  # a stopped one has not killed its worker
+            _await_lock(fd, deadline)
         # The reaper may have been killed together with the node.
         if not kill_strays(variable_of(fd), max(1.0, deadline - time.monotonic())):
             raise Unsound("programs that its worker has started do not end")
@@ -255,14 +268,6 @@ def _first_words(data: bytes) -> list[int]:
         layout.ENTRIES_AT : layout.ENTRIES_AT + layout.ENTRY_BYTES * layout.ENTRY_COUNT
     ]
     return entries.cast("Q").tolist()[:: layout.ENTRY_BYTES // 8]
-
-
-def _end_worker(fd: int) -> None:
-    """Has the worker of a former incarnation killed, if its journal is still locked. Does not wait for that.
-
-    A stopped reaper has not killed its worker, whose task could go on after it has run again."""
-    if not try_lock(fd, shared=True):
-        wake_reaper(variable_of(fd))
 
 
 def _await_lock(fd: int, deadline: float) -> None:

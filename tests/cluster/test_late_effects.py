@@ -2,20 +2,24 @@
 
 import json
 import signal
+import subprocess
 from contextlib import contextmanager
 from pathlib import Path
 from types import SimpleNamespace
 
+import psutil
 import pytest
 
 from oncekeeper import Client
 from oncekeeper.chaos.harness.container_processes import ContainerProcesses
 from oncekeeper.chaos.harness.process_trees import family, freeze, signal_all
 from oncekeeper.chaos.harness.waiting import eventually
+from oncekeeper.worker import strays
 from tests.support.cli_shop import ask_nodes
 from tests.support.places import SHORT_GRACES
 from tests.support.postgres import running_server
 from tests.support.remote_cluster import APP, RemoteCluster, remote_cluster
+from tests.support.worker_pool import is_running
 
 pytestmark = pytest.mark.nightly
 
@@ -125,3 +129,24 @@ def test_an_effect_after_a_freeze_decides_its_task_or_is_shown_as_a_second_one(p
         eventually("nothing is left to do", lambda: command("status")["idle"])
         counts = {number: len(by) for number, by in shop.effects(shop.handles).items()}
         assert counts == {number: 2 if number in checked else 1 for number in shop.handles}
+
+
+def test_a_node_that_starts_kills_the_daemons_of_its_former_workers_although_nothing_is_in_doubt(tmp_path):
+    """It then deletes their journals unread. This daemon has no reaper, as if that had died with the node."""
+    with remote_cluster(tmp_path, nodes=1, coordinate_only=False) as shop:
+        shop.start_gated([1])
+        shop.open([1])
+        shop.all_once([1])
+        environments = (each.environ() for each in psutil.Process(shop.nodes.pid("n1")).children())
+        of_worker = next(each for each in environments if strays.VARIABLE in each)
+        with subprocess.Popen(["sleep", "600"], env=of_worker) as daemon:
+            try:
+                former = family(shop.nodes.pid("n1"))
+                shop.nodes.kill("n1")
+                eventually("the reapers have ended", lambda: not any(map(is_running, former)))
+                assert daemon.poll() is None
+                shop.nodes.start("n1")
+                eventually("the daemon is killed", lambda: daemon.poll() == -signal.SIGKILL)
+            finally:
+                daemon.kill()
+        shop.all_once([1])

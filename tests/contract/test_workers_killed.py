@@ -21,7 +21,7 @@ import pytest
 
 from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.dedup.ids import Ids
-from oncekeeper.node.pools.evidence import Evidence, forget, read_testimony
+from oncekeeper.node.pools.evidence import Evidence, end_former_workers, read_testimony
 from oncekeeper.raft.ledger.commands import Fact
 from oncekeeper.worker import strays
 from oncekeeper.worker.deadlines import POLL_NS
@@ -152,12 +152,11 @@ def test_what_workers_spawned_has_ended_before_testimony_also_if_their_reapers_d
     assert [is_running(int(pid)) for pid in lines(child)] == [False] * 3
 
 
-@pytest.mark.parametrize("is_decided", [False, True], ids=["in doubt", "decided"])
+@pytest.mark.parametrize("testifies", [True, False])
 def test_a_stopped_worker_that_outlives_its_node_has_no_effect_once_the_node_is_back(
-    tmp_path: Path, start: Start, is_decided: bool
+    tmp_path: Path, start: Start, testifies: bool
 ) -> None:
-    """Its reaper is stopped too, and so kills nothing. Both would wake after the task had run again. If a check has
-    decided meanwhile, the node deletes the journals without reading them."""
+    """Its reaper is stopped too, and so kills nothing. Both would wake after the task had run again."""
     node = start(lease_ms=600_000, cpu_workers=1)
     effects = tmp_path / "effects"
     go = tmp_path / "go"
@@ -176,11 +175,11 @@ def test_a_stopped_worker_that_outlives_its_node_has_no_effect_once_the_node_is_
         node.signal(signal.SIGKILL)
         node.process.wait()
         go.touch()  # a worker that wakes goes on to the second task
-        if is_decided:
-            forget(tmp_path / "work", 1)
-        else:
+        if testifies:
             evidence = read_testimony(tmp_path / "work", 1)
             assert (evidence.complete, ids_with(evidence, Fact.STARTED)) == (True, {1})
+        else:
+            end_former_workers(tmp_path / "work")
         eventually("all have ended", lambda: not any(is_running(each.pid) for each in frozen))
     finally:
         for each in frozen:
