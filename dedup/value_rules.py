@@ -87,8 +87,8 @@ class ValueRule(msgspec.Struct, frozen=True, array_like=True, cache_hash=True, d
         return 1 if self.keeps_order else self.concurrency
 
     def is_like(self, other: ValueRule) -> bool:
-        """Whether the rules agree in ``per``, ``ordered``, ``unique``, and in whether they debounce. ``defaults``
-        and ``call`` are not compared, although they may give a task another value.
+        """Whether the rules agree in ``per``, ``ordered`` and ``unique``, and both or neither have a debounce.
+        ``defaults`` and ``call`` are not compared, although they may give a task another value.
 
         A permit records the rule under which it was given. After a deploy, it gets the new rule only if the two are
         alike and its task is not running. Otherwise it keeps the old one."""
@@ -97,8 +97,9 @@ class ValueRule(msgspec.Struct, frozen=True, array_like=True, cache_hash=True, d
 
     @property
     def grouping(self) -> str:
-        """``per`` and ``ordered`` as one text. They decide which tasks must keep their order among each other. A
-        change of ``defaults`` or ``call`` does not show here."""
+        """``per`` and ``ordered`` as one text, which the ledger notes for each ordered or debounced handler. If
+        a deploy changes it, earlier tasks may be in another partition than the later ones of their value, so the
+        nodes look for them. A change of ``defaults`` or ``call`` does not show here."""
         return f"{self.per} {self.ordered}"
 
     @property

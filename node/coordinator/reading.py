@@ -82,9 +82,9 @@ class Reading:
                 batch = batch_of(item)
                 stored_ms = 0
             piece = TaskSlice(event.partition, event.epoch, item.base, batch, 0, len(batch.bodies))
-            # A task's waiting time, by which it is queued under a limit, counts from when the log got it, or from
-            # its due time if that is later (wall clock). Not from its submit: if a person retries a dead task, it
-            # is appended anew with the old submit time.
+            # If a queue or handler has a limit of rate or concurrency, the task that has waited longest goes
+            # first. The wait counts from when the log got it, or from its due time if that is later (wall clock).
+            # Not from its submit: if a person retries a dead task, it is appended anew with the old submit time.
             piece.ready_ms = stored_ms if stored_ms > batch.due_ms else batch.due_ms
             piece.weight = weight_of(batch)
             if pieces and batch.after.is_same(pieces[-1].batch.ids):

@@ -19,9 +19,10 @@ So a timeout alone never frees a task for another attempt. With ``on_doubt="reru
             --testimony: failed--> waiting (next)            --resolution: held-->         suspect, for a person
             --testimony: started, unknown, ran on--> suspect
 
-"Gave up" (the handler said that a retry is useless) counts as "failed". A task becomes cancelled instead of waiting
-if somebody has made this attempt its last (``Cancel.after_attempt``). So does one whose holder was told to stop it
-(``Cancel.running``), unless it was held for a person since.
+"Gave up" means that a retry is useless: the handler said so, or the task is invalid. The task becomes waiting, as
+after "failed", but the node that claims it next makes it a dead letter even if it has retries left. A task becomes
+cancelled instead of waiting if somebody has made this attempt its last (``Cancel.after_attempt``). So does one
+whose holder was told to stop it (``Cancel.running``), unless it was held since: then the person decides.
 
 Only the holder can testify (a remote worker through a node), in the incarnation that had the claim or a later one.
 Each incarnation can testify once about a suspect; its later testimonies change nothing. A suspect lists only the
@@ -36,9 +37,9 @@ incarnation.
 
 A claim that is resolved as "not executed" is *overruled* if its holder had gone silent or registered anew. That
 holder may yet report that the attempt has finished, or ran on. If it has finished, and the task now waits or is in
-doubt again, the task counts as executed. The ledger also warns people of a possible second effect, with two
-exceptions: the task still waited and is now executed, or the resolution said that a second run does no harm
-(raft/ledger/late_reports.py).
+doubt again, the task counts as executed. After either report the ledger warns people of a possible second effect,
+with two exceptions. The report is "finished" while the task waits, also if that is for the retry of a later
+attempt. Or the resolution said that a second run does no harm (raft/ledger/late_reports.py).
 
 The testimony "failed" makes a task waiting even after its last allowed failure. The ledger does not know how many
 retries a handler allows, and a task may be called dead only once a node has *parked* its message (stored it for a
@@ -49,7 +50,7 @@ task before.
 In this file an id's *value* is its state in the ledger, such as an OpenClaim or a Suspect. It is None if the task
 is new or executed. A command's answer is a list of *spans*, each with the outcome for some neighbouring ids.
 SETTLED means that the command was accepted, and FENCED that it is about another claim, or is a testimony that
-the ledger refuses (``take_report``).
+the ledger refuses: one of another node, of an incarnation before the claim's, or as ``take_report`` says.
 """
 
 from __future__ import annotations
@@ -177,7 +178,10 @@ def take_report(
 
     Returns False if the testimony is refused, which happens in two cases. This incarnation has testified before and
     now names a result: that is refused even if both reports agree, as "started" and then "finished" do. Or it says
-    "never started" after an earlier testimony of any incarnation."""
+    "never started" after an earlier testimony of any incarnation.
+
+    So no incarnation can overturn its own word. A refused result is not recorded, and the task stays in doubt until
+    a later incarnation reports the result, or a resolution decides."""
     if incarnation in suspect.testified:
         # This incarnation has told a fact of ``_OPEN`` before. Any of those is accepted again, and changes nothing.
         return report.fact in _OPEN
@@ -209,8 +213,8 @@ def take_report(
 
 
 def _failed(state: LedgerState, ids: Ids, suspect: Suspect, gave_up: bool) -> None:
-    """Notes in the tasks' past that the attempt has failed. ``gave_up``: the handler said that a retry is
-    useless."""
+    """Notes in the tasks' past that the attempt has failed. ``gave_up``: a retry is useless, because the
+    handler said so or the task is invalid."""
     state.remember(ids, lambda past: replace(past, failed=past.failures(suspect.attempt), gave_up=gave_up))
 
 

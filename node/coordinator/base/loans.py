@@ -83,7 +83,7 @@ class Wish(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class LentTasks(msgspec.Struct, frozen=True):
-    """Lent tasks that stand next to each other in the log, with all that their owner knows of them."""
+    """Lent tasks that stand next to each other in the log, with what the borrower needs to run them."""
 
     partition: int
     offset: int
