@@ -36,7 +36,9 @@ endpoint = Endpoint(f"http://127.0.0.1:{os.environ.get(PORT, '1')}/tasks", SECRE
 def charge(way: str, cents: int = 5) -> str: ...
 
 
-@app.task(on_doubt=endpoint, ttr="300ms", name="hurry")
+# Half of the limit is for connecting, and the other half for reporting a failure. A busy machine must manage both.
+# The limit is below CONNECT_S, which would otherwise end the connecting.
+@app.task(on_doubt=endpoint, ttr="4s", name="hurry")
 @endpoint.handler
 def hurry(way: str) -> str: ...
 
@@ -385,7 +387,7 @@ async def test_a_task_whose_answer_is_lost_is_in_doubt_while_a_long_neighbour_ru
     async with serving(answer, monkeypatch) as seen, bench(tmp_path, app=f"{__name__}:app") as it:
         export = it.submit("shop.charge", [body(way="export")], ttr_ms=600_000)
         await eventually_async("the export runs", lambda: seen)
-        lost = it.submit("shop.hurry", [body(way="lost")], start=2, ttr_ms=1000)
+        lost = it.submit("shop.hurry", [body(way="lost")], start=2)
         assert [part.ended for part in await it.ends(lost, 1)] == [Ended.TIMED_OUT]
         exported.set()
         assert [part.ended for part in await it.ends(export, 1)] == [Ended.DONE]
