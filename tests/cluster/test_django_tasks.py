@@ -13,6 +13,7 @@ from importlib.metadata import version
 from pathlib import Path
 
 import pytest
+from packaging.version import Version
 
 from oncekeeper.connection.discovery import find_cluster, role_token
 from tests.support.docs import examples
@@ -34,6 +35,9 @@ class Site:
         (folder / "orders/tasks.py").write_text(tasks)
         for source in folder.rglob("*.py"):
             source.write_text(source.read_text().replace("django.tasks", package))
+        if Version(version("django")) < Version("5.2.8"):  # it evaluates lazy annotations, with any backend
+            views = folder / "orders/views.py"
+            views.write_text(views.read_text().replace("OnlyForTypeCheckers", '"OnlyForTypeCheckers"'))
         if python != sys.executable:  # it has only the dependencies
             (about := folder / "lib" / "oncekeeper.dist-info").mkdir(parents=True)
             (about / "METADATA").write_text(
