@@ -11,6 +11,7 @@ from pathlib import Path
 
 from oncekeeper.errors import OncekeeperError
 from oncekeeper.host.systems import try_lock
+from oncekeeper.node.pools.evidence import end_former_workers
 
 FOLDER_PREFIX = "oncekeeper-worker-"
 IN_USE = "in-use"
@@ -30,7 +31,9 @@ def temporary_root() -> Path:
 
 @contextmanager
 def journal_folder() -> Iterator[Path]:
-    """Makes the folder, and deletes those of workers that were killed. Raises OncekeeperError."""
+    """Makes the folder. Deletes those of workers that were killed, and ends the programs that they have left.
+
+    Raises OncekeeperError."""
     try:
         root = temporary_root()
     except OSError as error:
@@ -40,6 +43,7 @@ def journal_folder() -> Iterator[Path]:
     for lock_file in root.glob(f"{FOLDER_PREFIX}*/{IN_USE}"):
         with suppress(OSError), lock_file.open("rb") as other:
             if lock_file.parent.lstat().st_uid == os.geteuid() and try_lock(other.fileno()):
+                end_former_workers(lock_file.parent / "work")
                 shutil.rmtree(lock_file.parent, ignore_errors=True)
     with tempfile.TemporaryDirectory(prefix=FOLDER_PREFIX, dir=root, ignore_cleanup_errors=True) as name:
         folder = Path(name)

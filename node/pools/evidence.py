@@ -22,6 +22,7 @@ directory itself proves nothing: after the loss of a disk, an earlier incarnatio
 
 from __future__ import annotations
 
+import logging
 import os
 import shutil
 import time
@@ -41,7 +42,7 @@ from oncekeeper.raft.ledger.commands import Fact, Testimony
 from oncekeeper.raft.storage.files import birth_ns
 from oncekeeper.worker import work_journal as layout
 from oncekeeper.worker.messages import Mode
-from oncekeeper.worker.strays import kill_strays, variable_of, wake_reaper
+from oncekeeper.worker.strays import VARIABLE, kill_strays, variable_of, wake_reaper
 from oncekeeper.worker.work_journal import State
 
 MANIFEST = "manifest.json"
@@ -51,6 +52,8 @@ NAMED_HERE = 0
 too."""
 LOCK_POLL_S = 0.01
 STRAYS_WAIT_S = 1.0  # for the end of the killed programs of one worker
+
+_log = logging.getLogger("oncekeeper.node")
 
 _FACTS = {
     State.NOT_STARTED: Fact.NEVER_STARTED,
@@ -161,10 +164,15 @@ def end_former_workers(work_dir: Path) -> None:
     for path in work_dir.glob("*/*.journal"):
         with suppress(OSError), path.open("rb") as journal:  # OSError: the directory is damaged
             variable = variable_of(journal.fileno())
-            if try_lock(journal.fileno(), shared=True):
-                kill_strays(variable, STRAYS_WAIT_S)
-            else:
+            if not try_lock(journal.fileno(), shared=True):
                 wake_reaper(variable)
+            elif not kill_strays(variable, STRAYS_WAIT_S):
+                _log.warning(
+                    "a program of a former worker does not end, and may have a late effect. "
+                    "It was started with %s=%s in its environment",
+                    VARIABLE,
+                    variable,
+                )
 
 
 def read_testimony(work_dir: Path, incarnation: int, wait_s: float = 10.0) -> Evidence:

@@ -131,22 +131,82 @@ def test_an_effect_after_a_freeze_decides_its_task_or_is_shown_as_a_second_one(p
         assert counts == {number: 2 if number in checked else 1 for number in shop.handles}
 
 
+@contextmanager
+def daemon_of(pid):
+    """Starts a program with the marks of a worker of that process. It has no reaper, as if that had been killed."""
+
+    def environments():
+        found = [each.environ() for each in psutil.Process(pid).children()]
+        return [each for each in found if strays.VARIABLE in each]
+
+    eventually("it has a worker", environments)
+    with subprocess.Popen(["sleep", "600"], env=environments()[0]) as daemon:
+        try:
+            yield daemon
+        finally:
+            daemon.kill()
+
+
 def test_a_node_that_starts_kills_the_daemons_of_its_former_workers_although_nothing_is_in_doubt(tmp_path):
-    """It then deletes their journals unread. This daemon has no reaper, as if that had died with the node."""
+    """It then deletes their journals unread."""
     with remote_cluster(tmp_path, nodes=1, coordinate_only=False) as shop:
         shop.start_gated([1])
         shop.open([1])
         shop.all_once([1])
-        environments = (each.environ() for each in psutil.Process(shop.nodes.pid("n1")).children())
-        of_worker = next(each for each in environments if strays.VARIABLE in each)
-        with subprocess.Popen(["sleep", "600"], env=of_worker) as daemon:
-            try:
-                former = family(shop.nodes.pid("n1"))
-                shop.nodes.kill("n1")
-                eventually("the reapers have ended", lambda: not any(map(is_running, former)))
-                assert daemon.poll() is None
-                shop.nodes.start("n1")
-                eventually("the daemon is killed", lambda: daemon.poll() == -signal.SIGKILL)
-            finally:
-                daemon.kill()
+        with daemon_of(shop.nodes.pid("n1")) as daemon:
+            former = family(shop.nodes.pid("n1"))
+            shop.nodes.kill("n1")
+            eventually("the reapers have ended", lambda: not any(map(is_running, former)))
+            assert daemon.poll() is None
+            shop.nodes.start("n1")
+            eventually("the daemon is killed", lambda: daemon.poll() == -signal.SIGKILL)
         shop.all_once([1])
+
+
+@contextmanager
+def remote_workers_of_one_host(folder):
+    """Each of these yields the cluster, and a function that starts a process with workers and returns its pid."""
+    with remote_cluster(folder, nodes=1) as shop:
+
+        def start(name):
+            shop.start_worker(name)
+            shop.workers.wait_connected(name)
+            return shop.workers.processes[name].pid
+
+        yield shop, start
+        shop.workers.kill("killed")
+
+
+@contextmanager
+def runs_of_one_host(folder):
+    with running_server() as server:
+        url = f"postgres://postgres@127.0.0.1:{server.port}/postgres"
+        variables = {"ONCE_TEST_HOME": str(folder), "TMPDIR": str(folder)}
+        with (
+            ContainerProcesses(url, APP, Path(__file__).parents[2], folder, variables) as boxes,
+            Client(url) as client,
+        ):
+
+            def start(name):
+                boxes.start(name, settings=SHORT_GRACES)
+                boxes.wait_up(name)
+                return boxes.processes[name].pid
+
+            yield RemoteCluster(SimpleNamespace(client=client, workers=None, home=folder)), start
+
+
+@pytest.mark.parametrize("host", [remote_workers_of_one_host, runs_of_one_host])
+def test_a_successor_kills_the_daemons_of_a_killed_process_and_none_of_a_living_one(host, tmp_path):
+    with host(tmp_path) as (shop, start):
+        living, killed = start("living"), start("killed")
+        shop.start_gated([1])
+        shop.open([1])
+        eventually("it is executed", lambda: shop.task(1)["state"] == "executed")
+        with daemon_of(living) as wanted, daemon_of(killed) as left:
+            former = family(killed)
+            psutil.Process(killed).kill()
+            eventually("the reapers have ended", lambda: not any(map(is_running, former)))
+            assert left.poll() is None
+            start("successor")
+            assert (wanted.poll(), left.poll()) == (None, -signal.SIGKILL)
+        assert len(shop.effects([1])[1]) == 1
