@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 import os
-import shutil
 import tempfile
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from pathlib import Path
 
 from oncekeeper.errors import OncekeeperError
 from oncekeeper.host.systems import try_lock
-from oncekeeper.node.pools.evidence import end_former_workers
 
 FOLDER_PREFIX = "oncekeeper-worker-"
 IN_USE = "in-use"
@@ -31,20 +29,13 @@ def temporary_root() -> Path:
 
 @contextmanager
 def journal_folder() -> Iterator[Path]:
-    """Makes the folder. Deletes those of workers that were killed, and ends the programs that they have left.
-
-    Raises OncekeeperError."""
+    """Makes the folder, and holds its lock. Raises OncekeeperError."""
     try:
         root = temporary_root()
     except OSError as error:
         raise OncekeeperError(
             f"a worker needs a temporary folder for its work journals (TMPDIR): {error}"
         ) from None
-    for lock_file in root.glob(f"{FOLDER_PREFIX}*/{IN_USE}"):
-        with suppress(OSError), lock_file.open("rb") as other:
-            if lock_file.parent.lstat().st_uid == os.geteuid() and try_lock(other.fileno()):
-                end_former_workers(lock_file.parent / "work")
-                shutil.rmtree(lock_file.parent, ignore_errors=True)
     with tempfile.TemporaryDirectory(prefix=FOLDER_PREFIX, dir=root, ignore_cleanup_errors=True) as name:
         folder = Path(name)
         with (folder / "new").open("wb") as lock:

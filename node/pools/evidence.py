@@ -156,23 +156,27 @@ def forget_unused(work_dir: Path) -> None:
             forget(work_dir, incarnation)
 
 
-def end_former_workers(work_dir: Path) -> None:
+def end_former_workers(work_dir: Path) -> bool:
     """Has the workers and programs killed that have outlived the node, because their tasks may have run again.
 
-    Call it only while the node has no workers, and before journals are deleted, by which they are found. It does
-    not wait for those that are slow to end: ``read_testimony`` does."""
+    Call it only while the node has no workers, and before journals are deleted, by which they are found. Returns
+    False if some may still run. It does not wait for those that are slow to end: ``read_testimony`` does."""
+    have_ended = True
     for path in work_dir.glob("*/*.journal"):
         with suppress(OSError), path.open("rb") as journal:  # OSError: the directory is damaged
             variable = variable_of(journal.fileno())
             if not try_lock(journal.fileno(), shared=True):
+                have_ended = False
                 wake_reaper(variable)
             elif not kill_strays(variable, STRAYS_WAIT_S):
+                have_ended = False
                 _log.warning(
                     "a program of a former worker does not end, and may have a late effect. "
                     "It was started with %s=%s in its environment",
                     VARIABLE,
                     variable,
                 )
+    return have_ended
 
 
 def read_testimony(work_dir: Path, incarnation: int, wait_s: float = 10.0) -> Evidence:
