@@ -81,7 +81,7 @@ class LineUp:
 
     def add(self, piece: TaskSlice) -> None:
         """Queues the piece for a claim, unless it must wait for other tasks, its value, its paused queue or room in
-        memory, or another node must run it."""
+        memory, or another node must run it. A guest is dropped, because its owner still has it."""
         if piece.epoch == GUEST:
             return
         if not piece.batch.after:
@@ -304,7 +304,10 @@ class LineUp:
 
     def may_go_next(self, piece: TaskSlice) -> bool:
         """Whether a dependent could start here as soon as the tasks that it awaits have succeeded: nothing else
-        holds it back, this node's own pool has room to claim it, and no other task waits for that pool."""
+        holds it back, this node's own pool has room to claim it, and no other task waits for that pool.
+
+        It is always False for tasks with ``per``, on a node with remote workers, and if a queue reserves slots.
+        The dependent is then queued like any other task."""
         if self._other_apps.is_unfit(piece.ids):
             return False
         if self._lanes.rule_of(piece) is not None or not self._is_plain(piece):
@@ -317,8 +320,9 @@ class LineUp:
         _make_ready(piece)
 
     def _is_plain(self, piece: TaskSlice) -> bool:
-        """Whether nothing special keeps the tasks from starting here, such as a due time, a pause, a limit, or the
-        need for a process of their own."""
+        """Whether the tasks may be claimed without being queued first. Not if they have a due time, are paused, are
+        for another node, or need a process of their own. Nor if ``may_join`` refuses them, as it does those of a
+        long or limited handler, although they could start."""
         batch = piece.batch
         if batch.due_ms or batch.queue in self._state.paused or self._is_for_others(piece):
             return False

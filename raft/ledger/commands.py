@@ -107,7 +107,7 @@ class Verdict(IntEnum):
 
     EXECUTED = 1
     NOT_EXECUTED = 2
-    HELD = 3  # it stays a suspect until a person decides
+    HELD = 3  # it stays a suspect until a person decides, or its holder testifies how it ended
 
 
 # --- commands -------------------------------------------------------------------------------------------------
@@ -188,7 +188,8 @@ class Claim(msgspec.Struct, frozen=True, array_like=True, tag="C"):
     its offset in the task log. ``since_ms`` and ``rank`` are ignored if ``scopes`` is empty. Version 6."""
     lease: int = 0  # the remote worker that shall hold the claim; 0: the session holds it. Version 6
     needs_permit: bool = False
-    """Whether each task is granted only if it has a permit for its value (``Admit``). Version 6."""
+    """Whether each task is granted only if it has a permit for its value (``Admit``), and that value's limits and
+    order allow a start now. Version 6."""
     grace_ms: int = 0
     """If their holder goes silent: how long the tasks may run on after its session or lease has expired. They are
     suspects after that, or when the holder is closed. 0: as soon as it lapses. Version 7."""
@@ -243,7 +244,7 @@ class Settlement(msgspec.Struct, frozen=True, array_like=True):
 class Settle(msgspec.Struct, frozen=True, array_like=True, tag="S"):
     """Closes claims of one session. The answer has the outcomes for the ids of all settlements, in order."""
 
-    session: int
+    session: int  # the holder of the claims: a remote worker's lease, or else the node's session
     settlements: tuple[Settlement, ...]
 
 
@@ -348,6 +349,8 @@ class Revive(msgspec.Struct, frozen=True, array_like=True, tag="V"):
     ledger time that the proposer knew before it parked, and a task that was cancelled later stays cancelled.
     ``seen_index`` 0: no such condition. Version 7."""
     seen_ms: int = 0
+    """Is compared with the time of the cancel, because a cancelled task's state has that and not the index of its
+    entry. ``seen_index`` catches what the time cannot: a later claim, and a cancel in the clock's same tick."""
     forgotten: bool = False
     """Whether to revive also ids that the ledger does not know. The proposer has seen that they have failed, so
     long ago that the ledger has forgotten them. Version 8."""
@@ -410,7 +413,8 @@ class Renew(msgspec.Struct, frozen=True, array_like=True, tag="RN"):
 
 class KeepKeys(msgspec.Struct, frozen=True, array_like=True, tag="KK"):
     """Tells for how long a node wants the idempotency keys of executed tasks to be remembered. The longest time of
-    all nodes counts (raft/ledger/key_keeping.py). Version 7."""
+    all nodes counts, and that of a node that has told none is the default, 35 days. A longer time holds at once,
+    and a shorter one only gradually (raft/ledger/key_keeping.py). Version 7."""
 
     node: str
     keep_ms: int
@@ -439,12 +443,13 @@ class PutLimit(msgspec.Struct, frozen=True, array_like=True, tag="M"):
 
 
 class PutClass(msgspec.Struct, frozen=True, array_like=True, tag="K"):
-    """Records what the nodes have measured of a handler, or its code declares: whether its tasks compute or wait,
-    and how long they take. By this, all nodes choose the tasks' pool of workers, and how many they claim."""
+    """Records what the nodes have measured of a handler, or its code declares: how much its tasks compute,
+    and how long they take. By this, all nodes choose the tasks' pool of workers, and how many they claim.
+    node/coordinator/scheduling/learned_classes.py measures both."""
 
     handler: str
-    kind: str  # "cpu" or "io"
-    length: str  # "short" or "long"
+    kind: str  # "cpu" (declared so, or over 20 ms of processor time for a task) or "io"
+    length: str  # "long" (declared so, or over 100 ms for a task on average) or "short"
 
 
 class PutAccess(msgspec.Struct, frozen=True, array_like=True, tag="E"):
@@ -452,7 +457,7 @@ class PutAccess(msgspec.Struct, frozen=True, array_like=True, tag="E"):
     Version 4."""
 
     name: str
-    role: str = ""
+    role: str = ""  # such as "view" or "admin" (node/http/access.py lists them); the ledger only stores it
     digest: bytes = b""  # 32-byte hash of the secret key, which no node stores; unused without a role
     expires_ms: int = 0  # wall clock; 0: never
     by: str = ""

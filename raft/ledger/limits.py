@@ -74,7 +74,8 @@ class Limit(msgspec.Struct, frozen=True, array_like=True):
     """Only for a queue: so many slots (places for one task) are kept for it in each pool of workers of each node,
     and on each remote worker that serves the queue; 0: none. Only *long* tasks of other queues must leave them
     free: those whose handler is declared long, or was not measured as short. Even if all slots are reserved, such
-    tasks may use one."""
+    tasks may use one. And a handler that is not measured yet may try one task in a kept slot, if that leaves a
+    slot of the pool without a long task."""
     owner: str = "hand"
     """Where the limit comes from. "code": the application declares it. "hand": a person has set it, and the code
     cannot replace it."""
@@ -111,7 +112,7 @@ class Grants(msgspec.Struct, frozen=True, array_like=True):
     count: int
     at_ms: int = 0
     """The ledger time of the last step that ``steps`` has counted; 0 before the first. From the second step on,
-    this is where the window begins."""
+    this is where the window begins. If a slice's grants are kept as one, it is the time of the last of them."""
     steps: int = 0
     """How many steps of ledger time have passed since the grant, up to 2. The window begins after the second,
     because both may contain time from before the grant."""
@@ -286,8 +287,8 @@ class LimitTable:
             self._usage(scope).waiting[ticket.waiter.session] = ticket.until_ms
 
     def satisfied(self, waiter: Waiter) -> None:
-        """Ends the waiter's ticket, because it has had its turn: it got all, or (from ``refused``) some, of the
-        tasks that it asked for."""
+        """Ends the waiter's ticket, because the limits have refused none of its tasks, even if it got none for
+        other reasons. ``refused`` calls it, too, if the waiter got some and so has had its turn."""
         self.queue.leave(waiter)
         for scope in waiter.scopes:
             if scope in self.usage:

@@ -61,7 +61,8 @@ class Admitting(msgspec.Struct):
     rule: ValueRule  # the rule that the tasks obey: their handler's, or a stricter one in their message
     queue: str
     """The queue of their group. Their permits count against that queue's bound on unclaimed permits. With
-    ``unique``, later tasks of a line may have another queue, but they are merged, and take no permit."""
+    ``unique``, later tasks of a line may have another queue. They are usually merged, and take no permit. One that
+    must not be merged gets a permit under ``named_queue``."""
     named_queue: str
     """The queue that the command tells the ledger. Usually it is ``queue``, or "" if the ledger's version is too
     old to count permits by queue. With ``unique="waiting"`` (a task is merged only into one that is not claimed
