@@ -39,8 +39,8 @@ from oncekeeper.runs.names import STEP_KEY
 from oncekeeper.worker.messages import HandlerInfo
 
 # The reasons that ``refused`` takes as ``why``. People read them in the dead letter. A *key* is an idempotency key.
-# A task without one may have a number as its id, which the ledger gives out. ID_TAKEN is for any task without a
-# key, whether its id is a number or not.
+# A task without one may have a number as its id, which the ledger gives out. If an id belongs to a different task,
+# the reason is KEY_TAKEN for a task with a key, and ID_TAKEN for one without, whether its id is a number or not.
 KEY_TAKEN = "this submit was refused, because task {id} has its key and asks for something else"
 ID_TAKEN = "this task was refused, because id {id} belongs to another task"
 ID_USED = (

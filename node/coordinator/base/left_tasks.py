@@ -30,8 +30,8 @@ class LeftStream:
     that were read, so a later read can take them all back without bringing any twice.
 
     The exception is tasks whose message has the option ``per`` (limits or an order for each customer, say). They
-    are never left, and that read skips them. Tasks with ``per`` only in their handler's code, and not in their
-    message, are no exception."""
+    are never left, and that read skips them. A task with ``per`` only in its handler's code is left only if its
+    stream has left tasks here already. That read then takes it back like any other."""
 
     since_ms: int
     """Since when the first of them could run (wall clock), or an earlier time. 0: unknown.

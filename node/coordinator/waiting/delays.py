@@ -46,12 +46,12 @@ from oncekeeper.node.coordinator.waiting.row_look_ups import RowLookUps
 from oncekeeper.node.coordinator.waiting.store_writer import StoreWriter
 
 DEFERRING_MAX = 32_768
-"""How many tasks may be on their way to the store, or be looked up there. From this number on, reading the log
+"""How many tasks may wait for a new row in the store, or be looked up there. From this number on, reading the log
 pauses."""
 DEFERRING_SLICES_MAX = 4_096  # reading also pauses once so many pieces are queued for a new row
 RELOAD_MS = 15_000
-"""How often the rows are loaded anew, in case this node has missed the news of a reschedule. The scan for rows
-without a time is repeated then, too."""
+"""How often the rows are loaded anew, in case this node has missed the news of a reschedule, or lacked an
+encryption key. The scan for rows without a time is repeated then, because a former owner's write may come late."""
 RELOAD_ROWS = 4_000
 """A reload forgets the loaded rows of a partition, which takes time, and a node may have hundreds of partitions. So
 one ``poll`` begins no further reload once it has forgotten this many rows."""
@@ -108,7 +108,7 @@ class Delays:
     # --- partitions -------------------------------------------------------------------------------------------
 
     def assign(self) -> None:
-        """Forgets the tasks of partitions that are not ours any more.
+        """Begins to look for the rows of partitions that this node has got, and forgets the tasks of lost ones.
 
         The next owner reads from the log what was not written to the store, and loads the rest from the store.
         """
@@ -144,7 +144,7 @@ class Delays:
         queue is not really paused, every owner of the partition finds the row due. A piece that has a row keeps it.
 
         ``may_have_run``: the tasks are so old that they may have run, and the cluster has forgotten it. A new row
-        records this, because after the wait their age no longer tells.
+        records this now, because after a long wait even tasks that never ran are that old.
         """
         if piece.row is None:
             self._writer.until_resumed(piece, may_have_run)
@@ -179,8 +179,8 @@ class Delays:
 
     @property
     def is_idle(self) -> bool:
-        """Whether only time, or an answer of the store, can give ``poll`` or ``fetch_left`` something to do. Also
-        False while loaded rows wait for their time."""
+        """Whether a routine ``poll`` may be skipped: no write or look-up is queued, no reload or scan is
+        unfinished, and no row in memory is due, or waits for its time or for room."""
         if self._writer.to_defer or self._writer.to_move or self._look_ups.to_look:
             return False
         if self._to_reload or self._dependents.due:

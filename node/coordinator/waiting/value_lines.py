@@ -144,8 +144,8 @@ class OwnedLines(msgspec.Struct, eq=False):
 @define(eq=False, slots=False)
 class ValueLines:
     _settings: ValueSettings
-    """Says when a piece may join an overflow: it has at least ``overflow_row`` tasks, and its line is long, for
-    example because it lists ``line_tasks`` tasks."""
+    """Says when a piece may join an overflow: it has at least ``overflow_row`` tasks, and lies behind all tasks of
+    a long line. That is one that lists ``line_tasks`` tasks, has an overflow, or has tasks only in the store."""
     _ledger: LedgerReads
     _partitions: Partitions  # the partitions that this node owns
     _dependents: Dependents  # knows whether a task in the store still waits for other tasks
@@ -157,7 +157,8 @@ class ValueLines:
     """Holds an ordered or debounced line back while its value may have an earlier task that the line does not list,
     usually in another partition."""
     former: FormerTurns
-    """Holds a line back while an earlier task of its value has a permit under the rule from before a deploy."""
+    """A deploy that changes a rule may give a value a new key. This holds an ordered line back while an earlier
+    task of its value still has a permit under the former key."""
 
     has_met_rules = False
     """Most applications have no handler with ``per``. So the coordinator skips most work on lines until this node
