@@ -50,9 +50,9 @@ class MemberChanger(SimulatedUser):
 
     async def end(self) -> None:
         """Waits until all changes are complete. Nodes that were added and never started are removed."""
-        for name in self._absent:
-            await self._remove(name)
         while True:
+            # A lost node (see ``_tell_lost_nodes``) finds no leader, and refuses. Then another one is asked.
+            self._absent = [name for name in self._absent if not await self._remove(name)]
             told = await self._ask(self._list)
             if told is not None and all(not member.wish for member in told[1].all):
                 break
@@ -116,11 +116,14 @@ class MemberChanger(SimulatedUser):
         self._world.names.append(name)
         self._nodes.start(name)
 
-    async def _remove(self, name: str) -> None:
+    async def _remove(self, name: str) -> bool:
+        """Returns False if the node that was asked has refused."""
         self._leaving.add(name)
-        if await self._ask(lambda face: remove_member(face, name)) is not None:
-            self._world.judge.note(name, "LEAVES", None, "")
-            self._world.judge.reached.add("a node was removed")
+        if await self._ask(lambda face: remove_member(face, name)) is None:
+            return False
+        self._world.judge.note(name, "LEAVES", None, "")
+        self._world.judge.reached.add("a node was removed")
+        return True
 
     async def _change_vote(self, name: str) -> None:
         gets_it = name in self._observers
