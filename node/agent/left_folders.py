@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import shutil
+import stat
 from contextlib import suppress
 
 from oncekeeper.host.systems import try_lock
@@ -17,7 +18,11 @@ def clear_left_folders() -> None:
     A folder whose programs may still run stays for the next start, because only its journals lead to them."""
     for lock_file in temporary_root().glob(f"{FOLDER_PREFIX}*/{IN_USE}"):
         folder = lock_file.parent
-        with suppress(OSError), lock_file.open("rb") as lock:  # OSError: another process has deleted it
-            is_left = folder.lstat().st_uid == os.geteuid() and try_lock(lock.fileno())
-            if is_left and end_former_workers(folder / "work"):
-                shutil.rmtree(folder, ignore_errors=True)
+        with suppress(OSError):  # another process has deleted it
+            # Before anything is opened: any user can write to /tmp, and opening a named pipe would block.
+            found = folder.lstat()
+            if not (stat.S_ISDIR(found.st_mode) and found.st_uid == os.geteuid() and lock_file.is_file()):
+                continue
+            with lock_file.open("rb") as lock:
+                if try_lock(lock.fileno()) and end_former_workers(folder / "work"):
+                    shutil.rmtree(folder, ignore_errors=True)

@@ -162,7 +162,7 @@ def end_former_workers(work_dir: Path) -> bool:
     Call it only while the node has no workers, and before journals are deleted, by which they are found. Returns
     False if some may still run. It does not wait for those that are slow to end: ``read_testimony`` does."""
     have_ended = True
-    for path in work_dir.glob("*/*.journal"):
+    for path in filter(Path.is_file, work_dir.glob("*/*.journal")):
         with suppress(OSError), path.open("rb") as journal:  # OSError: the directory is damaged
             variable = variable_of(journal.fileno())
             if not try_lock(journal.fileno(), shared=True):

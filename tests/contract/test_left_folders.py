@@ -1,6 +1,7 @@
 """What becomes of a killed worker's journal folder. tests/cluster/test_late_effects.py kills real workers."""
 
 import fcntl
+import os
 import tempfile
 
 import pytest
@@ -38,3 +39,11 @@ def test_a_program_that_does_not_end_is_logged_and_keeps_its_folder(journal, mon
     clear_left_folders()
     assert journal.exists()
     assert f"OK_WORK_JOURNAL={journal.stat().st_dev}:{journal.stat().st_ino}" in caplog.text
+
+
+def test_named_pipes_do_not_block_the_start(journal, tmp_path):
+    os.mkfifo(journal.with_name("pipe.journal"))
+    (junk := tmp_path / f"{FOLDER_PREFIX}junk").mkdir()
+    os.mkfifo(junk / IN_USE)
+    clear_left_folders()
+    assert list(tmp_path.glob(f"{FOLDER_PREFIX}*")) == [junk]
