@@ -29,12 +29,13 @@ from oncekeeper.dedup.ids import Ids, TaskId
 # more than a few of them add no information.
 TESTIMONIES_MAX = 8
 HELD_WITHOUT_MESSAGE = "restore:missing"
-"""``Suspect.held_by`` if a recovery from a backup holds a task that the task log lacks. If a node reads the task's
-message later, it holds the task in the usual way, which replaces this word."""
+"""``Suspect.held_by`` if a recovery from a backup holds a task without parking its message (see ``is_parked``).
+Either the task log lacks that message, or the task was dead and still waits in the log, but its dead letter is
+gone. If a node reads the message later, it holds the task in the usual way, which replaces this word."""
 WAS_MISSING = "it had started, but the task log lacked it when the cluster was recovered"
-"""``Suspect.held_reason`` of a task that is held as HELD_WITHOUT_MESSAGE, with one exception. When a running
-handler submits tasks, they are at first only *notes*, and become tasks when the handler returns. A task that the
-recovery knows only from such a note gets another text."""
+"""``Suspect.held_reason`` of a task in doubt that is held as HELD_WITHOUT_MESSAGE because the task log lacks it.
+The recovery has other texts for a task whose dead letter is gone, and for one that a running handler had submitted,
+but that was not stored yet."""
 
 
 def is_parked(held_by: str) -> bool:

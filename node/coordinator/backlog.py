@@ -18,8 +18,8 @@ reverse.
 
 A stream is *slow* if its queue or handler has a limit of rate or concurrency, if its tasks count as long (they are
 declared so, take over about 0.1 s on average, or one is stuck at a worker), or if they wait for an outside program
-to pull them. It may keep its room for days, so it gets much less, and an equal part for each partition. Thus each
-partition has room for its oldest tasks.
+to pull them. Such a stream may keep its room for days, so it gets much less, and an equal part for each partition.
+Thus each partition has room for its oldest tasks.
 
     a task for which there is no room   waits          and comes back
     if it was just read from the log    in the log     by a second read
@@ -325,7 +325,7 @@ class Backlog:
 
     def take_old(self, now_ms: int, wall_ms: int) -> list[TaskSlice]:
         """Takes the old tasks that must go to the store out of ``_lanes``, and returns them. It looks only at
-        intervals (OLD_LOOKS)."""
+        intervals (OLD_LOOKS). ``now_ms`` is by the monotonic clock."""
         if self._old_look_ms is not None and now_ms < self._old_look_ms:
             return []
         kept = self._ledger.settings

@@ -141,9 +141,9 @@ def join(
 
 
 def join_admitted(pieces: Sequence[TaskSlice], may_join: Callable[[TaskSlice], bool]) -> list[TaskSlice]:
-    """Joins tasks of one partition that have just got *permits*, or ask for them in the proposal that claims them.
-    A permit lets a task start under the order or limits of its customer or other value of ``per``. So their order
-    does not matter here, and they may come from any batches.
+    """Joins tasks of one partition that have just got *permits*, or that ask the ledger for their permits and their
+    claim (the right to run) in one request. A permit lets a task start under the order or limits of its customer
+    or other value of ``per``. So the tasks' order does not matter here, and they may come from any batches.
 
     All must have the same handler, and the same kind of id. The caller must leave out ``unique`` and ``debounce``
     tasks, and those so old that the ledger may have forgotten that they ran. ``may_join``: as for ``join``."""

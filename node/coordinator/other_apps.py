@@ -2,9 +2,9 @@
 
 In a rolling deploy some nodes run the new application already, and others still the old one. A task of a new
 handler waits on an old node until that node has the handler, or another one gets its partition. It also waits if
-code that is about to be deployed has the handler, or a later remote worker or node may bring it. The latter holds
-for every unknown handler if the cluster uses remote workers, or its nodes have no disk. All these count as "another
-node" here. If no other node has the handler, the task becomes a dead letter.
+code that is about to be deployed has the handler, or a later remote worker or node may bring it. If the cluster
+uses remote workers, or its nodes have no disk, any unknown handler may still come in that way. All these count as
+"another node" here. If no other node has the handler, the task becomes a dead letter.
 
 The same holds for a task whose arguments a worker here has refused, as long as another node has the handler with
 other arguments. "Here" includes a remote worker that got the task from this node. Such a task has not started, so

@@ -12,7 +12,8 @@ of the line may overtake it only until that wait is over.
 
 ``epoch`` is the number of this node's ownership of the partition. An answer for an earlier one is ignored.
 ``ticket`` is a number that the coordinator gives to a request, and that the answer repeats. A partition's
-*position* is the offset at which its next owner would begin to read.
+*position* is the offset at which its next owner would begin to read. A row's *message* is its tasks as they were
+submitted, with their arguments and options.
 """
 
 from __future__ import annotations
@@ -251,9 +252,9 @@ class LookedUp(msgspec.Struct, frozen=True):
     anew begins at offset 0 again, so these may be tasks of the old topic."""
     stored: Mapping[TaskId, bytes | None] = {}
     """With ``LookUp.by_id``: the ids that have a row anywhere in the store, be it in another partition or at the
-    task's own place. Each has a checksum of the stored handler, arguments and options, which tells a mere repeat
-    from a submit with other arguments. None: a row was found, but its message was not read, for example because it
-    cannot be decoded."""
+    task's own place. Each has a checksum of the stored handler, arguments and some options, which tells a mere
+    repeat from a submit with other arguments. None: a row was found, but its message was not read, for example
+    because it cannot be decoded."""
     elsewhere: Mapping[TaskId, bytes] = {}
     """The ids that have an earlier submit in another partition of the log, each with that submit's checksum. Empty
     unless those partitions were searched, which may also happen without ``LookUp.is_wide``. Between partitions, the

@@ -328,7 +328,7 @@ class Fleet:
             self._rests_until_ms[seat.lease] = now_ms + (HELD_UP_MS if is_held_up else REST_MS)
 
     def has_run(self, seat: Seat) -> None:
-        """A task has ended on the worker, so it has room again."""
+        """A task has ended on the worker, so the worker has room again, and its rest is over."""
         self._rests_until_ms.pop(seat.lease, None)
 
     # --- old and new code side by side --------------------------------------------------------------------------

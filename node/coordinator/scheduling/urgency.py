@@ -7,8 +7,8 @@ make the level, and the first one that differs decides:
 1. the task's priority, the highest number first;
 2. the rank of its queue, if Celery's workers want to empty their queues in an order (``QueueOrder``);
 3. whether it goes ahead of its queue, as a delayed task does when it is due. So may a task that has waited on
-   disk for a pause to end, or for room in memory. A retry does not, nor a task whose submitter has asked for the
-   end of the queue.
+   disk for a pause to end, or for room in memory. A retry does not, nor a debounced task, nor one whose submitter
+   has asked for the end of the queue.
 
 Queues of one level share the workers by their weights. Within a queue and level, the task that has been ready for
 longest is next. The key is a pair: the time at which the task became ready (monotonic clock), less LEVEL_MS for
@@ -123,8 +123,8 @@ class Overtaking(msgspec.Struct):
         return self.credit >= 0
 
     def after(self, slot_time: float) -> Overtaking:
-        """Returns the count for the next waiting task, after this one has got its turn and used ``slot_time``. The
-        patience does not begin anew."""
+        """Returns the Overtaking for the next waiting task, after this one has got its turn and used ``slot_time``.
+        The patience does not begin anew."""
         return Overtaking(self.first_ms, -PASSES * slot_time)
 
 

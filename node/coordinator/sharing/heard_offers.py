@@ -2,7 +2,8 @@
 
 A node *offers* the ready tasks of a *kind* (a queue and a handler) for which its workers have no room. To ask for
 some is to send a *wish*. Nodes are named by the number of their *session* in the *ledger* (the cluster's replicated
-record of tasks). An offer's ``waited_ms`` is higher the more urgent it is. Times are by the monotonic clock."""
+record of tasks). An offer's ``waited_ms`` is how long its most urgent task has waited, plus a very large amount for
+each level of priority. So the higher it is, the more urgent is the offer. Times are by the monotonic clock."""
 
 from __future__ import annotations
 
