@@ -2,9 +2,9 @@
 (no I/O). node/coordinator/claimer.py has made the proposal, and its *ticket* lists what was asked, in the order of
 the commands.
 
-A *claim* asks for the right to run tasks, a *settlement* tells how their attempt has ended, and a *ruling* decides
-a doubt or cancels tasks. With ``per``, an *admit* first asks for a task's *permit*, for which the task waits in the
-*line* of its value, such as one customer.
+A *claim* asks for the right to run tasks, and a *settlement* tells how their attempt has ended. A *ruling* cancels
+tasks, or decides whether an attempt with an unknown result took effect. With the handler's option ``per``, an
+*admit* first asks for a task's *permit*, for which the task waits in the *line* of its value, such as one customer.
 
 A *piece* is a part of one batch of tasks, or single tasks that the node has joined. A *span* is the ledger's answer
 for several ids in a row. A node holds its claims under its *session*, and a remote worker under its *lease*. Both

@@ -142,8 +142,8 @@ class Dispatcher:
             self._start_unless_repeated(closing, info, asked_ms)
 
     def _start_unless_repeated(self, claim: Closing, info: HandlerInfo, asked_ms: int) -> None:
-        """Puts the tasks in doubt whose key may have run in another queue of their handler. They then wait for a
-        person, whatever their ``on_doubt``. The others go on."""
+        """Puts a task in doubt if one with the same idempotency key may have run in another queue of its handler.
+        It then waits for a person, whatever its ``on_doubt``. The other tasks go on."""
         at = 0
         for count, reason in self._moved_keys.repeats(claim.piece, claim.fence, claim.attempt, info):
             part = claim.part(at, count)
@@ -185,8 +185,8 @@ class Dispatcher:
         chunk = lane.chunk(info.name, s.work_ms, s.work_tasks_max, self._state.now_ms)
         runs_apart = info.kind != "pulled" and past_of(self._ledger, piece).runs_apart
         if runs_apart:
-            # These tasks were in a process that crashed. Each now gets a process of its own, so each needs its own
-            # Work.
+            # These tasks were in a shared process that crashed or hung. Each now gets a process of its own, so each
+            # needs its own Work.
             chunk = 1
         elif piece.seat is not None and piece.seat.parts == SLOT:
             # Each task needs a whole slot of a remote worker, which can only take or refuse a whole Work.

@@ -118,9 +118,9 @@ class Ticket(msgspec.Struct):
     ``unique="waiting"`` it does that only until the earlier one is claimed."""
 
     session: int
-    """This node's session, its registration in the ledger, when it made the proposal; 0: it had none, and so
-    claimed nothing. If the node has lost it by the time of the answer, it gives the granted tasks back without
-    starting them."""
+    """This node's session, its registration in the ledger, when it made the proposal; 0: it had none, or was not
+    sure that it was live, and so claimed nothing. If the node has lost the session by the time of the answer, it
+    gives the granted tasks back without starting them."""
     settles: list[list[Closing]] = msgspec.field(default_factory=list)
     """For each Settle command: its pieces, each with how its attempt has ended (a ``Closing``)."""
     rulings: list[list[TaskSlice]] = msgspec.field(default_factory=list)

@@ -118,8 +118,9 @@ class MovedKeys:
         for queue in queues:
             twin = keyed_id(queue, key)
             known = self._ledger.describe(twin)
-            # ``known.attempt`` is 1 for an unknown id and until the first attempt is over, and 0 for a task that
-            # was executed, cancelled or merged. A dead letter keeps the number of its last attempt.
+            # ``known.attempt`` is 1 for an unknown id, until the first attempt is over, and again after a person's
+            # retry. It is 0 for a task that was executed, cancelled or merged. A task that has failed for good
+            # ("dead") keeps the number of its last attempt.
             if known.attempt != 1 or known.state == "dead":
                 yield Twin(twin, queue)  # it has ended, or has had an attempt
             elif known.state in ("claimed", "suspect") and (known.fence, twin) < (fence, task_id):

@@ -70,8 +70,9 @@ class _Partition:
     rejoins its consumer group. Asking again at once would be a busy loop, so second reads wait until ``more`` is
     called."""
     old_end: int = 0
-    """The ledger forgets after some weeks that a task with an idempotency key was executed. Tasks below this offset
-    were stored so long ago that they may have run, although the ledger calls them new. 0: no such task was read."""
+    """If a task's id is random or the hash of an idempotency key, the ledger forgets after some weeks that it was
+    executed. Such tasks below this offset were stored so long ago that they may have run, although the ledger calls
+    them new. 0: no task that old was read."""
 
     @property
     def position(self) -> int:

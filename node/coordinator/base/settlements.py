@@ -59,7 +59,8 @@ class Closing:
     error: str = ""
     """What went wrong, or with DONE a note, such as why there is no result. "": none. It goes to the history, and
     with DEAD to the parked task. For tasks that a worker gave back unstarted, it says why: if they waited behind
-    slow ones (BEHIND_SLOW in worker/held_up.py), their claim is released, and that pool gets none for a while."""
+    slow ones (BEHIND_SLOW in worker/held_up.py), their claim is released, and those workers get no more tasks for a
+    while."""
     trace: str = ""  # the traceback, if the handler has raised
     cause: Cause | None = None  # what similar failures have in common, to group them; see also ``is_unfit``
     number: int = 0
@@ -93,7 +94,8 @@ class Closing:
     doubt: Lost = Lost.STARTED
     """Why the tasks are in doubt, if ``result`` is DOUBT. STARTED: their end is unknown. SHARED: any task in their
     process may be to blame, so from now on each gets its own process. RAN_ON: they ran beyond ``grace_ms``
-    (``ran_on``). UNKNOWN: nobody knows whether they ever started."""
+    (``ran_on``). UNKNOWN: this node has not started them, but they may have run before without the ledger knowing,
+    for example so long ago that it has forgotten."""
 
     def ended(self, result: Result, delay_ms: int = 0) -> Closing:
         self.result = result
@@ -113,8 +115,9 @@ class Closing:
         return replace(self, piece=self.piece.part(at, count), results=results, number_at=self.number_at + at)
 
     def for_history(self, node: str, late: bool) -> list[Attempt]:
-        """Returns the rows for the history. ``late``: the ledger has not accepted the settlement, as when the claim
-        or its holder's session had ended by then."""
+        """Returns the rows for the history. ``node``: the name of the node or remote worker that held the claim.
+        ``late``: the ledger has not accepted the settlement, as when the claim or its holder's session had ended by
+        then."""
         batch = self.piece.batch
         ending = Ending.LAPSED if late else _ENDINGS[self.result]
         cause = None
@@ -221,8 +224,9 @@ def closings_of(closing: Closing, ended: Ended, info: HandlerInfo, past: Past | 
         case _ if info.on_doubt == "rerun" and (closing.culprit is Culprit.ITSELF or past is None):
             yield from _failed(closing, info, past)
         case _:
-            # The worker was lost or the time limit was hit, so the tasks are in doubt. That also holds with "rerun"
-            # if they were not to blame: the doubt is then resolved as "not executed", which uses up no retry.
+            # The worker was lost or the time limit was hit, so the tasks are in doubt. That also holds for a
+            # handler that may safely run twice (``on_doubt="rerun"``), if they were not to blame: the doubt is then
+            # resolved as "not executed", which uses up no retry.
             doubt = Lost.SHARED if closing.culprit is Culprit.ANY_TASK else Lost.STARTED
             if closing.ran_on:
                 doubt = Lost.RAN_ON

@@ -10,9 +10,9 @@ A handler without ``kind`` or ``isolate`` that is no coroutine begins in the I/O
 it moves to the lane COMPUTING, if the node has that lane, and moves back when it stops computing. Its tasks move
 with it, those that wait and those that run. So their counts stay right.
 
-A task that was in a shared process when that crashed may be the cause, so it runs alone in a process from then on.
-Such tasks have the lane APART, because there are few such processes. Otherwise they would take the slots of other
-tasks while they wait for a process.
+A task that was in a shared process when that crashed or hung may be the cause, so it runs alone in a process from
+then on. Such tasks have the lane APART, because there are few such processes. Otherwise they would take the slots
+of other tasks while they wait for a process.
 
 Which of the waiting tasks is next: see node/coordinator/scheduling/fair_queues.py. Who gets it: see
 node/coordinator/scheduling/slot_finder.py.
@@ -46,8 +46,9 @@ from oncekeeper.worker.messages import (
 )
 
 UNKNOWN_KIND = "?"
-"""The lane of handlers that this node has never known, and of log entries that cannot be decoded. A task comes here
-only if no other node seems to have its handler. These tasks become dead letters, unless the handler turns up first.
+"""The lane of handlers that this node has never known, of log entries that cannot be decoded, and of submits that
+were refused, as for an id that another task has. A task of an unknown handler comes here only if no other node
+seems to have that handler. All these become *dead letters* (they fail for good), unless the handler turns up first.
 The ledger records a dead letter only for a claimed task, so they wait for a claim like all others."""
 UNKNOWN_SLOTS = 64  # that lane has no workers; its claims are sized as if it had so many slots
 LEARNED_LOOK_MS = 50  # how often ``learn`` reads the handlers' classes from the ledger
@@ -307,9 +308,9 @@ class Lanes:
     def stuck(self, handlers: frozenset[str]) -> None:
         """Exactly these handlers now have a stuck task, and count as long meanwhile (``Working.stuck``).
 
-        A task is stuck if a worker has had it for STUCK_MS, and one of two things holds as well. Either a later
-        task of its handler has come back from that worker (the node's own workers count as one). Or no task of its
-        handler has come back from any worker for STUCK_MS."""
+        A task is stuck if a worker has had it for STUCK_MS (250 ms), and one of two things holds as well. Either a
+        later task of its handler has come back from that worker (the node's own workers count as one). Or no task
+        of its handler has come back from any worker for STUCK_MS."""
         for lane in self:
             lane.note_stuck(handlers)
 

@@ -172,9 +172,9 @@ class SlotFinder:
         """Returns as many of the tasks that another node offers as there is room for, with their seat; None if
         there is none.
 
-        With ``has_links``, every node reaches the same remote workers, so the offering node can give its tasks to
-        an idle one by itself. Then offered tasks get a seat at a remote worker only with ``is_urgent``, which says
-        that this node has waiting tasks that could run, and that the offered ones are more urgent than those."""
+        Nodes with a disk (``has_links``) all reach the same remote workers, so the offering node can give its tasks
+        to an idle one by itself. Then offered tasks get a seat at a remote worker only with ``is_urgent``: this
+        node has waiting tasks that could run, and the offered ones are more urgent than those."""
         remote = RemoteSlots.NONE if self._settings.has_links and not is_urgent else RemoteSlots.SHARE
         return self._seated(piece, gate, now_ms, remote)
 

@@ -105,7 +105,10 @@ def far_retry_end_ms(ledger: LedgerReads, task_id: TaskId, wall_ms: int) -> int:
     """Returns when the long delay of the retry for which this task waits ends or has ended (wall clock); 0 if it
     waits for none. A task's expiry may count from that time (``expires_from_ms``). But if the task has since had to
     wait for something else, such as a paused queue, its row no longer has the time, so this computes it from the
-    ledger. If the ledger's clock has stood still meanwhile, the result is too late, which cancels no task early."""
+    ledger. If the ledger's clock has stood still meanwhile, the result is too late, which cancels no task early.
+
+    Any wait in the ledger counts as such a retry if it ends over RETRY_HAND_ON_MS after it began, also one that a
+    reschedule has made that long."""
     standing = ledger.describe(task_id)
     if standing.state != "waiting" or not is_far_retry(standing.due_ms - standing.since_ms):
         return 0
