@@ -118,8 +118,8 @@ class Intake:
                 self.back(piece)
 
     def know(self, event: m.HandlersKnown) -> None:
-        """The application's handlers or the sizes of the pools have changed. With other handlers, the tasks in the
-        lanes and lines are sorted again."""
+        """The application's handlers or the sizes of the pools have changed. If the handlers have, the tasks in
+        the lanes and lines are sorted again."""
         self._lanes.size(event.slots, event.without_spare)
         self._lanes.remote = event.remote
         if event.handlers == self._lanes.handlers:
@@ -137,7 +137,7 @@ class Intake:
 
     def reached(self, event: m.WorkerReached) -> None:
         """This node can now reach a remote worker, or no longer can, although the worker may still be running. Or
-        the worker's room for tasks, or the way to it, has changed."""
+        the worker's room for tasks has changed, or whether it is connected to this node directly."""
         if self._state.fleet.know(event.lease, event.worker) and self._settings.served:
             # If this node serves only some queues, it keeps the tasks of others only while a remote worker serves
             # them.
@@ -210,7 +210,8 @@ class Intake:
 
     def route(self, piece: TaskSlice, span: Span) -> None:
         """Sends the piece to where it waits. ``span``: what the ledger says of all its tasks. NEW: they may
-        be claimed, for a first or a later attempt. EARLY: only after ``span.detail`` milliseconds."""
+        be claimed, for a first or a later attempt. EARLY: only after ``span.detail`` milliseconds. SUSPECT: they
+        are in doubt, and ``span.fence`` is the number of the claim under which they may have run."""
         if piece.epoch != GUEST:
             for part in self._of_first_submits(piece, span):
                 self._route_first(part, span)

@@ -20,8 +20,8 @@ These fields and words mean the same wherever they occur:
     lane     a pool of workers, such as "io" or "cpu", with a *slot* for each task that it can run at once
     parked   stored outside of the partitions, for a person: a *dead letter* (failed for good) or a task in doubt
     store    a table of waiting tasks beside the log, in which tasks have *rows*
-    position of a partition: the offset at which its next owner would begin to read
-    value    what ``per`` names, such as one customer. A task needs a *permit* for its value from the ledger
+    position the offset at which a partition's next owner would begin to read
+    value    what the option ``per`` names, such as one customer. A task needs the ledger's *permit* for its value
 """
 
 from __future__ import annotations
@@ -109,6 +109,8 @@ class WorkersReady(msgspec.Struct, frozen=True):
     with ``on_doubt="rerun"``, whose tasks in doubt simply run again."""
 
     slots: Mapping[str, int]
+    """By lane. All are 0, although processes have started, while the database that keeps the node's ledger refuses
+    new logins. The node could not replace a lost connection then, and might fail to settle its claims."""
 
 
 class HandlersKnown(msgspec.Struct, frozen=True):
@@ -349,7 +351,8 @@ class Park(msgspec.Struct, frozen=True):
     ticket: int
     tasks: tuple[ParkedTask, ...]
     handler: str
-    """Of all the tasks. "": a log entry could not be decoded, or its id is invalid or belongs to another task."""
+    """The handler that all these tasks have. "": a log entry could not be decoded, or its id is invalid or belongs
+    to another task."""
     has_attempt: bool
     """True for dead letters: their claim is still open, and a later ``Remember`` reports their attempt. False for
     tasks in doubt, for which none follows, so the node logs and counts them now."""

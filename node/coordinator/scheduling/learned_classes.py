@@ -110,8 +110,8 @@ class LearnedClasses:
         self.handlers: Mapping[str, HandlerInfo] = {}
         """What the application declares, by the handler's name."""
         self.known: Mapping[str, HandlerClass] = {}
-        """By the handler's name: its class (length and kind) in the ledger. It has none until a node has proposed
-        one."""
+        """By the handler's name: its class (length and kind) in the ledger. A handler has no entry until a node
+        has proposed its class."""
         self._times: dict[str, TaskTimes] = {}
         """What this node has measured of each handler."""
 
@@ -146,8 +146,8 @@ class LearnedClasses:
         return known.length if known is not None else self.times(handler).length(UNKNOWN)
 
     def computes(self, handler: str) -> bool:
-        """Whether the handler runs on threads because it was declared without a ``kind``, and has turned out to
-        compute."""
+        """Whether measurements decide the handler's kind (``is_learned``), and the ledger has it as a CPU
+        handler."""
         info = self.handlers.get(handler)
         known = self.known.get(handler)
         return info is not None and is_learned(info) and known is not None and known.kind == CPU
@@ -203,8 +203,8 @@ class LearnedClasses:
     def corrections(self, now_ms: int) -> list[PutClass]:
         """Returns the classes to propose, for handlers whose class in the ledger differs from this node's
         finding. A handler with ``kind="pulled"`` needs no class: programs outside of the cluster fetch and run its
-        tasks, so they take no slot of a pool. Nothing is proposed while the length is UNKNOWN. A handler that does
-        not run on threads or as a coroutine gets the kind CPU."""
+        tasks, so they take no slot of a pool. Nothing is proposed while the length is UNKNOWN. A handler that is
+        declared as neither I/O nor pulled (``info.kind`` is "cpu" or "isolated") gets the kind CPU."""
         found = []
         for handler, times in self._times.items():
             info = self.handlers.get(handler)

@@ -188,7 +188,8 @@ def _first(asked: dict[Flow, Ids]) -> tuple[dict[Flow, Ids], Ids]:
 
 def _shared_out(children: Children, asked: dict[Flow, Ids]) -> Sequence[tuple[Flow, Children]]:
     """Divides the answer to a shared read among the flows. Each gets the part about the tasks that it asked for,
-    and about their *leads*: the tasks that ran in their place, as with ``unique``."""
+    and about their *leads*. With the options ``unique`` and ``debounce``, a task may be merged into another one,
+    its lead, which runs in its place."""
     lists: dict[TaskId, list[Listed]] = {}
     for each in children.listed:
         lists.setdefault(each.parent, []).append(each)

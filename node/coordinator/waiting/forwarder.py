@@ -6,8 +6,8 @@ then lets its own partition's *position* (the committed offset) pass the task. A
 the log twice, and the cluster lets only one of the two run. A *piece* is some neighbouring tasks of one batch,
 or tasks of several batches that the node has joined; ``unjoined`` takes those apart again.
 
-If no owner of a partition serves a queue, its tasks wait in the *store* (a table of waiting tasks beside the log),
-like those of a paused queue. In memory they would take the room of other tasks.
+If none of the partitions' owners serves a queue, that queue's tasks wait in the *store* (a table of waiting tasks
+beside the log), like those of a paused queue. In memory they would take the room of other tasks.
 """
 
 from __future__ import annotations
@@ -22,8 +22,8 @@ from oncekeeper.node.coordinator.base.slices import SliceState, TaskSlice
 
 LOOK_MS = 1_000
 """How long a piece waits in memory if ``forward`` has found no node for it. Its queue counts as paused from then
-on, so the piece goes to the store next. It stays in memory, and waits so long again, if each queue has partitions
-of its own (Kafka), or if the cluster's version is too old to store tasks of paused queues."""
+on, so the piece goes to the store next. But if each queue has partitions of its own (Kafka), or if the cluster's
+version is too old to store tasks of paused queues, the piece stays in memory, and waits so long again."""
 
 
 class Forwarder:
