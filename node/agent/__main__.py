@@ -27,7 +27,7 @@ from oncekeeper.node.agent.dialer import connects_to
 from oncekeeper.node.agent.failed_callbacks import end_at_once
 from oncekeeper.node.agent.first_process import leave_process_1
 from oncekeeper.node.agent.journal_folder import journal_folder
-from oncekeeper.node.agent.left_folders import clear_left_folders
+from oncekeeper.node.agent.left_folders import keep_clearing_left_folders
 from oncekeeper.node.agent.log_writer import LogWriter
 from oncekeeper.node.agent.options import WorkerOptions
 from oncekeeper.node.pools.events import PoolEvent, PoolSettings, WorkerStartError
@@ -69,7 +69,7 @@ async def run(options: WorkerOptions, folder: Path) -> None:
     connects = connects_to(cluster)
     agent = Agent(settings, connects, make_pools, lambda: time.clock_gettime_ns(BOOT_CLOCK) // 1_000_000)
     set_up_logging(host, as_json=options.logs_json, handler=LogWriter(sys.stderr.fileno()))
-    clear_left_folders()
+    keep_clearing_left_folders()
     if unused := unused_proxy(cluster.addresses[0], cluster.urls[0].startswith("https")):
         logging.getLogger("oncekeeper.worker").warning("%s", unused)
     loop = asyncio.get_running_loop()

@@ -43,7 +43,7 @@ def run(settings: list[str], health: str | None, logs_json: bool) -> int:
         from oncekeeper.connection.cluster_names import cluster_in_environment
         from oncekeeper.errors import OncekeeperError
         from oncekeeper.node.agent.journal_folder import journal_folder
-        from oncekeeper.node.agent.left_folders import clear_left_folders
+        from oncekeeper.node.agent.left_folders import keep_clearing_left_folders
         from oncekeeper.node.agent.log_writer import LogWriter
         from oncekeeper.node.cluster.config import Address, ConfigError, parse_flags
         from oncekeeper.node.diskless.container_runner import ContainerRunner
@@ -66,7 +66,7 @@ def run(settings: list[str], health: str | None, logs_json: bool) -> int:
             container = ContainerRunner(cluster_in_environment(), parse_flags(settings), folder)
             name = container.config.node_id
             set_up_logging(name, as_json=logs_json, handler=LogWriter(sys.stderr.fileno()))
-            clear_left_folders()
+            keep_clearing_left_folders()
             return uvloop.run(serve(container))
     except (ConfigError, OncekeeperError) as error:
         logging.shutdown()  # so that the error is the last line

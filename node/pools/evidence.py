@@ -29,6 +29,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from functools import cache
 from pathlib import Path
 
 import msgspec
@@ -161,22 +162,33 @@ def end_former_workers(work_dir: Path) -> bool:
 
     Call it only while the node has no workers, and before journals are deleted, by which they are found. Returns
     False if some may still run. It does not wait for those that are slow to end: ``read_testimony`` does."""
-    have_ended = True
-    for path in filter(Path.is_file, work_dir.glob("*/*.journal")):
-        with suppress(OSError), path.open("rb") as journal:  # OSError: the directory is damaged
+    have_ended = [_end_worker(path) for path in work_dir.glob("*/*.journal") if path.is_file()]
+    return all(have_ended)
+
+
+def _end_worker(journal_path: Path) -> bool:
+    try:
+        with journal_path.open("rb") as journal:
             variable = variable_of(journal.fileno())
             if not try_lock(journal.fileno(), shared=True):
-                have_ended = False
                 wake_reaper(variable)
-            elif not kill_strays(variable, STRAYS_WAIT_S):
-                have_ended = False
-                _log.warning(
-                    "a program of a former worker does not end, and may have a late effect. "
-                    "It was started with %s=%s in its environment",
-                    VARIABLE,
-                    variable,
-                )
-    return have_ended
+                return False
+            if kill_strays(variable, STRAYS_WAIT_S):
+                return True
+    except OSError:  # the directory is damaged, or this process has too many open files
+        return False
+    _warn_of_stuck_program(variable)
+    return False
+
+
+@cache  # once, because the callers try again and again
+def _warn_of_stuck_program(variable: str) -> None:
+    _log.warning(
+        "a program of a former worker does not end, and may have a late effect. "
+        "It was started with %s=%s in its environment",
+        VARIABLE,
+        variable,
+    )
 
 
 def read_testimony(work_dir: Path, incarnation: int, wait_s: float = 10.0) -> Evidence:

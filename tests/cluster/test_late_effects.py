@@ -175,6 +175,7 @@ def remote_workers_of_one_host(folder):
 
         yield shop, start
         shop.workers.kill("killed")
+        shop.workers.kill("killed-too")
 
 
 @contextmanager
@@ -196,17 +197,23 @@ def runs_of_one_host(folder):
 
 
 @pytest.mark.parametrize("host", [remote_workers_of_one_host, runs_of_one_host])
-def test_a_successor_kills_the_daemons_of_a_killed_process_and_none_of_a_living_one(host, tmp_path):
+def test_the_daemons_of_a_killed_process_are_killed_by_the_next_one_and_by_one_that_runs(host, tmp_path):
     with host(tmp_path) as (shop, start):
-        living, killed = start("living"), start("killed")
+        first = start("killed")
         shop.start_gated([1])
         shop.open([1])
         eventually("it is executed", lambda: shop.task(1)["state"] == "executed")
-        with daemon_of(living) as wanted, daemon_of(killed) as left:
-            former = family(killed)
-            psutil.Process(killed).kill()
+        with daemon_of(first) as left:
+            former = family(first)
+            psutil.Process(first).kill()
             eventually("the reapers have ended", lambda: not any(map(is_running, former)))
             assert left.poll() is None
-            start("successor")
-            assert (wanted.poll(), left.poll()) == (None, -signal.SIGKILL)
+            living = start("living")
+            assert left.poll() == -signal.SIGKILL
+        with daemon_of(living) as wanted:
+            second = start("killed-too")
+            with daemon_of(second) as left:
+                psutil.Process(second).kill()
+                eventually("the living one kills the daemon", lambda: left.poll() == -signal.SIGKILL)
+            assert wanted.poll() is None
         assert len(shop.effects([1])[1]) == 1

@@ -1,5 +1,6 @@
 """What becomes of a killed worker's journal folder. tests/cluster/test_late_effects.py kills real workers."""
 
+import errno
 import fcntl
 import os
 import tempfile
@@ -32,13 +33,26 @@ def test_a_folder_stays_until_its_reapers_have_ended_and_one_in_use_always(journ
         assert list(tmp_path.glob(f"{FOLDER_PREFIX}*")) == [own]
 
 
-def test_a_program_that_does_not_end_is_logged_and_keeps_its_folder(journal, monkeypatch, caplog):
+def test_a_program_that_does_not_end_is_logged_once_and_keeps_its_folder(journal, monkeypatch, caplog):
     monkeypatch.setattr(
         evidence, "kill_strays", lambda *_: False
     )  # as for one that is stuck in a disk's driver
     clear_left_folders()
+    clear_left_folders()
     assert journal.exists()
-    assert f"OK_WORK_JOURNAL={journal.stat().st_dev}:{journal.stat().st_ino}" in caplog.text
+    assert caplog.text.count(f"OK_WORK_JOURNAL={journal.stat().st_dev}:{journal.stat().st_ino}") == 1
+
+
+def test_a_folder_stays_if_the_search_for_its_programs_has_failed(journal, monkeypatch):
+    def no_descriptors(*_):
+        raise OSError(errno.EMFILE, "Too many open files")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(evidence, "kill_strays", no_descriptors)
+        clear_left_folders()
+    assert journal.exists()
+    clear_left_folders()
+    assert not journal.exists()
 
 
 def test_named_pipes_do_not_block_the_start(journal, tmp_path):
