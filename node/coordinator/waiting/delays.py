@@ -89,8 +89,8 @@ class Delays:
     until this is empty. A row may never arrive, as when its partition is lost or the wall clock is set back. So
     each ``assign``, ``pause`` and periodic reload empties this, too."""
     _arrived: set[WaitRow] = field(factory=set, init=False)
-    """The rows from ``_wanted`` that the last fetch has brought. Their tasks have waited for room already, so they
-    go ahead of the rows that are still in ``left`` (``was_wanted``)."""
+    """The rows from ``_wanted`` that the last fetch or enqueue was for. Their tasks have waited for room already,
+    so they go ahead of the rows that are still in ``left`` (``was_wanted``)."""
     _scans: ResumedTasks = field(factory=ResumedTasks, init=False)
     """Scans the store for the rows whose ``due_ms`` is no time, such as those of a queue that was resumed."""
     _fetching: int = field(default=0, init=False)
@@ -268,19 +268,21 @@ class Delays:
         are fetched next. ``event.fetch`` names only the others."""
         self._fetching -= sum(row.count for row in (*event.fetch.rows, *event.rest))
         self._due_queue.put_off(event.rest)
-        self._arrived = self._wanted.intersection(event.fetch.rows) if self._wanted else set()
-        self._wanted -= self._arrived
-        return [DueEntry(*each) for each in self._due_queue.fetched(event.fetch, event.found)]
+        return self._answered(event.fetch, event.found)
 
     def enqueued(self, event: m.DueEnqueued) -> list[DueEntry]:
         """Due tasks with the way ENQUEUE were appended to ``event.partitions``, so this node reads on in those that
         it owns. Returns the entries that were not appended, usually because they cannot be decoded. The caller
         treats them like fetched ones, so the undecodable ones become dead letters."""
         self._partitions.more(event.partitions)
-        return [
-            DueEntry(*each)
-            for each in self._due_queue.fetched(FetchDue(event.enqueue.rows), event.undecodable)
-        ]
+        return self._answered(FetchDue(event.enqueue.rows), event.undecodable)
+
+    def _answered(
+        self, asked: FetchDue, found: Sequence[tuple[WaitRow, Fetched | Undecodable]]
+    ) -> list[DueEntry]:
+        self._arrived = self._wanted.intersection(asked.rows) if self._wanted else set()
+        self._wanted -= self._arrived
+        return [DueEntry(*each) for each in self._due_queue.fetched(asked, found)]
 
     def again(self, piece: TaskSlice) -> None:
         """Asks the store again about a piece that has waited in memory: somebody may have rescheduled it
