@@ -196,7 +196,11 @@ async def _change(node: NodeApi, change: Callable[[Members], Members]) -> Member
         )
     loop = asyncio.get_running_loop()
     deadline = loop.time() + TRY_MS / 1000
-    error = ApiError(503, f"no leader confirmed that this node is up to date; nothing was changed. {WAY_OUT}")
+    error = ApiError(
+        503,
+        "no leader confirmed that this node is up to date; nothing was changed. "
+        f"If the others have a leader, ask one of them. {WAY_OUT}",
+    )
     while loop.time() < deadline:
         if await fresh(node):
             if node.ledger.version >= SINCE:
