@@ -268,8 +268,8 @@ class Suspects:
                 self.held.append(part)
             elif suspect.held_by:
                 # A restore from a backup has left the task to a person, but could not park it, because the log
-                # lacked its message. Now this node has read the message, for example from a second submit, so park
-                # it.
+                # lacked its message or its dead letter. Now this node has read the message, for example from a
+                # second submit, so park it.
                 self._park(replace(doubt, piece=part), suspect.held_reason)
             else:
                 for alike in self._alike(doubt, part, suspect):
