@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import os
 import shutil
 import stat
@@ -17,6 +18,8 @@ LOOK_S = 1.0
 """Well below a lease, so that a killed process's daemons are gone before anybody checks or repeats their tasks."""
 CPU_SHARE_MAX = 0.03
 """Each look lists all of TMPDIR. If that has very many files, the looks are further apart."""
+
+_log = logging.getLogger("oncekeeper.worker")
 
 
 def keep_clearing_left_folders() -> None:
@@ -49,3 +52,5 @@ def clear_left_folders() -> None:
             with lock_file.open("rb") as lock:
                 if try_lock(lock.fileno()) and end_former_workers(folder / "work"):
                     shutil.rmtree(folder, ignore_errors=True)
+                    if not lock_file.exists():  # or each look would log it again
+                        _log.info("another process has left %r: killed its daemons, if any", folder.name)

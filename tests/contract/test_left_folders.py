@@ -23,7 +23,8 @@ def journal(tmp_path, monkeypatch):
     return path
 
 
-def test_a_folder_stays_until_its_reapers_have_ended_and_one_in_use_always(journal, tmp_path):
+def test_a_folder_stays_until_its_reapers_have_ended_and_one_in_use_always(journal, tmp_path, caplog):
+    caplog.set_level("INFO", "oncekeeper")
     with journal_folder() as own:
         with journal.open() as of_reaper:
             fcntl.flock(of_reaper, fcntl.LOCK_EX)
@@ -31,6 +32,9 @@ def test_a_folder_stays_until_its_reapers_have_ended_and_one_in_use_always(journ
             assert journal.exists()
         clear_left_folders()
         assert list(tmp_path.glob(f"{FOLDER_PREFIX}*")) == [own]
+    assert caplog.messages == [
+        f"another process has left '{FOLDER_PREFIX}killed': killed its daemons, if any"
+    ]
 
 
 def test_a_program_that_does_not_end_is_logged_once_and_keeps_its_folder(journal, monkeypatch, caplog):
