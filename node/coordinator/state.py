@@ -71,6 +71,8 @@ class CoordinatorState:
         self.ledger = ledger
         """This node's replica of the ledger. It may lag behind the others."""
         self.settings = settings
+        """This node's name, the queues that it serves, and its limits and intervals: how much it reads, keeps in
+        memory and claims, and how long it waits. They are this node's own, not the ledger's."""
         self.now_ms = 0
         """The machine's monotonic clock at the present event."""
         self.wall_ms = 0
@@ -108,7 +110,8 @@ class CoordinatorState:
         """Bounds the memory that batches with large arguments take (over 1 KiB per task on average). When there is
         no room, further such tasks stay on disk, and are read again later. But delayed tasks, and those whose
         message has ``per``, go from the log into memory even beyond the bound, and may move to the store later. In
-        the log, their due time would go unnoticed, or one value's backlog would hide all other values."""
+        the log, their due time would go unnoticed, or one value's backlog would hide all other values. Once the
+        bound is reached, all reading of the log pauses, even for small tasks."""
         self.copies = SecondCopies(ledger, self.partitions, self.numbers)
         """Some logs (Kafka) store every submit of an idempotency key. This finds the later submits of a task that
         still waits for its first claim, so that one without a delay, for example, does not start the task early."""

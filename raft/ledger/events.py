@@ -91,6 +91,8 @@ class Testified(msgspec.Struct, frozen=True, array_like=True, tag="te"):
     fence: int
     node: str
     fact: Fact
+    """NEVER_STARTED, FINISHED, FAILED and GAVE_UP (failed, and a retry is useless) tell how the attempt has ended.
+    STARTED, UNKNOWN and RAN_ON (it still ran when it should have been killed) leave that open."""
 
 
 class Resolved(msgspec.Struct, frozen=True, array_like=True, tag="re"):
@@ -100,6 +102,7 @@ class Resolved(msgspec.Struct, frozen=True, array_like=True, tag="re"):
     ids: Ids
     fence: int
     verdict: Verdict
+    """EXECUTED or NOT_EXECUTED: the doubt is over. HELD: it stays until a person or testimony decides."""
     by: str
     """TESTIMONY, or who has decided: "check" (the handler's function that looks for the task's effect),
     "policy:rerun" (its option ``on_doubt``), "human:NAME", ..."""
@@ -107,10 +110,13 @@ class Resolved(msgspec.Struct, frozen=True, array_like=True, tag="re"):
 
 
 class Freed(msgspec.Struct, frozen=True, array_like=True, tag="fr"):
-    """These tasks wait for an attempt again, or a ``Hold`` has ended their delay early. A task whose retry has a
-    delay can be claimed only after that, and no event tells when the delay runs out. A task that was cancelled
-    during its attempt may be named, too, although it is cancelled now (``Deleted``). If a task's message was
-    *parked* (stored apart, for a person), the leader appends it to the task log again on this event."""
+    """These tasks wait for an attempt again, or their wait was ended early. A task whose retry has a delay can be
+    claimed only after that, and no event tells when the delay runs out. A task that was cancelled during its
+    attempt may be named, too, although it is cancelled now (``Deleted``). If a task's message was *parked* (stored
+    apart, for a person), the leader appends it to the task log again on this event.
+
+    The command ``Hold`` keeps a task from being claimed while a person changes its due time. With ``hold_ms`` 0,
+    it ends that wait early, and also a retry's delay, so that the new due time decides."""
 
     ids: Ids
 
@@ -179,6 +185,7 @@ class MergeEnded(msgspec.Struct, frozen=True, array_like=True, tag="me"):
     cancelled."""
 
     ids: Ids
+    """Tasks that ``into`` stood for, never ``into`` itself. They may be spread over several events."""
     into: TaskId
     handler: str
     """The handler of ``into``. Each node adds the tasks to its count of merged tasks for this handler."""

@@ -87,7 +87,9 @@ class _Body(msgspec.Struct, frozen=True, array_like=True):
     catch up after an outage (see ``database_ms``)."""
     next_id: int
     """The first number of the next range of task ids. The ledger never gives out a lower one."""
-    last_session: int  # the number of the newest *session*, a node's registration; 0: none yet
+    last_session: int
+    """The number of the newest *session*, a node's registration; 0: none yet. It is not a count: a session's number
+    is the index of the Raft entry that opened it, or this number plus one if that is higher."""
     sessions: tuple[Session, ...]  # those of the live nodes
     nodes: tuple[tuple[str, NodeSeen], ...]
     """By the node's name: its *incarnation* at its last join, and the ledger's time of that. A node raises this

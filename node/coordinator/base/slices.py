@@ -165,12 +165,16 @@ class TaskSlice(msgspec.Struct, eq=False):
     is used for statistics, ``sort_key``, joining, and moving old tasks to the store. A debounce counts from it.
 
     It also helps to tell the first submit of a range id from a later one, if the ledger has no checksum for the id
-    (``fingerprints``). It is then compared with when the id was cancelled, when the ledger began to keep checksums,
-    or how long it keeps them. A task that is newer than that is suspected of being a later submit, which must not
-    run (node/coordinator/waiting/later_submits.py)."""
+    (``fingerprints``). A later submit must not run (node/coordinator/waiting/later_submits.py). If the id had a
+    checksum once and was executed, a task that became ready within the last day counts as one. If it never had one,
+    only a task that another producer has numbered is suspected:
+
+    - if the id was cancelled before any claim: when the task came after that cancel (a delayed task, or one with
+      ``after``, is judged by its submit time instead);
+    - if the id was executed or merged: unless the task was ready while claims could still lack checksums."""
     weight: int = 0
-    """The bytes of all bodies of the batch, because the piece keeps them all in memory. 0 if they have at most
-    1 KiB on average: such tasks are bounded by their number."""
+    """The bytes of all bodies of the batch, because the piece keeps them all in memory, plus the text with the
+    order of ``batch.after``. 0 if that is at most 1 KiB per task: such tasks are bounded by their number."""
     sort_key: tuple[int, int] | None = None
     """Orders the tasks that wait for a claim, the lowest first: a time (ms, monotonic clock), and a number that
     breaks ties. None until they are queued. A refused claim keeps the key, and an attempt clears it. Just before a
