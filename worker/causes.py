@@ -101,7 +101,11 @@ def masked(line: str, body: bytes = b"", names: Container[str] = ()) -> str:
         stays = found.lastgroup == "kept" or (found.lastgroup == "text" and found[0][1:-1] in names)
         return found[0] if stays else f"<{found.lastgroup}>"
 
-    return _VARIABLE.sub(word, without_arguments(line, body))[:TITLE_CHARS_MAX]
+    title = without_arguments(line, body)
+    # A mask, or the cut, may lay bare what was part of a word: in "5'ann'" the quote counts only after "<n>".
+    while (again := _VARIABLE.sub(word, title)[:TITLE_CHARS_MAX]) != title:
+        title = again
+    return title
 
 
 def without_arguments(line: str, body: bytes) -> str:

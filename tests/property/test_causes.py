@@ -13,7 +13,7 @@ from uuid import uuid4
 import aiohttp
 import httpx
 import pytest
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 
 from oncekeeper.worker.causes import Cause, cause_of, cause_of_text, masked
@@ -160,7 +160,10 @@ def test_an_exception_may_name_its_cause() -> None:
     assert cause_of(error, "").title == "the bank is closed"
 
 
-@given(st.text(max_size=500), BODIES)
+@given(st.text(max_size=500) | st.text("01af:.-@<>'` ", max_size=500), BODIES)
+@example("0''", b"")
+@example("2027-01-10abcdef12", b"")
+@example("x" * 293 + " <line2>", b"")
 def test_any_text_and_body_can_be_masked_and_masking_again_changes_nothing(line: str, body: bytes) -> None:
     once = masked(line, body)
     assert masked(once) == once
