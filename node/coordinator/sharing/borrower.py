@@ -2,23 +2,27 @@
 
 A *slot* is the room for one task in a *lane*, a pool of workers. Other nodes *offer* the tasks for which they have
 none, by *kind* (a queue and a handler). This node sends such a node a *wish*, and gets a *loan*. A *piece* is some
-neighbouring tasks of one batch. To *claim* a task is to get the grant of the *ledger* (the cluster's replicated
-record of tasks) to run it. Nodes are named by their *session*, their registration in the ledger. An offer's
-``waited_ms`` says how urgent it is: how long its first task has waited, plus a large amount for each *level* of
-urgency. The level, which may be negative, comes from the priority, then from the order of queues in Celery's
-workers, and last from whether the task goes ahead of its queue, as a delayed one does when it is due.
+neighbouring tasks of one *batch*, the tasks that were stored together. To *claim* a task is to get the grant of the
+*ledger* (the cluster's replicated record of tasks) to run it. Nodes are named by their *session*, their
+registration in the ledger. An offer's ``waited_ms`` says how urgent it is: how long its first task has waited, plus
+a large amount for each *level* of urgency. The level, which may be negative, comes from the priority, then from the
+queue's rank, if it has one, and last from whether the task goes ahead of its queue, as a delayed one does when it
+is due.
 
 A borrowed task is a *guest*. This node asks for its claim within LOAN_MS (300 ms) of its arrival, or forgets it,
-and then its *owner*, the node that has read it from the log, takes it back by itself. This node runs a claimed
-guest, reports its result, and stores it if it becomes a dead letter. A retry is left to the owner, and so is a task
-of which nobody knows whether it took effect (node/coordinator/lender.py).
+and then its *owner*, the node that has read it from the log of submitted tasks, takes it back by itself. This node
+runs a claimed guest, and reports its result. If the guest fails for good, this node saves its message for a person.
+A retry is left to the owner, and so is a task of which nobody knows whether it took effect
+(node/coordinator/lender.py).
 
 A free slot goes to the node's own tasks, unless another node's are more urgent. Within a queue, those need a higher
 level, or the same level and a wait that is OLDER_MS (1 s) longer. Queues take turns at a pool, by their weights. So
-to go ahead of another queue, it must be their queue's turn, and they must have waited OLDER_MS. If Celery's workers
-let levels count between queues, a higher priority or an earlier queue in their order decides first, without that
-wait. While a wish waits for its answer, the slots for it count as taken. Slots that become free meanwhile are kept
-for the same offer, and after the answer one wish asks for all of them.
+to go ahead of another queue, it must be their queue's turn, and they must have waited OLDER_MS. The exception is
+the *strict* mode, for Celery applications that expect the rules of their former broker, Redis
+(oncekeeper/celery/priorities.py). Only there do queues have ranks, and a higher priority or a better rank decides
+first, without that wait. While a wish waits for its answer, the slots for it count as taken. Slots that become free
+meanwhile are kept for the same offer, without a second wish. The answer frees them all, so that the next wish can
+ask for them together.
 """
 
 from __future__ import annotations
@@ -58,7 +62,7 @@ TINY_US: Final = 1_000
 TINY_LOOK_MS: Final = 20
 """While this node's own tasks wait, and all their handlers were measured to run for less than TINY_US, slots become
 free all the time. Going through the other nodes' offers for each free slot would cost more than running the tasks,
-so it is done only once in TINY_LOOK_MS."""
+so each full search is followed by a pause of TINY_LOOK_MS."""
 
 
 @dataclass(slots=True)
@@ -83,10 +87,12 @@ class Borrower:
     _lanes: Lanes  # this node's pools, with its own waiting tasks
     _slot_finder: SlotFinder  # finds room for the tasks of other nodes
     _gate: LimitGate
-    """Says how much the limits of rate and concurrency allow, and how long the ledger takes to answer."""
+    """Knows the queues' weights, and how much the limits of rate and concurrency allow. It also measures how long
+    the ledger takes to answer: if that is long, the machines are slow, so a wish may take longer, too."""
     _numbers: Iterator[int]  # gives out the tickets, by which answers name their wishes
     _serves: Callable[[str], bool]
-    """Whether this node's own workers, or remote ones that it reaches, run tasks of a queue."""
+    """Whether this node's own workers, or workers on other machines that are connected to it, run tasks of a
+    queue."""
 
     heard: HeardOffers = field(init=False)
     """What the other nodes offer."""
@@ -128,10 +134,10 @@ class Borrower:
     def wishes(
         self, session: int, paused: frozenset[str], now_ms: int, only_urgent: bool
     ) -> Iterator[m.Borrow]:
-        """Yields a wish for each offer for which there is a slot. If this node's own tasks wait, the caller first
-        asks with ``only_urgent``, for the offers that go ahead of them. It then claims its own tasks, and asks for
-        the slots that are left, unless its next request to the ledger is full already. ``paused``: the queues whose
-        tasks this node does not claim now."""
+        """Yields a wish for each offer for which there is a slot, and no wish yet. If this node's own tasks wait,
+        the caller first asks with ``only_urgent``, for the offers that go ahead of them. It then claims its own
+        tasks, and asks for the slots that are left, unless it already has as many tasks as one request to the
+        ledger may carry. ``paused``: the queues whose tasks this node does not claim now."""
         if now_ms < self._looked_ms + TINY_LOOK_MS and self._lanes.wait_only_below(TINY_US):
             self.heard.look_ms = self._looked_ms + TINY_LOOK_MS
             return
@@ -139,7 +145,7 @@ class Borrower:
             self._looked_ms = now_ms
         kinds = self.heard.by_kind(session, now_ms)
         lanes = {kind: lane for kind in kinds if (lane := self._lane_for(*kind, paused)) is not None}
-        levels = None  # most calls make no wish, and do not need them
+        levels = None  # made only for a wish, which asks for tasks as urgent as the next best offer
         places = {}
         for kind, lane in lanes.items():
             sort_key = _sort_key_of(kinds[kind][0][1], now_ms)
@@ -154,7 +160,7 @@ class Borrower:
                     continue
                 least_ms = self._least_ms(lanes[kind], offer, paused, now_ms) if only_urgent else None
                 if least_ms is not None and offer.waited_ms < least_ms:
-                    break  # sorted by urgency: no further offer beats this one by OLDER_MS or more
+                    break  # offers are sorted only to within OLDER_MS, so one that just qualifies may be missed
                 asking = self._asking_for(owner, kind)
                 if (count := _unasked(offer, asking)) <= 0:
                     continue
@@ -188,9 +194,9 @@ class Borrower:
         """Returns the least ``waited_ms`` with which tasks like the offered ones go ahead of those that wait here;
         None if none waits, or pauses and limits hold back all that do; _NEVER if it is another queue's turn."""
         sort_key = _sort_key_of(offer, now_ms)
-        # A queue's *place* is a pair, and the lowest is next. The first part is 0, unless a Celery application is
-        # configured as for Redis, where priorities also count between queues: then it is lower for a more urgent
-        # first task. The second, its *turn*, grows by the time that its tasks take, divided by its weight.
+        # A queue's *place* is a pair, and the lowest is next. The first part is 0, except in the strict mode: then
+        # it is lower if the queue's first task has a higher priority, or the queue a better rank. The second, its
+        # *turn*, grows by the time that its tasks take, divided by its weight.
         place = lane.waiting.place_of(offer.queue, sort_key)
         # What ``waited_ms`` would be for a task of the offered level that has only just become ready.
         just_ready_ms = offer.waited_ms - (now_ms - ready_ms_of(sort_key))
@@ -224,8 +230,9 @@ class Borrower:
         if not loan.tasks and left and (wish.waited_ms is None or left.waited_ms >= wish.waited_ms):
             # The owner has lent nothing, but still offers (``loan.left``) tasks that are urgent enough for the
             # wish. An offer counts all waiting tasks, and only at a wish does the owner check which it may lend.
-            # For example, it keeps tasks so old that the ledger may have forgotten their run. Asking again at once
-            # would bring nothing, so forget this offer until the owner sends it again.
+            # For example, the ledger forgets some executed tasks after weeks. A message that is older may be of a
+            # task that has run. Only its owner can see that age, so it keeps the task. Asking again at once would
+            # bring nothing, so forget this offer until the owner sends it again.
             self.heard.forget(wish.session, kind)
         if session == asking.session and now_ms < asking.asked_ms + ASK_MS:
             self._guests += [(_guest(each, now_ms), now_ms + LOAN_MS) for each in loan.tasks]
@@ -239,8 +246,9 @@ class Borrower:
             lane = self._lane_for(rest.batch.queue, rest.batch.handler, paused) if now_ms < until_ms else None
             while lane is not None:
                 if (piece := self._slot_finder.seat_guest(rest, self._gate, now_ms)) is None:
-                    # There is no room now, but keep the guest: the room for short tasks changes from moment to
-                    # moment. If this node forgot the guest, nobody would run it until its owner takes it back.
+                    # There is no room now, but keep the guest: short tasks are claimed ahead, by how long the
+                    # claimed ones will take, so their room changes from moment to moment. If this node forgot the
+                    # guest, nobody would run it until its owner takes it back.
                     self._guests.append((rest, until_ms))
                     break
                 self._account_for(lane, piece)

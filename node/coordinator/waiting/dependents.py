@@ -4,12 +4,14 @@
                      |                          |
                      `-- the awaited task ended --> looked at again: it runs, or waits for the next
 
-Such a task is a *dependent*. It goes to the store at once if it came from there, or must keep an order (``per``,
-as among one customer's tasks), because later tasks of that order may overtake it only while it is in the store. The
-*store* is a table beside the log, in which waiting tasks have *rows*. A *piece* is some neighbouring tasks of one
-batch. A partition's *position* is the offset at which its next owner would begin to read. A task's id is a number,
-or 16 bytes (*keyed*): the hash of its idempotency key, or random. A *proposal* is a batch of commands that the
-ledger applies in one step.
+Such a task is a *dependent*. The *log* has the submitted tasks, in *partitions* that each have one node as their
+owner. The *store* is a table beside the log, in which waiting tasks have *rows*. The caller sends a dependent there
+at once if it came from there, or must keep an order (``per``, as among one customer's tasks). By the rule of
+orders, a dependent does not hold back later tasks while it waits, and ``is_waiting`` can show that only for a row.
+A *batch* is tasks that were stored together, and a *piece* is some neighbouring tasks of one batch. A partition's
+*position* is the offset at which its next owner would begin to read. A task's id is a number, or 16 bytes
+(*keyed*): the hash of its idempotency key, or random. A *proposal* is a list of commands that the ledger applies
+in one step.
 
 Only the *ledger* (the cluster's replicated record of tasks) says whether a task has ended: executed, which is
 final, or *failed* (dead or cancelled), which a person's retry undoes. So a dependent never starts early, whatever
@@ -80,9 +82,10 @@ still wait."""
 _STARTED = frozenset({"retry", "released", "testimony"})
 """The ledger's ``TaskState.why`` says why a task waits. These values prove that a node has once claimed the task to
 run it, and so that the tasks before it had ended: an attempt failed ("retry"), the claim was given back
-("released"), or the node reported on it after a crash ("testimony"). "ruled" is left out. It means that the task
-was *in doubt* (nobody knew whether it had run), and was declared not executed. That is no proof, because a recovery
-from a backup also puts dependents in doubt that never could start."""
+("released"), or the node reported after a crash that the task had failed or never begun ("testimony"). "ruled" is
+left out. It means that the task was *in doubt* (nobody knew whether it had run), and a check, a policy or a person
+has declared it not executed. That is no proof: a recovery from a backup cannot know which tasks have run since, so
+it also puts dependents in doubt that never could start."""
 _NOT_WALKED = Before(0, None)
 """What ``before`` returns while the dependent's flow was not walked yet, or must be walked again: it awaits the id
 0, which no task has, and no failed task is known."""
@@ -93,11 +96,11 @@ def look_before(ledger: LedgerReads, batch: TaskBatch) -> Before:
     there is none. With ``if_fails="cancel"``, nothing is awaited once a task has failed."""
     after = batch.after
     # With ``unique`` or ``debounce``, a task may be *merged* into another one, its *lead*, which runs in its place.
-    # A recovery from a backup may have lost that record for a task in ``after``, so its possible leads are awaited,
-    # too. They are not if all these dependents were claimed before (``fence``: the number of the last claim; 0:
-    # none). In that case a node has already found the dependents free to start, or the recovery has put them in
-    # doubt. If a lead has not ended, the recovery leaves such dependents to a person, because the lead may itself
-    # be waiting for them (node/recovery/lost_merges.py).
+    # A recovery from a backup may have lost that record for a task in ``after``, so the unfinished tasks that may
+    # be its lead are awaited, too. Dependents that all have a ``fence`` skip this. A task gets that number with a
+    # claim, or when a recovery puts it in doubt. After a claim, its wait is known to be over. After the recovery, a
+    # person decides whether it may start: a possible lead may have this dependent in its own ``after``, and then
+    # both would wait for ever (node/recovery/lost_merges.py).
     if ledger.values.lost_leads and not all(ledger.describe(each).fence for each in batch.ids):
         after = with_lost_leads(ledger, after)
     still = failed = -1
@@ -169,8 +172,9 @@ class _Awaited(NamedTuple):
     id: TaskId
     end: Outcome | None
     """How that task had ended when the row was indexed; None: it had not. A row may wait for a task that has ended:
-    for a dead or cancelled one until a person retries it, or, in a flow, for an executed one if the node cannot
-    read which tasks it has submitted. If the ledger says something else by now, the wait may be over."""
+    for a dead or cancelled one until a person retries it, or, in a flow, for an executed one whose list of children
+    is missing or unreadable, so that nobody can tell whether the flow is over. If the ledger says something else by
+    now, the wait may be over."""
     is_only: bool
     """Whether only the end of this task lets the row's tasks go on. Otherwise the failure of another task or a
     change in their flow may do so, too, and the row is checked at intervals."""
@@ -207,8 +211,8 @@ class Dependents:
         self._chained = 0
         """How many pieces of ``_here`` wait only for the batch just before them in their partition
         (``is_chained``). This node will probably run that batch itself, and so see its end at once. If all pieces
-        are of this kind, and ``_rows`` is empty, the node needs no prompt news of tasks that end on other nodes
-        (``awaits_other_nodes``)."""
+        are of this kind, and ``_rows`` is empty, the node need not hear at once of tasks that end on other nodes,
+        so its replica of the ledger may lag to save messages (``awaits_other_nodes``)."""
         self.tasks = 0
         """How many tasks ``_here`` has, to compare with HERE_MAX. Those in ``flows`` and ``_cancels`` do not
         count."""
@@ -218,8 +222,9 @@ class Dependents:
     def alike(self, piece: TaskSlice) -> list[TaskSlice]:
         """Divides the piece into parts whose tasks wait for the same. Call it before ``holds`` and ``before``.
 
-        A dependent may itself be a part of the flow that it waits for. The other dependents of the flow then wait
-        for it, too. If it stayed in one piece with them, that piece would wait for itself."""
+        A dependent may itself be a part of the flow that it waits for. Such *inner* dependents wait for the rest of
+        the flow, but not for each other. The other dependents of the flow wait for them, too. If both kinds stayed
+        in one piece, that piece would wait for itself."""
         if (flow := flow_of(piece.batch)) is None or (state := self.flows.state(flow)) is None:
             return [piece]
         return [part for part, _ in divided(piece, state.all_inner.spans(piece.ids))]
@@ -231,8 +236,8 @@ class Dependents:
             return Before(None, None)
         found = self._awaited_by(piece)
         if flow_of(piece.batch) is not None:
-            # Unlike below, a dependent of a flow waits even if it has started before: a person may since have
-            # retried a failed task of the flow, which may submit further ones.
+            # Unlike below, an earlier claim does not end the wait for a flow: a person may since have retried a
+            # failed task of the flow, which may submit further ones.
             return found
         if not isinstance(found.awaited, bytes) or self._ledger.describe(found.awaited).state != "new":
             return found
@@ -387,9 +392,10 @@ class Dependents:
     # --- what the store has -------------------------------------------------------------------------------------
 
     def assign(self, epochs: Mapping[int, int]) -> None:
-        """Forgets what belongs to partitions that are not ours any more, or that this node has got anew.
-        On Kafka a partition has one queue, and is not read while that queue is paused. ``epochs`` has our
-        partitions without such paused ones. So their rows are forgotten, too, but their pieces in memory stay."""
+        """Forgets the waiting pieces, cancels and rows of partitions that are not ours any more, or that this node
+        has got anew. ``freed`` is left as it is, and ``walked`` drops such pieces of ``flows`` later. If the log is
+        Kafka, a partition has only one queue, and ``epochs`` leaves it out while that queue is paused. So its rows
+        are forgotten, too, until a scan finds them after the pause. Its pieces in memory stay."""
         pieces = self._here.items()
         for number in [number for number, (_, _, piece) in pieces if not self._partitions.is_ours(piece)]:
             self._take(number)
@@ -412,7 +418,8 @@ class Dependents:
     def is_waiting(self, reservation: Reservation) -> bool:
         """Tasks that run in order (``per``) may overtake an earlier one while that waits for other tasks. Returns
         whether it surely still waits: its row is in the index, and the awaited task has not changed since. False
-        may also mean "unknown". ``reservation``: the earlier task's offset and row."""
+        may also mean "unknown". ``reservation`` keeps the earlier task's place in that order: it has the task's
+        offset and row. The index may have a row with other bounds for the same offset."""
         row = reservation.row
         offset = reservation.offset
         rows = self._rows_like(row)
@@ -423,8 +430,9 @@ class Dependents:
         return awaited is not None and self._end_of(awaited.id) is awaited.end
 
     def _rows_like(self, row: WaitRow) -> Mapping[WaitRow, _Awaited]:
-        # The row's ``due_ms`` is WHEN_EXECUTED_MS + 2 * (key of the awaited task), plus 1 if its tasks may have
-        # run so long ago that the ledger has forgotten it (``may_have_run``).
+        # The row's ``due_ms`` is WHEN_EXECUTED_MS + 2 * (key of the awaited task), plus 1 if its message was very
+        # old when it was stored (``may_have_run``). The tasks may then have run already, and the ledger have
+        # forgotten it.
         return self._rows.get((row.due_ms - WHEN_EXECUTED_MS) >> 1, {})
 
     def unknown(self, rows: Iterable[WaitRow]) -> list[WaitRow]:

@@ -1,10 +1,11 @@
 """Asks the log's store whether somebody has rescheduled tasks that this node has read from the log (no I/O).
 
-The *store* is a table of waiting tasks beside the log. A person may *reschedule* a task. That gives it a *row* in
-the store, and leaves its message in the log as it is. So a task that has spent its delay in memory (up to 2 s:
-node/coordinator/waiting/delay_rules.py) is looked up there before it runs. So is a task that was just read from the
-log and waits for a retry, because the partition's former owner may have stored it. If the task has a row, that row
-says when it is due.
+The *log* has the messages of submitted tasks, and the *store* is a table of waiting tasks beside it. A person may
+*reschedule* a task that waits for a delay or a retry, and no other. That gives it a *row* in the store, and leaves
+its message as it is. So two kinds of tasks are looked up before they run. The first has spent its delay in memory
+(up to 2 s: node/coordinator/waiting/delay_rules.py). The second was just read from the log, and the cluster's
+record says that it waits for a retry: the partition's former owner may have stored it. If the task has a row, that
+row says when it is due.
 
 A *piece* is a ``TaskSlice``: some tasks in memory that are in the same state. A partition's *position* is the
 offset at which its next owner would begin to read. A *ticket* is the number by which the store's answer names its
@@ -24,7 +25,7 @@ from oncekeeper.node.coordinator.base import messages as m
 from oncekeeper.node.coordinator.base.partitions import Partitions
 from oncekeeper.node.coordinator.base.slices import SliceState, TaskSlice
 
-LOOK_UP_MAX = 256  # the most pieces in one LookUp, so that it takes the event loop only a few milliseconds
+LOOK_UP_MAX = 256  # the most pieces in one LookUp, because the caller queries the store on its event loop
 
 
 @define(eq=False, slots=False)
@@ -50,8 +51,8 @@ class RowLookUps:
 
     def add(self, piece: TaskSlice) -> None:
         """Queues a look-up for a retry, or for a task whose message names a due time that has come. Meanwhile the
-        piece has the state STORING, although nothing is written. The piece is dropped if this node has lost its
-        partition since reading it."""
+        piece has the state STORING, which stands for any wait for the store, also for a read. The piece is dropped
+        if this node has lost its partition since reading it."""
         piece.enter(SliceState.STORING)
         if self._partitions.is_ours(piece):
             self.to_look.append(piece)

@@ -1,21 +1,22 @@
 """Knows which orders may have strays, and tells the other nodes (strays.py; no I/O).
 
 An *order* is a rule under which the tasks of one customer, for example, start as they were submitted. The option
-``per`` names the argument that has the customer. In this file an order is identified by its name. A *debounce* (a
-newer task replaces a waiting one) is an order, too, with the name of its handler. A submitter that knows the rule
-puts a customer's tasks into one partition. A *stray* is a task whose submitter lacked the rule, so it may stand in
-any. While an order has strays, every node must *search* all partitions for its tasks.
+``per`` names the argument that has the customer. In this file an order is identified by its name, which the option
+``ordered`` gives. A *debounce* (a newer task replaces a waiting one) is an order, too, with the name of its
+handler. A submitter that knows the rule puts a customer's tasks into one partition. A *stray* is a task whose
+submitter lacked the rule, so it may stand in any partition. While an order has strays, every node must *search* all
+partitions, so that it starts no task before an earlier one of the same customer.
 
 That costs time, so the *ledger* (the cluster's replicated record of tasks) has a *note* for each order: until when
 it may have strays, by the ledger's own clock. A node that knows of a stray keeps moving that time on. So a stray
 may wait for as long as it needs.
 
-A deploy that changes an order's name or ``per`` makes strays of all its waiting tasks, and no node need meet one:
-they may be in the *store* (a table of waiting tasks, which a node reads only when their wait may be over), or with
-a node that still has the old code. So a note also says which rules the sender's handlers have. A node that finds
-other rules there than its own acts as if it had met a stray. While nodes differ in their code, they thus keep each
-other searching. If a deploy removes an order, the nodes note that, too: the tasks that are submitted then are
-strays when the order comes back.
+A deploy that changes an order's name or ``per`` makes strays of all its waiting tasks, and it may be that no node
+reads one: they may be in the *store* (a table of waiting tasks, which a node reads only when their wait may be
+over), or with a node that still has the old code. So with each note, a node also tells the ledger the rules of that
+order's handlers in its own code. A node that finds other rules there than its own acts as if it had met a stray.
+While nodes differ in their code, they thus keep each other searching. If a deploy removes an order, the nodes note
+that, too: the tasks that are submitted then are strays when the order comes back.
 """
 
 from __future__ import annotations
@@ -53,15 +54,15 @@ class StrayNotes:
     """When ``commands`` are next made (monotonic clock); 0: at the next ``poll``."""
     _rules: dict[str, dict[str, str]] = field(factory=dict, init=False)
     """By the name of the order, and then of each of its handlers in this node's code: that handler's ``per`` and
-    ``ordered`` as one text. The ledger's ``noted_rules`` has such a text for each handler, to compare with. Other
-    parts of a rule, such as limits, are left out, because a change of them makes no strays."""
+    ``ordered`` (the order's name) as one text. The ledger's ``noted_rules`` has such a text for each handler, to
+    compare with. Other parts of a rule, such as limits, are left out, because a change of them makes no strays."""
     _unordered: set[str] = field(factory=set, init=False)
     """The names of this node's handlers that have no order. If the ledger still has a rule for one, a deploy has
     removed its order, and ``poll`` notes that."""
 
     def know(self, handlers: Iterable[str], orders: Mapping[str, DeclaredOrder]) -> None:
         """Takes the names of all handlers in this node's code. ``orders`` has those that are ordered or debounced,
-        by the handler's name, each with its order's name and its rule."""
+        by the handler's name, each with its order's name and its rule, which the caller has already found valid."""
         self._unordered = {handler for handler in handlers if handler not in orders}
         self._rules = {}
         for handler, order in orders.items():
@@ -114,9 +115,9 @@ class StrayNotes:
 
     def poll(self, now_ms: int, found: Iterable[str], searched: Iterable[str]) -> None:
         """Makes the commands, if it is time. ``found``: the orders whose notes must not expire. Those are the ones
-        of which searches have found strays that still wait, and during a slow search all with an unexpired note,
-        because it may yet find their strays. ``searched``: the orders of which searches have read all waiting
-        tasks, in the log and the store."""
+        of which searches have found strays that still wait, and, once a search has run for 10 s, all with an
+        unexpired note, because it may yet find their strays. ``searched``: the orders of which searches have read
+        all waiting tasks, in the log and the store."""
         if now_ms < self._note_ms:
             return
         self._note_ms = now_ms + NOTE_AGAIN_MS
