@@ -7,10 +7,12 @@ about to go to a worker, or is being settled. Settlements wait for the next *pro
 ledger together (node/coordinator/claimer.py). A task that has failed for good (a *dead letter*) is *parked* before
 that: its message is stored for a person.
 
-A *piece* is a part of one batch of tasks, or single tasks that the node has joined. A *Work* is the tasks that a
-worker gets in one message. ``piece.seat`` names the remote worker that gets them; it is None for this node's own
-workers. A *slot* is a worker's room for one running task. A *suspect* is a task *in doubt*: it may or may not have
-taken effect. A *pulled* task is fetched and run by a program outside of the cluster.
+A *piece* is a part of one batch of tasks, or tasks that were submitted singly, and that the node treats as one to
+save time. A *Work* is the tasks that a worker gets in one message. ``piece.seat`` names the *remote worker* that
+gets them, a process on another machine that holds its claims itself; it is None for this node's own workers. A
+*slot* is a worker's room for one running task. A *suspect* is a task *in doubt*: it may or may not have taken
+effect. A *pulled* task is fetched over HTTP and run by a program outside of the cluster, while the node holds its
+claim.
 """
 
 from __future__ import annotations
@@ -60,7 +62,8 @@ class Dispatcher:
     def __init__(self, state: CoordinatorState, intake: Intake) -> None:
         self._state = state
         self._lanes = state.lanes
-        """The pools of workers. It knows the handlers, and counts the claimed tasks of each."""
+        """The *lanes*: each is a pool of workers, with the tasks that wait for it. Also knows the handlers, and
+        counts each handler's claimed tasks."""
         self._ledger = state.ledger  # this node's replica, which may lag
         self._settings = state.settings
         self._partitions = state.partitions  # the partitions that this node owns
@@ -94,8 +97,8 @@ class Dispatcher:
         holder = session if piece.seat is None else piece.seat.lease
         closing = Closing(piece, span.fence, holder, span.detail, self._state.wall_ms)
         if not self._may_start(session, span.fence):
-            # The node is stopping, or has lost its lease since (see ``_may_start``). Tell the ledger that the tasks
-            # never started. Then the next node can claim them at once, and they are not in doubt.
+            # The node is stopping, or has been unsure of its session since (see ``_may_start``). Tell the ledger
+            # that the tasks never started. Then the next node can claim them at once, and they are not in doubt.
             self._closings.append(closing.ended(Result.RELEASED))
         elif (
             info is None
@@ -125,7 +128,8 @@ class Dispatcher:
             self._dead(closing, reason)
         elif span.detail == 1 and self._partitions.may_have_run(piece):
             # The ledger calls this the first attempt, but the task is so old that an earlier run may be forgotten.
-            # Put it in doubt, so that its handler's ``on_doubt`` decides.
+            # Put it in doubt, so that its handler's ``on_doubt`` decides: to run it, skip it, look for its effect,
+            # or ask a person.
             closing.error = FORGOTTEN
             self._closings.append(closing.doubted(Lost.UNKNOWN))  # nobody knows if it has ever started
         elif self._stops.holds(piece):  # the cancel has come before the answer to the claim
@@ -143,7 +147,8 @@ class Dispatcher:
 
     def _start_unless_repeated(self, claim: Closing, info: HandlerInfo, asked_ms: int) -> None:
         """Puts a task in doubt if one with the same idempotency key may have run in another queue of its handler.
-        It then waits for a person, whatever its ``on_doubt``. The other tasks go on."""
+        ``_suspects`` later finds the same repeat, and so leaves the task to a person, whatever its ``on_doubt``.
+        The other tasks go on."""
         at = 0
         for count, reason in self._moved_keys.repeats(claim.piece, claim.fence, claim.attempt, info):
             part = claim.part(at, count)
@@ -169,14 +174,14 @@ class Dispatcher:
                 self._dispatch(part, info, asked_ms)
 
     def _may_start(self, session: int, fence: int) -> bool:
-        """Whether tasks may start under this claim. A node's *lease* is the time for which it is sure without a
-        break that its session is live. The ledger may have put a claim from before the present lease in doubt
-        meanwhile. A fence is the index of the ledger's entry that granted it, so it shows whether the claim is that
-        old."""
+        """Whether tasks may start under this claim. The node has been sure without a break that its session is live
+        since the entry ``leased_at``. The ledger may have put an earlier claim in doubt meanwhile. A fence is the
+        index of the ledger's entry that granted it, so it shows whether the claim is that old."""
         return session == self._state.session and fence > self._state.leased_at and not self._state.draining
 
     def _dispatch(self, claim: Closing, info: HandlerInfo, asked_ms: int = 0) -> None:
-        """``asked_ms``: as in ``granted``; 0: unknown, as for tasks that a worker has given back."""
+        """``asked_ms``: as in ``granted``; 0: unknown, as for tasks that a worker has given back. The attempt
+        cannot be older, so a check needs no records from before that time."""
         piece = claim.piece
         holder = claim.session
         s = self._settings
@@ -189,7 +194,8 @@ class Dispatcher:
             # needs its own Work.
             chunk = 1
         elif piece.seat is not None and piece.seat.parts == SLOT:
-            # Each task needs a whole slot of a remote worker, which can only take or refuse a whole Work.
+            # Each task needs all the ``parts`` of a slot of a remote worker, which can only take or refuse a whole
+            # Work.
             chunk = 1
         elif info.kind == "isolated":
             chunk = lane.isolated_chunk(info)
@@ -215,7 +221,8 @@ class Dispatcher:
     def adopt_orphans(self) -> None:
         """An *orphan* is a task of our partitions whose claim a remote worker holds, and for whose report this node
         does not wait. The node that made the claim may be gone, or may have given up waiting, and then nobody would
-        settle it. So this node asks the worker for the report."""
+        settle it. So this node asks the worker for the report. If it cannot, the tasks wait for ``held_look_ms``
+        and are looked at again; HELD means here that somebody holds their claim."""
         state = self._state
         for orphan in state.orphans.take():
             for piece, claim in divided(orphan, self._ledger.claims(orphan.ids)):
@@ -283,8 +290,8 @@ class Dispatcher:
         """The worker has refused the tasks' arguments. Returns whether the tasks wait for a node with other code;
         if not, they become dead letters."""
         # GUEST: the owner of the task's partition has lent it to this node to run. Such a task waits at its owner,
-        # which may lend it again. So do not record its id as refused, as ``leaves`` would. Only ask whether another
-        # node may have other code.
+        # which may lend it again. So do not record its id as refused, as ``leaves`` would, to keep it from this
+        # node's workers. Only ask whether another node may have the handler: if none has, ``wait_ms`` is 0.
         if piece.epoch == GUEST:
             return self._other_apps.wait_ms(piece.batch.handler, self._state.now_ms) > 0
         return self._other_apps.leaves(piece.ids)
@@ -340,14 +347,17 @@ class Dispatcher:
         """Stores the tasks for a person. If the application has a handler that wants to be told of them, also
         submits a task for that handler, a *notice* (see ``notices``).
 
-        ``kind``: "dead" or "suspect". ``fence``: for suspects, the claim that was lost."""
+        ``kind``: "dead" or "suspect". ``put``: the closing of the dead letters, or the suspects' piece. ``fence``:
+        for suspects, the claim that was lost."""
         piece = put.piece if isinstance(put, Closing) else put
         # The notice must be stored in any case, and its queue may refuse a large one. So it gets only a size that
-        # every queue takes.
+        # every queue takes. ``occasions`` go into the notices' keys, so that a task that is parked twice for one
+        # failure causes one notice.
         bytes_max = self._partitions.costs.sure_body_bytes
         occasions = occasions_of(put, fence, self._ledger)
-        # A notice may have to wait until the ledger shows how the parked task has ended. If this node crashes
-        # before it has settled the task as dead, the task may still end well.
+        # The notice of a dead letter waits until the ledger shows how that task has ended, unless the ledger's
+        # version is too old. If this node crashes before it has settled the task as dead, the task may still end
+        # well.
         waits = may_wait(kind, self._ledger)
         told = notices(
             kind, piece, occasions, reason, self._lanes.handlers, self._state.wall_ms, bytes_max, waits
@@ -366,9 +376,9 @@ class Dispatcher:
     def park_held(self) -> None:
         """Parks the suspects that need a person.
 
-        Those that the ledger already shows as *held* for a person were parked before, so the node may forget them,
-        and the partition's next owner need not read them. But the person may have decided since, so the node first
-        makes sure that its replica is up to date."""
+        Those that the ledger already shows as *held* for a person were parked before. Their messages are safe
+        outside of the partition, so the node may forget them, and the partition's next owner need not read them.
+        But the person may have decided since, so the node first makes sure that its replica is up to date."""
         for piece, reason, fence in self._suspects.to_park.take():
             self.park("suspect", piece, reason, fence)
         for piece in self._suspects.held.take():

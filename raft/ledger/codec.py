@@ -6,8 +6,8 @@ raft/ledger/commands.py. Bytes that are no well-typed ``Proposal`` raise ``Codec
 unpickled, the bytes contain no class names, and their size is checked against a limit before they are decoded.
 
 A snapshot is ``magic, version, length, CRC32C, body``, and its body is the ledger's whole state. The version is
-that of the rules which this ledger follows (raft/ledger/versions.py), so that an older program refuses the whole
-snapshot instead of misreading a part of it.
+that of the rules which this ledger follows (raft/ledger/versions.py), and the caller of ``open_snapshot`` checks
+it. So an older program refuses the whole snapshot instead of misreading a part of it.
 """
 
 from __future__ import annotations
@@ -23,9 +23,9 @@ from oncekeeper.raft.ledger.commands import Proposal
 
 PROPOSAL_VERSION = 1  # of a proposal's byte format, not of the ledger's rules
 PROPOSAL_BYTES_MAX = 32 * 1024 * 1024
-"""One command may name 1,048,576 tasks by default, whose ids take 18 MiB if each has 16 bytes. This limit leaves
-room for such a command. Its other fields, such as a checksum for each task, and the proposal's other commands must
-fit into the rest."""
+"""One command may name 1,048,576 tasks by default, whose ids take 18 MiB if each has 16 bytes, and 2 of framing.
+This limit leaves room for such a command. Its other fields, such as a checksum for each task, and the proposal's
+other commands must fit into the rest."""
 
 _SNAPSHOT_MAGIC = b"OKsnap"
 _SNAPSHOT_HEAD = struct.Struct(">6sBQI")  # magic, version, the body's length in bytes, CRC32C

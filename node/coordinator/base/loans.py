@@ -53,9 +53,9 @@ class Offer(msgspec.Struct, frozen=True, array_like=True):
     count: int
     """How many such tasks wait in that node's memory. It may refuse to lend some of them."""
     waited_ms: int
-    """How urgent the first of them is; higher is more urgent. For an ordinary task that is how long it has waited.
-    Priority, for example, adds or subtracts far more than any wait (node/coordinator/scheduling/urgency.py). It is
-    a duration, so the nodes' clocks need not agree."""
+    """How urgent the first of them is; higher is more urgent. It is how long the task has waited, shifted by far
+    more than any wait for its priority, its queue's rank if it has one, and whether it is a delayed task that has
+    become due (node/coordinator/scheduling/urgency.py). It is a duration, so the nodes' clocks need not agree."""
 
     @property
     def kind(self) -> Kind:
@@ -79,7 +79,7 @@ class Wish(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     code: Annotated[str, Meta(description="as in the offer")]
     count: Annotated[int, Meta(ge=1, le=LOAN_TASKS_MAX)]
     waited_ms: Annotated[int | None, Meta(description="only tasks that have waited at least so long")] = None
-    """The least urgency, counted as in ``Offer.waited_ms``, so with the priority. None: any."""
+    """The least urgency. The wait is counted as in ``Offer.waited_ms``, so a priority shifts it. None: any."""
 
 
 class LentTasks(msgspec.Struct, frozen=True):
@@ -90,23 +90,25 @@ class LentTasks(msgspec.Struct, frozen=True):
     """With ``partition``: where the first of them stands in the log."""
     batch: TaskBatch  # has only the lent tasks
     row: WaitRow | None
-    """Their row in the *store*, a table of waiting tasks beside the log. None: they came from the log."""
+    """Their row in the *store*, a table of waiting tasks beside the log. It has their place and what they waited
+    for, so the borrower can treat them as if it had fetched them itself. None: they came from the log."""
     ready_ms: int
     """Since when they could run (wall clock); 0: unknown."""
     waited_ms: int
     """As in Offer."""
     key_places: tuple[int, ...] = ()
     parents: Ids = NO_IDS
-    """With ``key_places``: the parts of ``batch.after`` (the tasks that these wait for) that its encoding drops.
-    An id is a number or 16 bytes, and the encoding puts all ranges of numbers first. ``key_places`` restores the
-    order in which the tasks were named: for each 16-byte id, how many ranges came before it; empty if all ranges
-    came first. The borrower needs that order, because the handler gets the awaited tasks' results in it.
+    """With ``key_places``: the parts of ``batch.after`` (the tasks that these have waited for) that its encoding
+    drops. An id is a number or 16 bytes, and the encoding puts all ranges of numbers first. ``key_places`` restores
+    the order in which the tasks were named: for each 16-byte id, how many ranges came before it; empty if all
+    ranges came first. The borrower needs that order, because the handler gets the awaited tasks' results in it.
 
-    ``parents`` are those awaited tasks for which all that they submit, to any depth, is awaited too."""
+    ``parents`` are those awaited tasks for which all that they submit, to any depth, was awaited too. They travel
+    so that the borrower has the whole message, which it stores if a task fails for good."""
     after_order: str = ""
-    """A third part of ``batch.after`` that its encoding drops (``FlowIds.order``). If the awaited tasks were named
-    in very many parts, their ids are sorted, and this text has the order in which they were named. Otherwise it is
-    empty."""
+    """A third part of ``batch.after`` that its encoding drops. If the awaited tasks make very many separate ranges
+    and 16-byte ids, they are sorted to save room, and this text encodes the order in which they were named
+    (oncekeeper/message/after_order.py). Otherwise it is empty."""
 
     @classmethod
     def of(cls, piece: TaskSlice, waited_ms: int) -> LentTasks:

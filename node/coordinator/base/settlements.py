@@ -62,7 +62,7 @@ class Closing:
     slow ones (BEHIND_SLOW in worker/held_up.py), their claim is released, and those workers get no more tasks for a
     while."""
     trace: str = ""  # the traceback, if the handler has raised
-    cause: Cause | None = None  # what similar failures have in common, to group them; see also ``is_unfit``
+    cause: Cause | None = None  # to group failures: the error's text without details, and where it arose
     number: int = 0
     """The number of the Work that had the tasks. The worker's journal, which records starts and ends, keeps that
     Work until the ledger has the settlement. 0: there was no Work, or the journal was told to forget it already.
@@ -77,20 +77,23 @@ class Closing:
     starts could bunch up, and exceed the rate."""
     grace_ms: int = 0
     """How long the tasks may run on after their holder has ceased to be sure that it is still registered, so that
-    they can finish while the cluster pauses; 0: not at all. Then they are killed, and are in doubt."""
+    they can finish during a network outage or an election; 0: not at all. Then they are killed, and are in
+    doubt."""
     result: Result = Result.DONE
     """What the ledger is told."""
     delay_ms: int = 0
     """With RETRY: how long the tasks wait for their next attempt. With DOUBT: how long an outside program may still
-    run them. Before ``ended`` is called: that time as the worker has reported it. If that is 0, a retry gets the
-    usual backoff (``retry_delay_ms``)."""
+    run them. Until ``ended`` sets it, it has what the worker has reported: the delay that the handler has asked
+    for, or the outside program's remaining time. If the handler has asked for none, a retry gets the usual backoff
+    (``retry_delay_ms``)."""
     culprit: Culprit = Culprit.ITSELF
     """If the worker was lost or a time limit was hit: what may be to blame. ITSELF: these tasks. ANY_TASK: any task
     in their process. NODE: the node. LATER_TASK: one that began after these had returned, and before their outcome
     was reported."""
     ran_on: bool = False
     """Whether the tasks still ran a second or more after the end of ``grace_ms``, as on a frozen machine. With
-    DOUBT the ledger is told, because it may have let them run again meanwhile."""
+    DOUBT the ledger is told, so that people can be warned: the doubt may have been resolved as "not executed"
+    meanwhile, and the tasks have run a second time."""
     doubt: Lost = Lost.STARTED
     """Why the tasks are in doubt, if ``result`` is DOUBT. STARTED: their end is unknown. SHARED: any task in their
     process may be to blame, so from now on each gets its own process. RAN_ON: they ran beyond ``grace_ms``
@@ -211,6 +214,7 @@ class Closings:
 
 def closings_of(closing: Closing, ended: Ended, info: HandlerInfo, past: Past | None) -> Iterator[Closing]:
     """Yields how to settle a claim whose tasks started and ended like this. DEAD tasks must be parked first.
+    INVALID means that another attempt would not help, as when the arguments do not fit the handler.
 
     ``past``: what the ledger remembers of the tasks' earlier attempts. None if the ledger's version is too old to
     remember that: then every lost attempt uses up a retry."""
@@ -255,8 +259,9 @@ def is_unfit(closing: Closing, ended: Ended, info: HandlerInfo) -> bool:
 def end_before_start(attempt: int, past: Past, info: HandlerInfo, lost_attempts_max: int) -> str:
     """Returns why a task that was granted this attempt is settled as DEAD instead; "" if it may run.
 
-    ``past.is_given_up``: the task's last allowed attempt was in doubt, and has then turned out to have failed. The
-    ledger does not know how many retries a handler allows, so the node that claims the task next must end it."""
+    ``past.is_given_up``: an attempt was in doubt, and has then turned out to have failed. It was the last allowed
+    one, or the handler had said that a retry would not help (``gave_up``). The ledger does not know how many
+    retries a handler allows, so the node that claims the task next must end it."""
     if past.is_given_up(info.retries):
         how = "its handler gave up" if past.gave_up else "it failed, and had no retry left"
         return f"{how}; the error was lost with the node"
@@ -290,14 +295,15 @@ def make_work(
 ) -> Work:
     """Returns the Work that a worker gets for a piece.
 
-    If the tasks are steps of a workflow, the worker itself may tell the workflow of their end (``may_report``).
-    That needs new enough nodes and workers, which only ``ledger`` can show. So if ``ledger`` is None, the worker
-    may not."""
+    If the tasks are steps of a workflow, the worker may go on with the workflow as soon as a step has ended
+    (``may_report``). That saves the task which would otherwise do so. It needs new enough nodes and workers, which
+    only ``ledger`` can show. So if ``ledger`` is None, the worker may not."""
     traceparents = piece.traceparents
-    # ``run_keys``: the tasks' idempotency keys, if they belong to a *run* (one call of a workflow).
+    # ``run_keys``: the tasks' idempotency keys, if they are steps of a *run* (one call of a workflow) or start one
+    # (``starts_runs``). The worker finds the run by them.
     # ``near``: a partition of this node. The log may put the workflow's next step there, so that the step comes to
-    # this node, whose worker has the run in memory. Tasks that this node has borrowed from another node (their
-    # ``epoch`` is GUEST) are in that node's partition, so they name none.
+    # this node, whose worker has the run in memory. Tasks that this node has borrowed from another node (marked by
+    # GUEST) are in that node's partition, so they name none.
     run_keys = run_keys_of(piece.keys, info.starts_runs) if is_keyed(piece) else ()
     is_of_runs = bool(run_keys) or info.starts_runs
     return Work(

@@ -1,18 +1,21 @@
 """Lets ordered tasks wait for a task that got its turn before a deploy changed their rule (no I/O).
 
-With ``per="customer", ordered=True``, each customer is a *value*. A task has its *turn* while it has the value's
-*permit* from the *ledger* (the cluster's replicated record of tasks), also as a retry, in doubt or as a dead
-letter. The ledger finds a permit by the value's *key*, a hash of the value and of the order's name. So if a deploy
-changes that name or ``per``, the same customer gets another key, and the ledger would give a second task its turn.
-The name is the text of ``ordered="name"``; with ``ordered=True`` it is made from ``per``.
+With ``per="customer", ordered=True``, each customer is a *value*, whose tasks run one at a time, as they were
+submitted. That is an *order*, and handlers that give it the same name share it. A task has its *turn* while it has
+the value's *permit* from the *ledger* (the cluster's replicated record of tasks), also as a retry, in doubt or as a
+dead letter. The ledger finds a permit by the value's *key*, a hash of the value and of the order's name. So if a
+deploy changes that name or ``per``, the same customer gets another key, and the ledger would give a second task its
+turn. The name is the text of ``ordered="name"``; with ``ordered=True`` it is made from ``per``.
 
-Each permit records the *rule* (the settings of ``per``) under which it was given. It is *former* if its handler is
-ordered in this node's code, and the recorded rule has another ``per`` or order than the present one. Other changes
-that can alter a key, such as a new default of an argument, are not noticed.
+Each permit records the *rule* under which it was given: ``per``, ``ordered`` and the related options.
+``HandlerInfo.per`` has a handler's whole rule as text. A permit is *former* if its handler is ordered in this
+node's code, and the recorded rule has another ``per`` or order than the present one. Other changes that can alter a
+key, such as a new default of an argument, are not noticed.
 
 Before the first task of a *line* (the waiting tasks of one value) asks for a permit, the node computes the key that
-this task would have under each such rule. If a former permit has that key, the line waits. Other values go on.
-During a rolling deploy the nodes with the old code do the same for the permits of the new rule.
+this task would have under each former rule of the handlers that now share its order. If a former permit has that
+key, the line waits. Other values go on. During a rolling deploy the nodes with the old code do the same for the
+permits of the new rule.
 
 Earlier tasks that have no permit yet are found by node/coordinator/waiting/strays.py.
 """
