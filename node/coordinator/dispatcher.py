@@ -180,8 +180,8 @@ class Dispatcher:
         return session == self._state.session and fence > self._state.leased_at and not self._state.draining
 
     def _dispatch(self, claim: Closing, info: HandlerInfo, asked_ms: int = 0) -> None:
-        """``asked_ms``: as in ``granted``; 0: unknown, as for tasks that a worker has given back. The attempt
-        cannot be older, so a check needs no records from before that time."""
+        """``asked_ms``: as in ``granted``; 0: unknown, as for tasks that a worker has given back. The worker gets
+        it as ``claimed_ms``, a time before which this attempt cannot have had an effect."""
         piece = claim.piece
         holder = claim.session
         s = self._settings
@@ -291,7 +291,8 @@ class Dispatcher:
         if not, they become dead letters."""
         # GUEST: the owner of the task's partition has lent it to this node to run. Such a task waits at its owner,
         # which may lend it again. So do not record its id as refused, as ``leaves`` would, to keep it from this
-        # node's workers. Only ask whether another node may have the handler: if none has, ``wait_ms`` is 0.
+        # node's workers. Only ask whether another node may have the handler with other parameters: if none has,
+        # ``wait_ms`` is 0.
         if piece.epoch == GUEST:
             return self._other_apps.wait_ms(piece.batch.handler, self._state.now_ms) > 0
         return self._other_apps.leaves(piece.ids)

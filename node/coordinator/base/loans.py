@@ -54,8 +54,9 @@ class Offer(msgspec.Struct, frozen=True, array_like=True):
     """How many such tasks wait in that node's memory. It may refuse to lend some of them."""
     waited_ms: int
     """How urgent the first of them is; higher is more urgent. It is how long the task has waited, shifted by far
-    more than any wait for its priority, its queue's rank if it has one, and whether it is a delayed task that has
-    become due (node/coordinator/scheduling/urgency.py). It is a duration, so the nodes' clocks need not agree."""
+    more than any wait for its priority, its queue's rank if it has one, and whether it goes ahead of its queue, as
+    a delayed task does when it is due (node/coordinator/scheduling/urgency.py). It is a duration, so the nodes'
+    clocks need not agree."""
 
     @property
     def kind(self) -> Kind:

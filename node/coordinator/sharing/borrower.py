@@ -136,8 +136,8 @@ class Borrower:
     ) -> Iterator[m.Borrow]:
         """Yields a wish for each offer for which there is a slot, and no wish yet. If this node's own tasks wait,
         the caller first asks with ``only_urgent``, for the offers that go ahead of them. It then claims its own
-        tasks, and asks for the slots that are left, unless it already has as many tasks as one request to the
-        ledger may carry. ``paused``: the queues whose tasks this node does not claim now."""
+        tasks, and asks for the slots that are left, unless its next request to the ledger already has its fill of
+        claims or of expired tasks. ``paused``: the queues whose tasks this node does not claim now."""
         if now_ms < self._looked_ms + TINY_LOOK_MS and self._lanes.wait_only_below(TINY_US):
             self.heard.look_ms = self._looked_ms + TINY_LOOK_MS
             return
@@ -145,7 +145,7 @@ class Borrower:
             self._looked_ms = now_ms
         kinds = self.heard.by_kind(session, now_ms)
         lanes = {kind: lane for kind in kinds if (lane := self._lane_for(*kind, paused)) is not None}
-        levels = None  # made only for a wish, which asks for tasks as urgent as the next best offer
+        levels = None  # made only for a wish, which asks for at least the level of the next best offer
         places = {}
         for kind, lane in lanes.items():
             sort_key = _sort_key_of(kinds[kind][0][1], now_ms)

@@ -98,9 +98,9 @@ def look_before(ledger: LedgerReads, batch: TaskBatch) -> Before:
     # With ``unique`` or ``debounce``, a task may be *merged* into another one, its *lead*, which runs in its place.
     # A recovery from a backup may have lost that record for a task in ``after``, so the unfinished tasks that may
     # be its lead are awaited, too. Dependents that all have a ``fence`` skip this. A task gets that number with a
-    # claim, or when a recovery puts it in doubt. After a claim, its wait is known to be over. After the recovery, a
-    # person decides whether it may start: a possible lead may have this dependent in its own ``after``, and then
-    # both would wait for ever (node/recovery/lost_merges.py).
+    # claim, or when a recovery puts it in doubt. After a claim, its wait is known to be over. The recovery leaves
+    # it to a person if a possible lead has not ended: that lead may have this dependent in its own ``after``, and
+    # then both would wait for ever (node/recovery/lost_merges.py).
     if ledger.values.lost_leads and not all(ledger.describe(each).fence for each in batch.ids):
         after = with_lost_leads(ledger, after)
     still = failed = -1
@@ -172,9 +172,9 @@ class _Awaited(NamedTuple):
     id: TaskId
     end: Outcome | None
     """How that task had ended when the row was indexed; None: it had not. A row may wait for a task that has ended:
-    for a dead or cancelled one until a person retries it, or, in a flow, for an executed one whose list of children
-    is missing or unreadable, so that nobody can tell whether the flow is over. If the ledger says something else by
-    now, the wait may be over."""
+    for a dead or cancelled one until a person retries it, or, in a flow, for an executed one whose children are
+    unknown, as when their list is missing or unreadable. If the ledger says something else by now, the wait may be
+    over."""
     is_only: bool
     """Whether only the end of this task lets the row's tasks go on. Otherwise the failure of another task or a
     change in their flow may do so, too, and the row is checked at intervals."""
@@ -430,9 +430,9 @@ class Dependents:
         return awaited is not None and self._end_of(awaited.id) is awaited.end
 
     def _rows_like(self, row: WaitRow) -> Mapping[WaitRow, _Awaited]:
-        # The row's ``due_ms`` is WHEN_EXECUTED_MS + 2 * (key of the awaited task), plus 1 if its message was very
-        # old when it was stored (``may_have_run``). The tasks may then have run already, and the ledger have
-        # forgotten it.
+        # The row's ``due_ms`` is WHEN_EXECUTED_MS + 2 * (key of the awaited task), plus 1 if its tasks are keyed,
+        # and were very old when they were stored (``may_have_run``). They may then have run already, and the ledger
+        # have forgotten it.
         return self._rows.get((row.due_ms - WHEN_EXECUTED_MS) >> 1, {})
 
     def unknown(self, rows: Iterable[WaitRow]) -> list[WaitRow]:

@@ -1,11 +1,12 @@
 """Asks the log's store whether somebody has rescheduled tasks that this node has read from the log (no I/O).
 
 The *log* has the messages of submitted tasks, and the *store* is a table of waiting tasks beside it. A person may
-*reschedule* a task that waits for a delay or a retry, and no other. That gives it a *row* in the store, and leaves
-its message as it is. So two kinds of tasks are looked up before they run. The first has spent its delay in memory
-(up to 2 s: node/coordinator/waiting/delay_rules.py). The second was just read from the log, and the cluster's
-record says that it waits for a retry: the partition's former owner may have stored it. If the task has a row, that
-row says when it is due.
+*reschedule* a task that was submitted with a due time, or whose retry waits in the store. That gives it a *row* in
+the store, and leaves its message as it is. So two kinds of tasks are looked up before they run. The first has not
+come from the store, and its message names a due time that has come, as after a delay in memory (up to 2 s:
+node/coordinator/waiting/delay_rules.py). The second was just read from the log, and the cluster's record says that
+it waits for a retry: the partition's former owner may have stored it. If the task has a row, that row says when it
+is due.
 
 A *piece* is a ``TaskSlice``: some tasks in memory that are in the same state. A partition's *position* is the
 offset at which its next owner would begin to read. A *ticket* is the number by which the store's answer names its
@@ -25,7 +26,7 @@ from oncekeeper.node.coordinator.base import messages as m
 from oncekeeper.node.coordinator.base.partitions import Partitions
 from oncekeeper.node.coordinator.base.slices import SliceState, TaskSlice
 
-LOOK_UP_MAX = 256  # the most pieces in one LookUp, because the caller queries the store on its event loop
+LOOK_UP_MAX = 256  # the most pieces in one LookUp, whose query may block the event loop for milliseconds
 
 
 @define(eq=False, slots=False)
