@@ -1,7 +1,6 @@
 """Hooks for the tests of chaos/. They do nothing unless they are configured.
 
 ``crash_at`` names a step at which the node kills itself, so that a test can see how it recovers.
-``claims_unseen`` makes the node claim tasks without looking at its own replica first.
 ``record_history`` names a file that gets one JSON line for each event, for the checkers of whole histories.
 """
 
@@ -17,12 +16,9 @@ from typing import Any, Protocol
 
 import msgspec
 
-from oncekeeper.dedup.ids import Ids, TaskId
 from oncekeeper.host.systems import BOOT_CLOCK
-from oncekeeper.raft.ledger.answers import Outcome, Span
 from oncekeeper.raft.ledger.commands import Cancel, Claim, Command, Hold, Proposal, Revive, Rule, Settle
 from oncekeeper.raft.ledger.events import Effects
-from oncekeeper.raft.ledger.ledger import Ledger
 
 ABOUT_TASKS = (Claim, Settle, Rule, Cancel, Revive, Hold)
 """The commands that are recorded with what the ledger answered."""
@@ -54,27 +50,6 @@ class CrashPoint:
         self._left -= 1
         if self._left <= 0:
             die()
-
-
-class UnseenTasks:
-    """Imitates a replica that is always behind: when it is first asked for a task, it does not know it.
-
-    So the node claims tasks that another node has claimed, or that are suspects, and the ledger must refuse that.
-    Without this class such claims are rare, because nodes look at their own replica first.
-    """
-
-    def __init__(self, ledger: Ledger) -> None:
-        self._ledger = ledger
-        self._seen: set[TaskId] = set()
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._ledger, name)
-
-    def classify(self, ids: Ids) -> tuple[Span, ...]:
-        if self._seen.issuperset(ids):
-            return self._ledger.classify(ids)
-        self._seen.update(ids)
-        return (Span(len(ids), Outcome.NEW),)
 
 
 class Recorder(Protocol):

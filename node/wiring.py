@@ -13,13 +13,13 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Coroutine, Mapping
 from functools import partial
-from typing import Any, cast
+from typing import Any
 
 from msgspec.structs import replace
 
 from oncekeeper.dedup.ids import TaskId
 from oncekeeper.log.plugins import plugin_of
-from oncekeeper.node.chaos_hooks import CrashPoint, UnseenTasks
+from oncekeeper.node.chaos_hooks import CrashPoint
 from oncekeeper.node.cluster.settings import NodeConfig
 from oncekeeper.node.cluster.supervisor import EXIT_BAD_CONFIG
 from oncekeeper.node.code.deployer import Deployer
@@ -71,6 +71,7 @@ from oncekeeper.node.shutdown import Shutdown
 from oncekeeper.node.telemetry.outcome_logger import OutcomeLogger
 from oncekeeper.node.telemetry.task_output import TaskOutputs
 from oncekeeper.node.telemetry.value_logger import ValueLogger
+from oncekeeper.node.unseeing_coordinator import UnseeingCoordinator
 from oncekeeper.node.views.task.served_queues import unknown_queue
 from oncekeeper.node.views.task.wait import SettledWaiters
 from oncekeeper.raft.ledger.commands import Heartbeat
@@ -132,10 +133,8 @@ class Wiring:
         self.proposer = Proposer(self.replica, name, wall_ms, self.recorder, self.counts.proposals, note)
         # People's requests have a proposer of their own. Otherwise heartbeats and claims would wait behind them.
         self.requests = Proposer(self.replica, name ^ 1, wall_ms, self.recorder)
-        self.coordinator = Coordinator(
-            cast(Ledger, UnseenTasks(self.ledger)) if config.claims_unseen else self.ledger,
-            self._coordinator_settings(),
-        )
+        make = UnseeingCoordinator if config.claims_unseen else Coordinator
+        self.coordinator = make(self.ledger, self._coordinator_settings())
 
     def _coordinator_settings(self) -> CoordinatorSettings:
         config = self.config

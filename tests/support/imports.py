@@ -35,7 +35,7 @@ LINES: Sequence[Sequence[str]] = (
     ("node/views/counts",),
     ("node/views/task",),
     ("node/views",),
-    ("node/fan_out.py",),
+    ("node/fan_out.py", "node/unseeing_coordinator.py"),
     (
         "chaos/strike_and_heal.py",
         "chaos/invariants",
