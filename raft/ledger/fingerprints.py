@@ -1,10 +1,11 @@
 """Binds ids to the fingerprints that a command names (dedup/first_submits.py), from ledger version 8 on.
 
 The task log may have several submits of one id, with different arguments, and only one of them may run. A
-*fingerprint* is a checksum of a submit. ``Claim`` and ``Admit`` ask the *ledger* (the replicated record of tasks)
-to let an id run. The first of them that has a fingerprint *binds* the id to it, even if a limit then refuses the
-task. A command with another fingerprint may not go on. The binding ends when the task is executed or the ledger
-forgets it. Until then, only a retry of a dead or cancelled task binds the id anew."""
+*fingerprint* is a checksum of a submit. The commands ``Claim`` and ``Admit`` ask the *ledger* (the replicated
+record of tasks) to let a task run. The first of them that has a fingerprint *binds* the id to it, even if a limit
+then refuses the task. The ledger refuses that id to a command with another fingerprint. The binding ends when the
+task is executed or the ledger forgets it. Until then, only a retry of a dead or cancelled task binds the id
+anew."""
 
 from __future__ import annotations
 
@@ -31,12 +32,12 @@ def bind(
     state: LedgerState, ids: Ids, fingerprints: tuple[bytes, ...] | None
 ) -> Iterable[tuple[Ids, int, bool]]:
     """Binds each unbound id to its fingerprint, if the task is new or waits for an attempt. Returns all ``ids`` in
-    their order, divided into parts: (ids, count, whether they may go on). An id may not go on if it is bound to
-    another fingerprint.
+    their order, in groups of neighbours: (ids, count, whether the command may go on with them). That is False for
+    an id that is bound to another fingerprint.
 
-    ``fingerprints`` has one for each id, or is one of two special values. (): the node has computed none, so only
-    the unbound ids may go on; ``b""`` says the same of a single id. None: nothing is compared, and all may go
-    on."""
+    ``fingerprints`` has one for each id, or is one of two special values. ``()``: the node that sent the command
+    has computed none, so only the unbound ids may go on; ``b""`` says the same of a single id. None: nothing is
+    compared, and all may go on."""
     firsts = state.firsts
     count = len(ids)
     if fingerprints is None or state.version < FIRSTS_SINCE:
@@ -71,8 +72,9 @@ def bind_all_new(state: LedgerState, ids: Ids, fingerprints: tuple[bytes, ...] |
 
 def parked_submits(state: LedgerState, command: Revive, count: int) -> dict[TaskId, tuple[bytes, int]]:
     """For a person's retry (``Revive``): returns, by task id, the fingerprint of the message that the retry has
-    stored, and the time before which the task must not start (wall clock; 0: at once). Empty if the command has no
-    fingerprints. A node sends them only if the task log stores every submit of an id, as Kafka does."""
+    stored (*parked*), and the time before which the task must not start (wall clock; 0: at once). Empty if the
+    command has no fingerprints. A node sends them only if the task log stores every submit of an id, as Kafka
+    does."""
     if state.version < FIRSTS_SINCE or not command.fingerprints:
         return {}
     check_fingerprints(state, command.fingerprints, count)
@@ -84,10 +86,10 @@ def parked_submits(state: LedgerState, command: Revive, count: int) -> dict[Task
 
 
 def bind_revived(state: LedgerState, ids: Ids, parked: Mapping[TaskId, tuple[bytes, int]]) -> None:
-    """When a person retries a task, its stored (*parked*) message is appended to the task log again. So that
-    message's fingerprint replaces any earlier one. If its due time lies ahead, the ledger notes that time, so that
-    no other submit of the id starts the task earlier. ``parked`` is the result of ``parked_submits``; if it is
-    empty, nothing changes."""
+    """When a person retries a task, its parked message is appended to the task log again. So that message's
+    fingerprint replaces any earlier one. If its due time lies ahead, the ledger notes that time, so that no other
+    submit of the id starts the task earlier. ``parked`` is the result of ``parked_submits``; if it is empty,
+    nothing changes."""
     for task_id in ids if parked else ():
         fingerprint, due_ms = parked[task_id]
         state.firsts.bind(task_id, fingerprint)

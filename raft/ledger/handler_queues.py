@@ -1,4 +1,5 @@
-"""Remembers the queues that the application's code has declared for each handler. Ledger version 8.
+"""Remembers the queues that the application's code has declared for each handler. The table is a part of the
+*ledger*, the cluster's replicated state.
 
 If a task has an idempotency key, its id is the hash of its queue and that key. So after a deploy has moved a
 handler to another queue, an old key gets a new id, and its task could run twice. With this table, a node finds the
@@ -23,7 +24,7 @@ HANDLERS_KEPT: Final = 20_000
 
 
 def note_queues(state: LedgerState, declared: tuple[tuple[str, str], ...]) -> None:
-    """``declared`` has pairs (handler, queue). Raises BadInput before it changes anything."""
+    """Adds the pairs (handler, queue) in ``declared`` to the table. Raises BadInput before it changes anything."""
     if state.version < HANDLER_QUEUES_SINCE:
         return
     for handler, queue in declared:

@@ -1,4 +1,5 @@
-"""Checks the numbers, names and texts in a command, before the ledger changes anything for it."""
+"""Checks the numbers, names and texts in a command, before the *ledger* (the cluster's replicated state) changes
+anything for it."""
 
 from __future__ import annotations
 

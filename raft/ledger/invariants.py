@@ -7,12 +7,14 @@ The *ledger* is the replicated record of tasks. An id's *value* is its state the
 *fence* is the index of the Raft entry that granted it. Its holder is the *session* of a node or the *lease* of a
 remote worker. A *suspect* is a task whose claim has ended without a known result, for example because the holder
 went silent ("lapsed") or does not know it either ("doubt"). It stays one until evidence, the handler's policy or a
-person decides whether it took effect. If it waits for a person, it is *held*; its holder's report can still end it.
+person decides whether it took effect. If it waits for a person, it is *held*. Even then, a report from the claim's
+holder can still decide it.
 
 In ``state.values``, "value" means something else: what a task has in the arguments that the option ``per`` names,
 such as one customer. Such a task can be claimed only while it has a *permit*, by which the tasks of a value are
 limited or ordered. With ``unique`` or ``debounce``, tasks are *merged* into a *lead*, which runs in their place.
-They name it by the number ``merge`` of its permit. A permit is *open* while further tasks are merged into its task.
+The merged tasks refer to their lead by a number, the field ``merge`` of the lead's permit. A permit is *open* while
+further tasks are merged into its task.
 """
 
 from __future__ import annotations
@@ -59,8 +61,9 @@ def check_invariants(state: LedgerState) -> None:
     _check_schedules(state)
     _check_limits(state)
     _check_permits(state)
-    # ``pasts`` has notes of a task's earlier attempts, and ``lost_fences`` the fence of its first claim that was
-    # put in doubt or given back. Both must be dropped when the task is executed or forgotten (is new again).
+    # ``pasts`` has notes of a task's earlier attempts, and ``lost_fences`` the fence of its first claim that made
+    # it a suspect or was given back unstarted. Both must be dropped when the task is executed or forgotten (is new
+    # again).
     for ids, past in state.pasts.items():
         known = all(value is not None for _, value in state.states.spans(ids))
         _require(known, f"{ids} is new or executed, and has {past}")
@@ -71,7 +74,7 @@ def check_invariants(state: LedgerState) -> None:
         is_kept = all(not isinstance(value, Cancelled | None) for _, value in state.states.spans(ids))
         _require(is_kept, f"{ids} is new, executed or cancelled, and expires from {from_ms}")
     # ``stopped`` has the tasks that were cancelled while they ran, and ``last_attempts`` those that may finish
-    # their attempt but get no further one, each with who has asked for that. Both must be dropped as soon as the
+    # their attempt but get no further one. Both tables name who has cancelled. An id must leave them as soon as the
     # task is neither claimed nor a suspect.
     for ids, by in (*state.stopped.items(), *state.steering.last_attempts.items()):
         values = [value for _, value in state.states.spans(ids)]
@@ -141,7 +144,7 @@ def _check_sessions(state: LedgerState) -> None:
 
 
 def _check_leases(state: LedgerState) -> None:
-    # A lease's ``node`` is the name of its worker, and its ``code`` names the list of that worker's handlers.
+    # A lease's ``node`` is the name of its worker, and its ``code`` is a digest of that worker's handlers.
     by_name = {lease.node: number for number, lease in state.leases.items()}
     _require(
         state.lease_of == by_name and len(by_name) == len(state.leases), "a worker has one lease at most"
@@ -155,10 +158,11 @@ def _check_leases(state: LedgerState) -> None:
 
 def _check_schedules(state: LedgerState) -> None:
     """A deleted schedule may be kept as a whole (*set aside*), in case the version of the application (*code*) that
-    declared it comes back. Otherwise it must leave neither its *overlap* (whether its tasks may run side by side)
-    nor its *leaps* (notes of recent clock jumps and long gaps). Only its *era* stays: a number in its tasks' ids,
-    which grows when a clock that was set back makes times fire again. Without it, a new schedule of that name could
-    reuse ids. A *firing* is a due time whose task was decided, but may not be in the task log yet."""
+    declared it comes back. Otherwise the ledger must drop its *overlap* (whether its tasks may run side by side)
+    and its *leaps* (notes of recent clock jumps and long gaps). Only its *era* stays: a number that goes into its
+    tasks' ids. It grows when the wall clock was set back, so that due times fire again. Without the era, a new
+    schedule of that name could reuse ids. A *firing* is a due time whose task was decided, but may not be in the
+    task log yet."""
     for name, schedule in state.schedules.items():
         _require(schedule.revision <= state.index, f"schedule {name} is from after index {state.index}")
         _require(schedule.fired_ms >= 0 and schedule.since_ms >= 0, f"schedule {name} has no times")

@@ -3,13 +3,14 @@ From version 7 of the ledger's rules on.
 
 A forgotten key cannot be brought back. So each node tells its setting (its *wish*) to the *ledger*, the cluster's
 replicated state, and the longest one counts: one node with a wrong setting makes the cluster forget nothing. A node
-that has told nothing has the default, 35 days. A time below that also shortens how long the task log keeps results,
-because a result must be gone before its key can be used again.
+that has told nothing has the default, 35 days. A time below the default also shortens how long the task log keeps
+tasks' results, because a result must be gone before its key can be used again.
 
-A longer time applies at once. A shorter one is approached slowly, for this reason: a task may wait for an executed
-one, whose key must not be forgotten meanwhile. The leader *renews* such a key, which restarts its time. But it does
-so only when half of the time in force (``keyed_retention_ms``) has passed (raft/ledger/renewal.py). If that time
-were cut by more than half at once, the key could be forgotten before it was due for renewal.
+A longer time applies at once. A shorter one is approached slowly, for this reason: a waiting task may depend on one
+that is executed already, whose key must not be forgotten meanwhile. The leader *renews* such a key, which restarts
+its time. But it does so only when half of the time in force (``keyed_retention_ms``) has passed
+(raft/ledger/renewal.py). If that time were cut by more than half at once, the key could be forgotten before it was
+due for renewal.
 """
 
 from __future__ import annotations
@@ -26,14 +27,14 @@ from oncekeeper.raft.ledger.versions import NEW_COMMANDS
 DAY_MS = 86_400_000
 KEEP_MS_MIN = 7 * DAY_MS
 """The shortest time that a node may wish. It leaves a wide margin for two things that take up to a day each. First,
-a node that takes over a partition of the task log reads it again from its last saved position, which a waiting task
-may hold back for a day. The node must still recognise the executed tasks that it reads. Second, the leader may need
-a day to go through all waiting tasks, and renew the keys that they wait for."""
+a node that takes over a partition of the task log reads it again from its last saved position. That position may be
+a day old, because a task there was still waiting. The node must still recognise the executed tasks that it reads.
+Second, the leader may need a day to go through all waiting tasks, and renew the keys that they wait for."""
 KEEP_MS_MAX = 3650 * DAY_MS
 _SHRINK_MS = 5 * DAY_MS
 """The time in force shrinks exponentially, with this time constant: by 18 % a day. A key is due for renewal when
-its age is half of the time in force, and is forgotten when the two meet. At this pace that takes about two days or
-more, so renewals may fail for that long without harm."""
+its age is half of the time in force, and is forgotten when its age reaches the whole of it. At this pace, about two
+days or more lie between these moments, so renewals may fail for that long without harm."""
 
 
 def with_wish(keeping: KeyKeeping, command: KeepKeys) -> KeyKeeping:

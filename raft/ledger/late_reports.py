@@ -1,4 +1,4 @@
-"""What follows if the holder of an *overruled* claim reports that its task has gone on.
+"""What follows if the holder of an *overruled* claim reports that its task has kept running.
 
 A *claim* is the right to run a task, which the *ledger* (the replicated record of tasks) grants. Its *holder* is
 the node or remote worker that has it. A claim is overruled if it was put in doubt (a *suspect*) because its holder
@@ -37,9 +37,9 @@ from oncekeeper.raft.ledger.input_checks import check_name, check_text
 from oncekeeper.raft.ledger.state import LedgerState
 
 ENTRIES_MAX: Final = 65_536
-"""Once a minute, the overruled claims are cut down to this many; consecutive ids of one claim count as one. A
-report on a dropped claim can no longer cause what the table above shows. That is rare, because most such holders
-are dead, and never report."""
+"""Once a minute, the ledger drops overruled claims until at most this many are left; consecutive ids of one claim
+count as one. A report on a dropped claim can no longer cause what the table above shows. That is rare, because most
+holders of such claims are dead, and never report."""
 _SILENT = ("lapsed", "replaced")
 """The reasons for a doubt (``Suspect.why``) after which the holder may still run the task: it went silent, or has
 registered anew, as after a restart."""
@@ -54,10 +54,10 @@ def overrule(state: LedgerState, ids: Ids, suspect: Suspect, may_repeat: bool) -
 
 def hear_late(state: LedgerState, holder: int, fence: int, ids: Ids, fact: Fact) -> None:
     """Takes a holder's report (``fact``) on those of the ids whose claim was overruled, and ignores all other ids.
-    ``holder`` is the number of its registration in the ledger, and ``fence`` is the claim's number. FINISHED and
-    RAN_ON (the task still ran when it should have been killed, without a clear end) are the two columns of the
-    table above; other facts do not change the task. After any fact the ledger forgets the overruled claim, so only
-    one report counts."""
+    ``holder`` is the number under which the holder is registered in the ledger, and ``fence`` is the claim's
+    number. FINISHED and RAN_ON (the task still ran when it should have been killed, without a clear end) are the
+    two columns of the table above; other facts do not change the task. After any fact the ledger forgets the
+    overruled claim, so only one report counts."""
     for part, claim in state.overruled.find(holder, fence, merged([ids])):
         state.overruled.remove(part, claim)
         if fact in (Fact.FINISHED, Fact.RAN_ON):
@@ -79,6 +79,7 @@ def _went_on(state: LedgerState, ids: Ids, claim: Overruled, has_finished: bool)
 
 
 def dismiss(state: LedgerState, command: Dismiss) -> Answered:
+    """Marks the tasks' late effects as dismissed. Answers SETTLED for a task that has one, and else NEW."""
     state.check_ids("ids", command.ids)
     check_name("by", command.by)
     check_text("reason", command.reason)

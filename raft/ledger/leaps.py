@@ -1,15 +1,15 @@
-"""Lets a schedule follow a wall clock that has leapt.
+"""Lets a schedule follow a wall clock that has jumped.
 
 A schedule fires (submits its task) only for times after its *last time* (wall clock). That is the later of two: the
 last due time that has fired or was left out (``fired_ms``), and the time from which it was started, resumed or
-moved (``since_ms``). So no time fires twice. But after a clock was far ahead, the last time would stop the
-schedule. So the leader may move it (node/leader/schedule_clock.py decides where to). A move back to before a time
-that has fired begins a new *era* of the schedule, whose tasks have other ids: the times that have fired too early
-fire again when they come.
+moved (``since_ms``). So no time fires twice. But if the clock was far ahead and is then corrected, the last time
+lies in the future, and nothing would fire until then. So the leader may *move* the last time
+(node/leader/schedule_clock.py decides where to). A move back to before a time that has fired begins a new *era* of
+the schedule, whose tasks have other ids: the times that have fired too early fire again when they come.
 
 The *ledger* (the cluster's replicated state) remembers each schedule's latest *leaps*: its moves, and its gaps of
 missed times. A ``Leap`` has the last time before it (``left_ms``), the end of a gap (``missed_until_ms``; 0 for a
-move), and the time of the ledger's own clock, which does not leap with the wall clock. From these the leader
+move), and the time of the ledger's own clock, which does not jump with the wall clock. From these the leader
 computes the earliest time that the former wall clock can show by now, and so recognises it if it comes back.
 """
 
@@ -44,8 +44,8 @@ def clock_of(state: LedgerState, name: str) -> ScheduleClock:
 
 def note_gap(state: LedgerState, name: str, last_ms: int, at_ms: int) -> None:
     """Notes a gap: the schedule has missed its due times between its last time (``last_ms``) and the one that has
-    come now (``at_ms``). Only a gap of more than STEP_MS_MAX is noted. The clock may have leapt, or the cluster was
-    down."""
+    come now (``at_ms``). Only a gap of more than STEP_MS_MAX is noted. The clock may have jumped, or the cluster
+    was down."""
     if state.version >= LEAPS_SINCE and at_ms - last_ms > STEP_MS_MAX:
         _note(state, name, Leap(last_ms, state.now_ms, at_ms), clock_of(state, name).era)
 
@@ -66,9 +66,9 @@ def move_schedule(state: LedgerState, command: MoveSchedule) -> Done | Stale:
         # it would run twice.
         return Stale()
     clock = clock_of(state, name)
-    # The clock that the schedule leaves here may come back, and the leader then moves the last time forward again,
-    # in the same era. Normally it takes the present clock for that former one if it is at most STEP_MS_MAX behind
-    # what the former must show by now. ``was_ahead`` narrows that margin to one second. It is set if this move goes
+    # The wall clock may later jump to its former setting again. The leader then moves the last time forward again,
+    # in the same era. Normally the leader assumes such a return if the clock is at most STEP_MS_MAX behind what the
+    # former clock must show by now. ``was_ahead`` narrows that margin to one second. It is set if this move goes
     # back into the gap of the last leap, which shows that the former clock had wrongly jumped ahead, perhaps by
     # little more than STEP_MS_MAX. With the wide margin, the leader could mistake the corrected clock for the wrong
     # one, and the times that have fired too early would not fire again.

@@ -1,12 +1,12 @@
 """The leases of remote workers.
 
 A *lease* is a remote worker's registration in the *ledger* (the replicated record of tasks), as a *session* is a
-node's. It holds *claims* (the right to run tasks) as a session does, but a worker proposes nothing itself: a node
-claims tasks for it, and any node renews it. So the claims of a worker outlive every node. A lease that is not
-renewed within its ``timeout_ms`` *lapses*. While some of its claims allow their tasks extra time to finish
-(``grace_ms``), it is only *absent*, and can become live again. When no such time is left, it is closed
-(raft/ledger/absences.py). Leases are numbered above LEASES_FROM, so a holder's number tells whether it is a lease
-or a session.
+node's. It holds *claims* (the right to run tasks) as a session does, but a worker sends no commands to the ledger
+itself: a node claims tasks for the worker, and any node may renew the lease. So the claims of a worker outlive
+every node. A lease that is not renewed within its ``timeout_ms`` *lapses*. While some of its claims allow their
+tasks extra time to finish (``grace_ms``), it is only *absent*, and can become live again. When no such time is
+left, it is closed (raft/ledger/absences.py). Leases are numbered above LEASES_FROM, so a holder's number tells
+whether it is a lease or a session.
 
 A worker's *incarnation* grows with each lease that it loses. Its *code* is the list of handlers that it declares,
 known by a digest, and a newer code has a higher *rank*. The answer ``Gone`` tells a worker that the lease it asks
@@ -46,11 +46,11 @@ FEW_QUEUES_MAX = 64
 def enlist(state: LedgerState, command: Enlist) -> Joined | Gone:
     """Gives a remote worker a lease, or renews the one with the number ``command.continues``.
 
-    If that is 0, the worker asks for a new lease. But a live one of the same incarnation is renewed instead, and
-    one of a lower incarnation is closed first. An absent lease becomes live again only if the worker says that it
-    can go on under it (``command.resumes``), in the same incarnation. While a worker has an absent lease, it gets
-    no new one: a higher incarnation, or the same without ``resumes``, closes the absent one, and the answer is
-    still Gone."""
+    If that is 0, the worker asks for a new lease. But if it has a live lease of the same incarnation, that is
+    renewed instead. A live lease of a lower incarnation is closed first. An absent lease becomes live again only if
+    the worker says that it can go on under it (``command.resumes``), in the same incarnation. While a worker has an
+    absent lease, it gets no new one: a request with a higher incarnation, or with the same but without ``resumes``,
+    closes the absent lease, and the answer is still Gone."""
     check_name("name", command.name)
     if isinstance(absent := absent_named(state, command.name), WorkerLease):
         if command.incarnation < absent.incarnation or command.continues not in (0, absent.session):

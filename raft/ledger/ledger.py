@@ -79,9 +79,9 @@ _CHECKED = (
     "dead={dead}, cancelled={cancelled}, retrying={retrying}, allocated={allocated}, merged={merged}, "
     "spared={spared}))"
 )
-"""The text that ``checksum`` fills in and hashes for a large state. The first five places are the ledger's version,
-index, time, next unallocated id and last session. Nodes of different releases compare the result, so the text must
-not change."""
+"""The text that ``checksum`` fills in and hashes for a large state. The first five placeholders are the ledger's
+version, index, time, next unallocated id and last session. Nodes of different releases compare the result, so the
+text must not change."""
 CHECKSUM_ITEMS_MAX = 4000
 """A state is large if its tables together have more *items* than this: rows, each of which may stand for several
 consecutive ids. Its checksum then covers only its counts, because a digest of everything would hold up the node."""
@@ -155,7 +155,8 @@ class Ledger(ScheduleReads):
     # --- changes ----------------------------------------------------------------------------------------------
 
     def apply(self, index: int, payload: bytes) -> Effects:
-        """Applies the log entry ``index``. Raises like ``apply_proposal``.
+        """Applies the log entry ``index``. The returned Effects have an answer for each command, and events that
+        tell all nodes what has changed. Raises like ``apply_proposal``.
 
         For bytes that are no proposal, the Effects have a single ``Rejected`` and ``Proposal(0, 0, ())``.
         """
@@ -170,7 +171,7 @@ class Ledger(ScheduleReads):
         """Applies a decoded log entry.
 
         Indexes may have gaps, because some entries only concern the Raft engine. Raises LedgerCorrupt if ``index``
-        is not above the last one, or if the state contradicts itself. Raises NewerLedger if the entry raises the
+        is not above the last one, or if the state contradicts itself. Raises NewerLedger if the entry upgrades the
         ledger to a version that this program does not know.
         """
         state = self._state
@@ -284,7 +285,8 @@ class Ledger(ScheduleReads):
 
     def checksum(self) -> bytes:
         """Returns a digest that takes some milliseconds at most, so that nodes can compare their ledgers often.
-        If these differ, each node stops unless a majority agrees with it (node/session/ledger_comparison.py).
+        If the checksums differ, each node stops unless a majority has the same one
+        (node/session/ledger_comparison.py).
 
         For a small state it is ``digest``. For a large one (CHECKSUM_ITEMS_MAX) it covers only numbers, such as the
         index and the counts, and not the ids. Before version 6 of the ledger's rules (VALUES_SINCE), a large state

@@ -13,9 +13,9 @@ take all that is free. So whenever the limits allow a waiting task to start, at 
 start a task.
 
 The order is not strict. If a session further back claims before those in front of it, it may take an equal share of
-what is free: with two such tickets in front, a third, rounded down. The reason is that the oldest tasks are usually
-spread over the sessions. In a strict order the sessions would take turns task by task, and each task would cost a
-claim, and so a Raft entry.
+what is free. For example, if two tickets in front could also start a task, it may take a third, rounded down. The
+reason is that the oldest tasks are usually spread over the sessions. In a strict order the sessions would take
+turns task by task, and each task would cost a claim, and so a Raft entry.
 """
 
 from __future__ import annotations
@@ -69,8 +69,8 @@ class LimitQueue:
         together."""
         if not all(map(free, waiter.scopes)):
             return 0
-        known: dict[str, int] = {}  # what each scope has free
-        rivals: dict[str, int] = {}  # for each scope: the tickets in front that could start a task in it now
+        known: dict[str, int] = {}  # for each scope: the result of ``free``
+        rivals: dict[str, int] = {}  # for each scope: how many tickets in front could start a task in it now
         for ticket in self.tickets:
             if ticket.sort_key > sort_key or ticket.waiter == waiter:
                 break
@@ -98,7 +98,7 @@ class LimitQueue:
         how long it takes until the rates allow a start.
 
         That wait may have become shorter since the ticket was given, as when a person has raised the rate. Then the
-        ticket is shortened, too. Otherwise the ticket of a session whose tasks have gone meanwhile could hold up
+        ticket is shortened, too. Otherwise the ticket of a session whose tasks no longer wait there could hold up
         the others for the whole former wait, which may be a day.
         """
         self.tickets = [

@@ -49,8 +49,8 @@ from oncekeeper.raft.ledger.limit_queue import Scopes as Scopes
 LIMIT_QUEUE_SINCE = 6
 """From this version of the ledger on, the refused sessions of all scopes wait in one limit queue."""
 LONGEST_START_SINCE = 8
-"""From this version on, all claims of one Raft entry count for a rate with their longest ``start_within_ms``.
-Before, that of the last claim counted."""
+"""From this version on, a rate remembers the grants of one Raft entry with the longest ``start_within_ms`` of their
+claims. Earlier versions use that of the entry's last claim."""
 SLICES = 50
 """A window has this many slices of time. To save memory, the grants of one slice are kept as one, with the time of
 the last."""
@@ -58,7 +58,8 @@ NO_LIMIT = 1 << 40
 """Stands for "any number of tasks"."""
 ANY_REVISION = -1
 """A claim with this ``revision`` is never refused for older limits. A recovery, which rebuilds a ledger that has
-lost changes, names it: it claims tasks only to put them in doubt or to end them, and runs none."""
+lost changes, uses this value. It runs no tasks, and claims them only to record that they have ended, or that their
+result is unknown."""
 
 
 class Limit(msgspec.Struct, frozen=True, array_like=True):
@@ -73,9 +74,9 @@ class Limit(msgspec.Struct, frozen=True, array_like=True):
     reserved: int = 0
     """Only for a queue: so many slots (places for one task) are kept for it in each pool of workers of each node,
     and on each remote worker that serves the queue; 0: none. Only *long* tasks of other queues must leave them
-    free: those whose handler is declared long, or was not measured as short. Even if all slots are reserved, such
-    tasks may use one. And a handler that is not measured yet may try one task in a kept slot, if that leaves a
-    slot of the pool without a long task."""
+    free: those whose handler is declared long, or was not measured as short. There are two exceptions. Long tasks
+    may use one slot even if all are reserved. And a handler that is not measured yet may try one task in a reserved
+    slot, if at least one other slot of the pool has no long task."""
     owner: str = "hand"
     """Where the limit comes from. "code": the application declares it. "hand": a person has set it, and the code
     cannot replace it."""
@@ -88,7 +89,7 @@ class Limit(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def counts(self) -> bool:
-        """Whether the ledger must count tasks for this limit. Only nodes read weights and reserved slots."""
+        """Whether the ledger must count tasks for this limit. The nodes apply weights and reserved slots."""
         return bool(self.starts or self.running)
 
 
@@ -158,8 +159,8 @@ class LimitTable:
         self.usage: dict[str, Usage] = {}
         """What is used of each scope's limit. A missing scope uses nothing; ``tick`` removes the empty entries."""
         self.charged: RunMap[Scopes] = RunMap()
-        """The ids of the open claims that count for a limit, each with its scopes. When the claim closes, these
-        scopes get the place back."""
+        """The ids of the open claims that count for a limit, each with its scopes. When the claim closes, the ids
+        stop counting as running in these scopes."""
         self.queue = LimitQueue()
         """The limit queue: the sessions that were refused, and wait."""
 
@@ -174,8 +175,8 @@ class LimitTable:
     def step_ms(self, longest_ms: int, other_windows: Iterable[int] = ()) -> int:
         """Returns how often the leader should move ledger time: every 20th of the shortest window of any rate, but
         between 50 ms and ``longest_ms``. Each grant counts for two steps longer than its window, so long steps
-        would let fewer tasks start. ``other_windows``: the windows (ms) of the rates that hold for each customer or
-        the like (``per``), which are not in this table."""
+        would let fewer tasks start. ``other_windows``: the windows (ms) of rates that are not in this table,
+        because a handler sets them for each customer or the like (its option ``per``)."""
         windows = [limit.window_ms for limit in self.by_scope.values() if limit.starts]
         windows += other_windows
         return max(50, min(longest_ms, min(windows, default=20 * longest_ms) // 20))
@@ -267,7 +268,8 @@ class LimitTable:
             limit = self.by_scope.get(scope)
             if limit is None or not limit.starts:
                 continue
-            # An entry may grant several claims, and each in several parts. Count them as one grant.
+            # One entry may call this several times: for several claims, or for several groups of a claim's ids.
+            # Count them as one grant.
             grant = Grants(fence, fence, count, within_ms=within_ms)
             if usage.grants and usage.grants[-1].fence == fence:
                 before = usage.grants.pop()
@@ -295,7 +297,8 @@ class LimitTable:
                 self.usage[scope].waiting.pop(waiter.session, None)
 
     def release(self, ids: Ids) -> list[str]:
-        """Gives the places of these closed claims back. Returns the scopes for which some session waits now."""
+        """Stops counting these ids as running, because their claims have closed. Returns the scopes for which some
+        session waits now."""
         awaited: list[str] = []
         for count, scopes in self.charged.spans(ids):
             for scope in scopes or ():

@@ -31,9 +31,10 @@ LOST_FENCES_SINCE: Final = 8
 def note_change(fences: RunMap[int], ids: Ids, old: TaskValue, new: TaskValue) -> None:
     """Updates ``fences``, the table by task id. Call it when ids go from the state ``old`` to ``new``."""
     how = new.how if isinstance(new, Waiting) else ""
-    # A claim that is given back unstarted ("released") counts like one that is in doubt (``Suspect``), because a
-    # notice may have been stored under it, too. For example, a node claims the task for a remote worker, stores it
-    # as a dead letter instead of sending it, and dies. The worker then gives that claim back.
+    # ``how`` is the reason why the task waits. A claim that is given back unstarted ("released") counts like one
+    # that is in doubt (``Suspect``), because a notice may have been stored with its fence, too. For example, a node
+    # claims the task for a remote worker, stores it as a dead letter instead of sending it, and dies. The worker
+    # then gives that claim back.
     if isinstance(old, OpenClaim) and (isinstance(new, Suspect) or how == "released"):
         for part, _, known in cut(ids, fences.spans(ids)):
             if known is None:

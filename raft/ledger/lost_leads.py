@@ -4,9 +4,9 @@ With ``unique`` or ``debounce``, tasks of one *value* (the arguments that ``per`
 *merged*: one of them, the *lead*, runs in place of the others. A *recovery* rebuilds the *ledger*, the replicated
 record of tasks, after its last changes were lost, and may not know which task was the lead
 (node/recovery/lost_merges.py). The merged task then counts as executed, although its lead may not have finished. So
-a task that waits for the merged one (a *dependent*) also waits for each task that may be its lead. A dependent that
-already exists at the recovery is instead left to a person if such a lead has not ended: the lead may itself be
-waiting for that dependent, and then both would wait for ever."""
+a task that waits for the merged one (a *dependent*) also waits for each task that may be its lead. But if a
+dependent already exists at the recovery, and a possible lead has not ended, a person must decide about the
+dependent instead. The lead may itself be waiting for that dependent, and then both would wait for ever."""
 
 from __future__ import annotations
 

@@ -3,7 +3,8 @@
 A *firing* is one time at which a schedule submits its task. The *ledger*, the replicated record of tasks, decides
 whether to leave it out when it applies the leader's command ``Fire``. So the rule holds whichever node leads. A
 task has ended if it is executed, dead or cancelled. The ledger notes the last task of every schedule, so the rule
-holds from the first firing after a schedule was changed to "skip". A task that a person fires by hand is no firing.
+holds from the first firing after a schedule was changed to "skip". If a person starts the schedule's task by hand,
+that does not count as a firing.
 
 To the ledger, a task that has not started yet looks the same as one that ended long ago and is forgotten: it has no
 state for either. So before it forgets any ids, it notes whether each schedule's last task has ended
@@ -37,10 +38,10 @@ def overlap_of(state: LedgerState, name: str) -> Overlap:
     if schedule is None or not schedule.fired_ms:
         return Overlap()
     # The schedule has no record, so it last fired before OVERLAPS_SINCE, if at all. Compute that task's id from
-    # ``fired_ms``, the last due time that has fired or was left out. Assume that the task has ended, unless it is
-    # still on its way to the task log (``firings``): it may be forgotten, or may never have existed, because the
-    # option for missed times (``catch_up``) left that time out. If the ledger has a state for the task, the
-    # function ``has_ended`` goes by that instead.
+    # ``fired_ms``, the last due time that has fired or was left out. The ledger may have forgotten that task. Or
+    # the task never existed, because the option for missed times (``catch_up``) left that time out. So assume that
+    # it has ended, unless it is still on its way to the task log (``firings``). If the ledger has a state for the
+    # task, the function ``has_ended`` uses that state instead.
     has_ended = (name, schedule.fired_ms) not in state.firings
     return Overlap(task=firing_id(name, schedule.fired_ms), task_ms=schedule.fired_ms, has_ended=has_ended)
 

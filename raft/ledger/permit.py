@@ -20,9 +20,9 @@ from oncekeeper.dedup.submits import SubmitOrder, SubmitTimes
 from oncekeeper.dedup.value_rules import ValueRule
 
 CLOCKS_APART_MS = 5_000
-"""By how much two clocks may differ without harm. This margin is added when a late task's submit time is compared
-with that of its value's last executed task, and when ledger time is used to end a debounce. Ledger time moves in
-steps of usually at most a second, so this covers a step, too."""
+"""By how much two clocks may differ without harm. This margin is added when the ledger compares submit times to see
+whether a debounced task is older than its value's last executed one, and when ledger time is used to end a
+debounce. Ledger time moves in steps of usually at most a second, so this covers a step, too."""
 
 
 class Permit(msgspec.Struct, array_like=True, gc=False):
@@ -37,8 +37,8 @@ class Permit(msgspec.Struct, array_like=True, gc=False):
     partition: int  # with ``offset``: where the task stood in the log when it got the permit
     offset: int
     """A recovery also gives permits to dead tasks and tasks in doubt, so that they go on holding back the later
-    tasks of their value. They are stored outside of the log's partitions, so they get a stand-in partition and the
-    offset 0. An offset of 0 does not prove that: it can also be a real one."""
+    tasks of their value. These tasks are stored outside of the log's partitions, so they get a stand-in partition
+    and the offset 0. An offset of 0 does not prove that: it can also be a real one."""
     since_ms: int
     """When the permit was given (ledger time). With debounce, a newer task that replaces this one keeps this time,
     so that a stream of new tasks cannot prolong the wait (``debounce_left_ms``)."""
@@ -51,8 +51,8 @@ class Permit(msgspec.Struct, array_like=True, gc=False):
     """Whether the task was claimed under this permit, or was already dead or in doubt when it got it. A retry that
     needs a new permit begins with False again."""
     merge: int = 0
-    """The tasks that were merged into this one name it by this number, and not by its id. So with debounce, a newer
-    task can take them all over at once. 0: there are none."""
+    """The tasks that were merged into this one refer to it by this number, and not by its id. So with debounce, a
+    newer task can take them all over at once, by taking the number. 0: there are none."""
     first_ms: int = 0
     """With debounce, each task is *ready* from its submit, or from the end of its delay or of its wait for other
     tasks. This is the earliest such time (wall clock) of this task and those that it has replaced. The longest wait

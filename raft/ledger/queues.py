@@ -7,12 +7,15 @@ its tasks. A *fence* is the index of the Raft entry that last let a task run. A 
 tasks are short or long, and whether they compute. A task is *in doubt* (``Suspect``) if nobody knows how its
 attempt ended. The *proposer* is the sender of a command.
 
-A command for tasks answers with a list of ``Span``: an outcome for each run of its ids (``put`` appends one).
-SETTLED means that the command has done what it asks for, BUSY that the task runs or is in doubt, MERGED that
-another task runs in its place, and NEW that the task is unknown or waits, so the command had nothing to change.
-``state.parts`` splits the ids into runs with the same *value*, their state in the ledger. None is the value of
-unknown and of executed tasks, which ``state.unknown`` tells apart. A value's first field is its fence (0: never
-claimed). ``Waiting`` goes on with the next attempt's number, when that is due, why it waits, and since when.
+A command for tasks answers with a list of ``Span``, each with one outcome for some neighbouring ids (``put``
+appends one). SETTLED means that the command has done what it asks for, BUSY that the task runs or is in doubt,
+MERGED that another task runs in its place, and NEW that the task is unknown or waits, so the command had nothing to
+change.
+
+``state.parts`` splits the ids into groups of neighbours with the same *value*, their state in the ledger. None is
+the value of unknown and of executed tasks, which ``state.unknown`` tells apart. A value's first field is its fence
+(0: never claimed). The further fields of ``Waiting`` are the next attempt's number, when that is due, why the task
+waits, and since when.
 """
 
 from __future__ import annotations
@@ -87,8 +90,8 @@ def start_ids(state: LedgerState, command: StartIds) -> Done:
 
 def cancel(state: LedgerState, command: Cancel) -> Answered:
     """Cancels the tasks among ``ids`` that never started or wait for a retry. They cannot start until a revive, or
-    until the ledger forgets them after ``closed_retention_ms``. Running tasks are answered BUSY, but ``running`` or
-    ``after_attempt`` denies them a further attempt."""
+    until the ledger forgets them after ``closed_retention_ms``. Running tasks are answered BUSY. But if
+    ``command.running`` or ``command.after_attempt`` is set, they get no further attempt."""
     state.check_ids("ids", command.ids)
     check_text("by", command.by)
     state.check_room("ids", command.ids)
@@ -123,9 +126,9 @@ def cancel(state: LedgerState, command: Cancel) -> Answered:
                 state.stopped.set(part, command.by)
                 for permit in state.values.of(part) if state.version >= IN_TURNS_SINCE else ():
                     # With the handler's option ``unique``, this task may run in place of later submits for the same
-                    # customer or the like: they are *merged* into it, and would be cancelled with it. So let it
-                    # take in no more of them. ``values.close`` does only that: the task keeps its *permit*, its
-                    # right to run under that customer's limits.
+                    # customer or the like: they are *merged* into it, and would be cancelled with it. So stop
+                    # merging further submits into it. ``values.close`` does only that: the task keeps its *permit*,
+                    # its right to run under that customer's limits.
                     state.values.close(permit)
             put(spans, count, Outcome.BUSY)
     return Answered(tuple(spans))
@@ -147,8 +150,8 @@ def revive(state: LedgerState, command: Revive) -> Answered:
 
     def revive_part(ids: Ids, count: int, old: Dead | Cancelled | None) -> None:
         state.move(ids, count, old, Waiting(old.fence if old else 0, 1, now, "revived", now))
-        # The task gets all its retries again, so forget its earlier attempts. Keep only ``runs_apart``: it once ran
-        # in a shared process that died or hung, so it gets a process of its own.
+        # The task gets all its retries again, so forget its earlier attempts. Keep only the flag ``runs_apart``,
+        # which says that the task once ran in a shared process that died or hung, so it gets a process of its own.
         state.remember(ids, lambda past: Past(runs_apart=past.runs_apart))
         if state.version >= STEERING_SINCE:
             state.steering.revived_ms = now
@@ -166,10 +169,10 @@ def revive(state: LedgerState, command: Revive) -> Answered:
         elif isinstance(value, MergedTask):
             put(spans, count, Outcome.MERGED)
         elif isinstance(value, Dead | Cancelled) and command.reopens and state.version >= STEERING_SINCE:
-            # A workflow runs tasks as its *steps*, and itself closes the dead letter of a failed step. So its retry
-            # (``reopens``) may undo a close, as nothing else may. ``Closed`` is a subclass of ``Cancelled``. Here
-            # ``seen_index`` and ``seen_ms`` are the ``fence`` and ``at_ms`` that the task had when the retry began,
-            # so that a late or repeated command does not undo a later end.
+            # A workflow runs tasks as its *steps*, and itself closes the dead letter of a failed step. So the
+            # workflow's retry (``reopens``) may undo a close, as nothing else may. ``Closed`` is a subclass of
+            # ``Cancelled``. Here ``seen_index`` and ``seen_ms`` are the ``fence`` and ``at_ms`` that the task had
+            # when the retry began, so that a late or repeated command does not undo a later end.
             if value.fence <= command.seen_index and value.at_ms <= command.seen_ms:
                 revive_part(part, count, value)
             else:
@@ -239,18 +242,19 @@ def close(state: LedgerState, command: Close) -> Answered:
 
 
 def hold(state: LedgerState, command: Hold) -> Answered:
-    """Delays the tasks among ``ids`` that have not started or wait for a retry. ``hold_ms=0`` ends that, and
-    the delay of a retry.
+    """Delays the tasks among ``ids`` that have not started or wait for a retry. ``hold_ms=0`` ends the hold, and
+    also the delay before a retry.
 
     A reschedule holds a task, writes its new time to the task log, and ends the hold. ``command.due_ms`` is that
     time (wall clock); with 0, the time of an earlier reschedule stays in force. The hold itself moves the waiting
     task's ``value.due_ms``, which is by the ledger's own clock.
 
-    Only one reschedule at a time may work on a task. ``turn`` 0 asks for that turn: the answer has its number in
-    place of a fence, or is HELD while another reschedule has it. Later commands name that number. They get STALE if
-    the turn is lost: another reschedule has taken it, or the task was claimed or cancelled in between and waits
-    again. A recovery from a backup sends None, which needs no turn. If its task runs or is in doubt, the answer is
-    BUSY, but ``due_ms`` is noted all the same, in case the task waits again."""
+    Only one reschedule at a time may work on a task. That right is its *turn*. ``command.turn`` 0 asks for the
+    turn: the answer has the turn's number in place of a fence, or is HELD while another reschedule has the turn.
+    Later commands name that number. They get STALE if the turn is lost: another reschedule has taken it, or the
+    task was claimed or cancelled in between and waits again. A recovery from a backup sends None, which needs no
+    turn. If its task runs or is in doubt, the answer is BUSY, but ``due_ms`` is noted all the same, in case the
+    task waits again."""
     state.check_ids("ids", command.ids)
     check_number("hold_ms", command.hold_ms, 0, HOLD_MS_MAX)
     new_ms = command.due_ms if state.version >= STEERING_SINCE else 0
@@ -310,8 +314,9 @@ def hold(state: LedgerState, command: Hold) -> Answered:
                 # The task log may have several messages of this task, some with the old due time. So when the hold
                 # ends (``is_stored``), the ledger records the new time, and lets none of them start before it.
                 # While the hold lasts, the reschedule may still die, and either time may end up in the log. So
-                # until then the new time only lowers one that the ledger already has, and the ledger delays the
-                # task in neither case. That starts nothing early, because nodes still wait for the time in the log.
+                # until then the new time only lowers one that the ledger already has. Whichever time wins, the
+                # ledger then does not delay the task beyond it. That starts nothing early, because nodes still wait
+                # for the time in the log.
                 state.steering.reschedule(part, new_ms, is_stored=not command.hold_ms)
             note_turn(part)
             put(spans, count, Outcome.SETTLED, fence)

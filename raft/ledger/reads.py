@@ -13,9 +13,12 @@
     canonical    the order of ids on which all replicas agree: numbers ascending, then keys ascending
 
 A *dead letter* is a task that has failed for good. A *reschedule* is a person's change of a waiting task's due
-time. The *task log* stores the submitted tasks. "Version N" is that of the ledger's rules. A variable ``value`` is
-a task's state in the ledger. Only ``values`` is about the arguments that a handler's option ``per`` names, such as
-one customer. A task needs a *permit* for those before it can be claimed.
+time. The *task log* stores the submitted tasks. "Version N" is that of the ledger's rules. A task's id is a number,
+or a *key* of 16 bytes, such as the hash of an idempotency key.
+
+A variable ``value`` is a task's state in the ledger. Only ``values`` is about the arguments that a handler's option
+``per`` names, such as one customer. A task of such a handler needs a *permit*, its turn under that customer's
+limits or order, before it can be claimed.
 """
 
 from __future__ import annotations
@@ -85,7 +88,8 @@ class LedgerReads:
     @property
     def heard(self) -> Mapping[int, Heartbeat]:
         """The last heartbeat of each live session, by its number. The command that opened the session counts as
-        one. Snapshots lack them, so after a snapshot was loaded, a session is missing until its next heartbeat."""
+        one. Snapshots lack the heartbeats, so after a snapshot was loaded, a session is missing until its next
+        heartbeat."""
         return MappingProxyType(self._state.heard)
 
     @property
@@ -108,15 +112,16 @@ class LedgerReads:
 
     @property
     def run_doubt(self) -> RunDoubt:
-        """Which runs of workflows may have gone further before a restore from a backup than their histories say."""
+        """Which runs of workflows may repeat tasks, because a restore from a backup may have lost the end of their
+        histories."""
         return self._state.run_doubt
 
     @property
     def database_ms(self) -> int:
         """The clock of the containers' database (ms), as the last ``Advance`` has reported it. That is the command
         that moves ledger time. The next one sees from this how long ledger time has stood still
-        (raft/ledger/standstills.py). An ``Advance`` that was overtaken by another is outdated, and does not change
-        it. 0 before the first, before version 8, and if the nodes have disks."""
+        (raft/ledger/standstills.py). An outdated ``Advance``, whose sender had not seen the present value, does not
+        change it. 0 before the first ``Advance``, before version 8, and if the nodes have disks."""
         return self._state.database_ms
 
     @property
@@ -397,7 +402,7 @@ class LedgerReads:
 
     def expires_from(self, ids: Ids) -> Iterator[tuple[Ids, int]]:
         """A task is cancelled if it waits for longer than its handler's ``expires`` after it was due. For a
-        rescheduled task, only the ledger knows when that was. Yields the ids in parts, each with that time (wall
+        rescheduled task, only the ledger knows when that was. Yields groups of the ids, each with that time (wall
         clock); 0: not rescheduled. Unlike ``rescheduled_to_ms``, the time stays after a claim, because retries
         expire, too."""
         for part, _, from_ms in cut(ids, self._state.steering.expires_from.spans(ids)):
@@ -428,13 +433,14 @@ class LedgerReads:
         return [each for node in self._state.suspects for each in self._left_by(node) if each[1].held_by]
 
     def suspect_fences(self) -> set[int]:
+        """Returns the fences of the claims that have become the present suspects."""
         return {fence for held in self._state.suspects.values() for fence in held.numbers()}
 
     def unclaimed(self, until_ms: int) -> Iterator[Ids]:
         """Yields all suspects, and then the tasks whose next attempt was due by this ledger time, the oldest first.
 
-        It also yields tasks that are due up to a minute later, or have left these states. So check each with
-        ``describe``. The ledger may change while the caller iterates."""
+        It may also yield tasks that are due up to a minute later, or are no longer suspects or waiting. So check
+        each with ``describe``. The ledger may change while the caller iterates."""
         state = self._state
         for index in list(state.suspects.values()):
             for fence in index.numbers():
@@ -562,10 +568,11 @@ class LedgerReads:
         return [task_id for ids, _, _ in parts for task_id in ids]
 
     def leads_of(self, ids: Ids) -> list[TaskId]:
-        """For those of the ids that were merged and have ended: returns their leads, each once. A task that waits
-        for all that a merged task has submitted must look at what the lead has submitted. The ledger keeps this
-        link only until the Raft leader has copied it to the task log, so the caller must look there, too. If the
-        lead has submitted no tasks, the link is dropped without a copy."""
+        """For those of the ids that were merged and have ended: returns their leads, each once. A task may wait for
+        another one and for all tasks that this submits. If that one was merged, the waiting task must look at what
+        the lead has submitted. The ledger keeps the link to the lead only until the Raft leader has copied it to
+        the task log, so the caller must look there, too. If the lead has submitted no tasks, the link is dropped
+        without a copy."""
         ended = self._state.values.ended
         return list(dict.fromkeys(lead for _, lead in ended.spans(ids) if lead is not None)) if ended else []
 

@@ -8,7 +8,7 @@ that share an order also share the count, and must declare the same rate.
 The *ledger* is the replicated record of tasks, and a *fence* is the index of the Raft entry in which it granted a
 start. Its clock (*ledger time*) moves in steps. There may be millions of values, so only a count is kept for each.
 The starts themselves are kept in *groups*: those between two steps of the clock, under rates with the same window.
-A group has their keys in one string of bytes. So a step need look only at the oldest and the newest groups, and a
+A group has their keys in one string of bytes. So a step has to look only at the oldest and the newest groups, and a
 snapshot only copies the strings.
 """
 
@@ -37,9 +37,9 @@ class StartGroup(msgspec.Struct, array_like=True):
     keys: bytearray
     """The key of the value of each start, end to end."""
     within_ms: int = 0
-    """A task starts some time after its grant. Each node says how long after its request that may be, and this is
-    the longest such time in the group. All its starts count for the window plus this time, so that late starts
-    cannot exceed the rate."""
+    """A task starts some time after its grant. Each node says how long after its request it may start the task, and
+    this is the longest such time in the group. All its starts count for the window plus this time, so that late
+    starts cannot exceed the rate."""
     steps: int = 0
     """How many steps of ledger time have passed since the grants, up to 2. The window begins only at the second,
     because both may add time from before the grants, which would end the window too early: the leader may have read
@@ -94,7 +94,7 @@ class RecentStarts:
         if group is None or group.fence < fence:
             return
         at = group.keys.rfind(key)
-        while at > 0 and at % KEY_BYTES:  # a match across the border of two keys is none
+        while at > 0 and at % KEY_BYTES:  # skip a match that straddles two keys
             at = group.keys.rfind(key, 0, at + KEY_BYTES - 1)
         if at >= 0:
             del group.keys[at : at + KEY_BYTES]

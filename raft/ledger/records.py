@@ -1,8 +1,8 @@
 """What the ledger remembers of sessions, workers, queues, people and schedules.
 
 The *ledger* is the cluster's replicated state, and an *entry* is one of its Raft log. A *session* is a node's
-registration in the ledger, and a *lease* is a remote worker's. "Version N" is that of the ledger's rules which
-brought a record. *Ledger time* is the ledger's own clock. A *firing* is one time at which a schedule submits its
+registration in the ledger, and a *lease* is a remote worker's. "Version N" is the version of the ledger's rules
+that added a record. *Ledger time* is the ledger's own clock. A *firing* is one time at which a schedule submits its
 task.
 
 Snapshots store these records as arrays, so the order of their fields must never change.
@@ -26,7 +26,7 @@ class KeyKeeping(msgspec.Struct, frozen=True, array_like=True):
     """(node, milliseconds) for each node whose setting is not the default."""
     wanted_ms: int = LedgerSettings().keyed_retention_ms
     """The longest time that any node wants. The time in force (``keyed_retention_ms``) rises to it at once. If this
-    is shorter, the time in force sinks only by 18 % a day. The reason: a task may wait for an executed one
+    is shorter, the time in force sinks only by 18 % a day. The reason: a waiting task may depend on an executed one
     (``after``), whose key the leader must *renew* (restart its time) before it is forgotten. A sudden cut would
     leave no time for that (raft/ledger/renewal.py)."""
     known_from_ms: int = 0
@@ -71,7 +71,7 @@ class Session(msgspec.Struct, frozen=True, array_like=True):
     expires_ms: int
     consumes: bool
     """Whether the node may own partitions of the task log, and takes tasks. A node that is set up to take tasks
-    says False while it drains or finds itself unfit (node/session/fitness.py)."""
+    says False while it drains, or finds that it cannot do its work (node/session/fitness.py)."""
     http: str
     """The address of the node's HTTP API (host:port). It is only stored: nodes get each other's addresses from the
     cluster's list of members."""
@@ -89,7 +89,7 @@ class WorkerLease(msgspec.Struct, frozen=True, array_like=True):
     since_ms: int
     """When the lease was given (ledger time)."""
     queues: tuple[str, ...]
-    """Whose tasks the worker takes. Empty: those of all queues."""
+    """The queues whose tasks the worker takes. Empty: all queues."""
     code: bytes
     """A digest of the worker's handlers and of the queues that its access key allows. The ledger keeps the
     ``WorkerCode`` with both under this digest."""
@@ -114,8 +114,8 @@ class WorkerCode(msgspec.Struct, frozen=True, array_like=True):
     same handler."""
     rank: int
     """Higher for a version of the application that the ledger first saw later, so that the newest can be told
-    during a deploy. From version 8 on, old code that comes back keeps its rank, and if several sources have
-    declared these handlers, this is the highest of their ranks (raft/ledger/code_versions.py)."""
+    during a deploy. From version 8 on, old code that comes back keeps its rank, and if several versions of the
+    source declare these handlers, this is the highest of their ranks (raft/ledger/code_versions.py)."""
 
 
 class NodeCode(msgspec.Struct, frozen=True, array_like=True):
@@ -131,8 +131,8 @@ class NodeCode(msgspec.Struct, frozen=True, array_like=True):
 
 class NodeSeen(msgspec.Struct, frozen=True, array_like=True):
     """The highest incarnation (see ``Session``) with which a node has joined, so that an older process of that node
-    cannot join again. ``joined_ms``: when it joined last (ledger time). Beyond the setting ``nodes_max``, the one
-    without a session that joined longest ago is forgotten."""
+    cannot join again. ``joined_ms``: when it joined last (ledger time). Beyond the setting ``nodes_max``, the
+    ledger forgets the node that joined longest ago and has no session."""
 
     incarnation: int
     joined_ms: int
@@ -159,7 +159,8 @@ class Access(msgspec.Struct, frozen=True, array_like=True):
     """With ``since_ms``: who has set it, and when (ledger time)."""
     since_ms: int
     revision: int
-    """The index of the entry that has set it. When it changes, the console ends the sign-ins made with the key."""
+    """The index of the entry that has set it. When it changes, the web console ends the sign-ins made with the
+    key."""
 
 
 class HandlerClass(msgspec.Struct, frozen=True, array_like=True):
@@ -172,7 +173,7 @@ class HandlerClass(msgspec.Struct, frozen=True, array_like=True):
     length: str
     """Whether they run for a "short" or a "long" time. Long: declared so, or over 100 ms on average. Short: under
     50 ms. In between, the class stays. A node takes a long task only for a worker slot that no other long task
-    has, and keeps fewer waiting ones in memory."""
+    has, and keeps fewer waiting tasks in memory if they are long."""
 
 
 class Schedule(msgspec.Struct, frozen=True, array_like=True):
@@ -191,8 +192,8 @@ class Schedule(msgspec.Struct, frozen=True, array_like=True):
     a firing does not count. The leader's command to fire names the revision that the leader has seen, and is
     refused if that is outdated. A person's change or deletion may name one in the same way."""
     since_ms: int
-    """Firings that were due up to this time never happen. It is when the schedule got its times or was resumed, or
-    where the leader has moved it."""
+    """Firings that were due up to this time never happen. It is when the schedule got its present times or was
+    resumed, or the time to which the leader has moved it after a jump of the clock."""
     fired_ms: int = 0
     """The latest due time that has fired, or was left out by the option ``overlap`` or ``catch_up``; 0: none. It
     goes back to 0 only if the schedule follows a clock that was set back (``Leap``)."""
@@ -212,7 +213,8 @@ class SetAside(msgspec.Struct, frozen=True, array_like=True):
     that the remaining code declares. But that code may only be restarting. So this keeps the schedule as it was, in
     two cases: the code is the application's newest version, or the cluster has ever had a remote worker (any
     schedule may then be that of a worker that has gone). If the code comes back within a day, the schedule goes on
-    from here, or from its last firing if it has fired meanwhile under the other times. Version 8."""
+    after the ``last_ms`` that is kept here, or after its last firing if it has fired meanwhile under the remaining
+    code's times. Version 8."""
 
     schedule: Schedule
     at_ms: int  # when it was set aside (ledger time)
@@ -224,7 +226,7 @@ class Leap(msgspec.Struct, frozen=True, array_like=True):
     (raft/ledger/leaps.py). Version 8."""
 
     left_ms: int
-    """The time up to which the schedule had come before the jump (wall clock)."""
+    """The schedule's ``last_ms`` before the jump (wall clock)."""
     at_ms: int
     """When the jump happened (ledger time)."""
     missed_until_ms: int = 0
@@ -232,8 +234,9 @@ class Leap(msgspec.Struct, frozen=True, array_like=True):
     moved the schedule, to follow a clock that was changed."""
     was_ahead: bool = False
     """Whether this jump has moved the schedule back into the times that the previous jump had missed. That shows
-    that the previous jump came from a clock that was wrongly ahead. The leader then believes that this clock has
-    come back only if the present one is at most a second behind it, and not five minutes as usual."""
+    that the previous jump came from a clock that was wrongly ahead. The leader then assumes that the wrong clock
+    has come back only if the present clock is at most a second behind what the wrong one would show. The usual
+    margin is five minutes."""
 
 
 class ScheduleClock(msgspec.Struct, frozen=True, array_like=True):

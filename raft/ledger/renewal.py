@@ -1,10 +1,10 @@
 """Keeps the ledger from forgetting how a task ended while another task still waits for it.
 
 The *ledger* is the replicated record of tasks. After a time, their *retention*, it forgets dead and cancelled
-tasks, and executed ones whose id is not a number. It does not know which tasks wait for these. So the leader
-names the awaited ids again and again in ``Renew``, which restarts a retention that is half over
-(node/leader/memory_renewer.py). It also names ended tasks whose messages are still unread, as in a paused queue.
-If the ledger forgot such a task, it would look new when its message is read, and might run.
+tasks, and executed ones whose id is not a number. The ledger does not know which tasks wait for these. So the
+leader names the awaited ids again and again in the command ``Renew``, which restarts a retention that is half over
+(node/leader/memory_renewer.py). The leader also names ended tasks whose messages in the task log are still unread,
+as in a paused queue. If the ledger forgot such a task, it would look new when its message is read, and might run.
 
 A renewal never changes the state of an id. An id that the ledger does not know stays unknown.
 """

@@ -2,19 +2,21 @@
 
 A *key* is an id of 16 bytes: a hash, as of an idempotency key, or random. All other ids are numbers. A forgotten id
 counts as new again. Executed ids that are numbers are never forgotten. The retention is the setting
-``keyed_retention_ms`` for executed keys, and ``closed_retention_ms`` for failed tasks. The latter also holds for
-the state of a waiting task that was never *claimed* (allowed to run). Forgetting that state does not lose the task:
-it stays in the task log, and still runs. While other tasks wait for an ended task, or its message is unread, the
-leader keeps restarting its retention (raft/ledger/renewal.py).
+``keyed_retention_ms`` for executed keys, and ``closed_retention_ms`` for failed tasks. The latter also applies to a
+waiting task that has a state although it was never *claimed* (allowed to run), as after a change of its due time.
+Forgetting that state does not lose the task: it stays in the task log, and still runs. While other tasks wait for
+an ended task, or its message is unread, the leader keeps restarting its retention (raft/ledger/renewal.py).
 
 The *ledger* is the replicated record of tasks, and *ledger time* is its clock, which the command ``Advance`` moves.
-Two kinds of tasks stay even when their retention is over. One was claimed before and waits again, perhaps in a
-queue that is paused for months (before version 6 of the ledger's rules it was forgotten, too). If forgotten, it
-would begin at attempt 1, with all its retries, and its worker would not look for what an earlier attempt has left.
-The other has a *permit*: its turn under the limits or the order of one account or the like (the handler's option
-``per``). For example, a dead task with a permit must go on holding back its account's later tasks.
+Two kinds of tasks stay even when their retention is over. The first kind was claimed before and waits again,
+perhaps in a queue that is paused for months (before version 6 of the ledger's rules it was forgotten, too). If
+forgotten, it would begin at attempt 1, with all its retries, and its worker would not look for what an earlier
+attempt has left. The second kind has a *permit*: its turn under the limits or the order of one account or the like
+(the handler's option ``per``). For example, a dead task with a permit must go on holding back its account's later
+tasks.
 
-A variable ``value`` is a task's state in the ledger. A task with a ``fence`` has been claimed before.
+A variable ``value`` is a task's state in the ledger. Its ``fence`` is the number of the task's last claim; 0 if
+there was none.
 """
 
 from __future__ import annotations
@@ -47,9 +49,9 @@ def retire(state: LedgerState, before_ms: int) -> None:
         # because once forgotten they would look as if they had not started.
         note_ends(state)
         state.executed.retire(state.now_ms)
-        # With ``unique`` or ``debounce``, a task counts as executed if another ran in its place. The ledger counts
-        # such tasks for each *generation*, a group of keys that are forgotten together. Drop the forgotten groups'
-        # counts.
+        # With ``unique`` or ``debounce``, a task counts as executed if another ran in its place. The ledger's
+        # statistics count such tasks for each *generation*, a group of keys that are forgotten together. Drop the
+        # counts of the forgotten generations.
         state.values.retire(state.executed.generation_starts)
         _retire_lost_leads(state)
         _retire_waiting(state, step)

@@ -13,11 +13,11 @@ A person must decide each such step, even with ``on_doubt="skip"``, which would 
 a *check* (the handler's function that looks for the effect) can decide instead, and only one that does not look by
 the task's id, because a repeated step may have another id than before.
 
-Nothing tells how far a run had come. Even a step that left no effect may have been tried: it may have failed, and
-the run may have gone on to later ones. So the doubt stays *open* until a person *trusts* the runs, which lets their
-further steps run as usual. The ledger notes the index of that Raft entry (``trusted_index``). If an earlier entry
-has allowed a node to run a step, the node still puts that step in doubt, even if it comes to the step only after
-the trust.
+No record shows how far a run had come before the restore. Even a step that left no effect may have been tried: it
+may have failed, and the run may have gone on to later ones. So the doubt stays *open* until a person *trusts* the
+runs, which lets their further steps run as usual. The ledger notes the index of that Raft entry
+(``trusted_index``). If an earlier entry has granted a step to a node, the node still puts that step in doubt, even
+if the person has trusted the runs by the time that the step would start.
 """
 
 from __future__ import annotations
@@ -37,8 +37,8 @@ RUN_DOUBTS_SINCE: Final = 8
 
 
 def doubt_runs(state: LedgerState, command: DoubtRuns) -> Done:
-    """Puts the runs in doubt that were submitted before ``before_ms`` (wall clock). An open doubt keeps its
-    time if that is later. A doubt that a person has ended is replaced by a new, open one."""
+    """Puts the runs in doubt that were submitted before ``before_ms`` (wall clock). If a doubt is open already, the
+    later of the two times counts. A doubt that a person has ended is replaced by a new, open one."""
     check_number("before_ms", command.before_ms, 1, 2**63 - 1)
     former_ms = state.run_doubt.before_ms if state.run_doubt.is_open else 0
     state.run_doubt = RunDoubt(max(former_ms, command.before_ms))

@@ -4,7 +4,10 @@ The *ledger* is the replicated record of who may run which task, and how tasks h
 schedules. A *firing* is one time at which a schedule submits its task. An *entry* is one batch of commands in the
 Raft log. ``name`` is always the schedule's name, and ``by`` names who has asked; a schedule keeps it for display.
 
-The answer is Done, Rejected if the command breaks a rule, or Stale if the proposer's view of the schedule is
+A schedule fires only after its *last time* (wall clock). That is the last due time that has fired or was left out;
+or, if later, when the schedule got its times or was resumed, or the time to which ``MoveSchedule`` has moved it.
+
+The answer is Done, Rejected if the command breaks a rule, or Stale if the sender's view of the schedule is
 outdated. raft/ledger/schedules.py applies these commands.
 
 raft/ledger/commands.py lists all commands. "Version N" says from which version of the ledger's rules on a command
@@ -56,9 +59,9 @@ class PutSchedule(msgspec.Struct, frozen=True, array_like=True, tag="P"):
     sets_aside: bool = False
     """Counts only if this command changes ``when`` or ``zone``. True: the ledger keeps the schedule's former form
     for a day, because a rollback may bring back the code that declared it. If the next PutSchedule of this name has
-    the former owner and times, the schedule goes on from where the former form had come, or from its last firing if
-    that is later. ``catch_up`` decides about the times since. A pause, a resume or a MoveSchedule drops the former
-    form. Version 8."""
+    the former owner and times, the schedule goes on after the former form's last time, or after its last firing if
+    that is later. ``catch_up`` decides which of the due times since then still fire. A pause, a resume or a
+    MoveSchedule drops the former form. Version 8."""
 
 
 class DeleteSchedule(msgspec.Struct, frozen=True, array_like=True, tag="D"):
@@ -82,7 +85,7 @@ class MoveSchedule(msgspec.Struct, frozen=True, array_like=True, tag="MS"):
 
     name: str
     revision: int  # as ``Fire.revision``: Stale if the schedule was changed or moved since
-    from_ms: int  # up to where the schedule had come (see ``Fire.after_ms``); Stale if that has changed
+    from_ms: int  # the schedule's last time, as the leader knew it; Stale if that has changed
     to_ms: int  # wall clock; may be before ``from_ms``
 
 
@@ -114,14 +117,12 @@ class Fire(msgspec.Struct, frozen=True, array_like=True, tag="F"):
     runs: bool = True  # False: this time is left out because of ``catch_up``, and no task is made
     missed: int = 0
     """How many earlier firings ``catch_up`` leaves out, plus this one if ``runs`` is False. The ledger adds them to
-    the schedule's count. If there are any, and ``at_ms`` is over five minutes after the time up to which the
-    schedule had come, it also remembers that gap. The wall clock may have jumped ahead, and by the gap the leader
-    recognises the right clock when it is back (raft/ledger/leaps.py)."""
+    the schedule's count. If there are any, and ``at_ms`` is over five minutes after the schedule's last time, the
+    ledger also remembers that gap. The wall clock may have wrongly jumped ahead. If it is then corrected, the gap
+    tells the leader where the schedule stood before (raft/ledger/leaps.py)."""
     after_ms: int = 0
-    """Up to where the schedule had come, as the leader knew it (wall clock). That is the last time that has fired
-    or was left out; or, if later, when the schedule got its times or was resumed, or where it was moved to. Stale
-    if the ledger has another time by now, so that a replaced leader cannot count times as missed which its
-    successor has fired. 0: no such condition. Version 7."""
+    """The schedule's last time, as the leader knew it. Stale if the ledger has another time by now, so that a
+    replaced leader cannot count times as missed which its successor has fired. 0: no such condition. Version 7."""
 
 
 class Launched(msgspec.Struct, frozen=True, array_like=True, tag="N"):
