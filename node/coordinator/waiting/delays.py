@@ -1,9 +1,9 @@
 """Takes waiting tasks back from the log's store when they are due (no I/O).
 
-A *piece* is a ``TaskSlice``: some tasks in memory that are in the same state. The *store* is a table beside the
-log. It has a *row* for some neighbouring tasks, with their ``due_ms``. To *load* is to read rows, to *fetch* is to
-read the messages of due rows, and to *drop* is to delete rows. A row's *way* (the field ``then``) says what happens
-when it is due: RUN here, or ENQUEUE at the end of the tasks' queue.
+A *piece* is a ``TaskSlice``: some tasks in memory that are in the same state. The *log* has the submitted tasks,
+and the *store* is a table beside it. The store has a *row* for some neighbouring tasks, with their ``due_ms``. To
+*load* is to read rows, to *fetch* is to read the messages of due rows, and to *drop* is to delete rows. A row's
+*way* (the field ``then``) says what happens when it is due: RUN here, or ENQUEUE at the end of the tasks' queue.
 
     read, not due --defer--> row --load, due, fetch--> piece --run, ended--> row dropped
                               ^-------move (a retry)-----'
@@ -50,8 +50,9 @@ DEFERRING_MAX = 32_768
 pauses."""
 DEFERRING_SLICES_MAX = 4_096  # reading also pauses once so many pieces are queued for a new row
 RELOAD_MS = 15_000
-"""How often the rows are loaded anew, in case this node has missed the news of a reschedule, or lacked an
-encryption key. The scan for rows without a time is repeated then, because a former owner's write may come late."""
+"""How often the rows are loaded anew, in case this node has missed the news of a reschedule, or lacked the
+encryption key of a due row. The scan for rows whose ``due_ms`` is no time is repeated then, because a write of a
+partition's former owner may reach the store late."""
 RELOAD_ROWS = 4_000
 """A reload forgets the loaded rows of a partition, which takes time, and a node may have hundreds of partitions. So
 one ``poll`` begins no further reload once it has forgotten this many rows."""
@@ -121,10 +122,11 @@ class Delays:
         self._look_ups.assign()
 
     def pause(self, queues: frozenset[str]) -> None:
-        """Exactly these queues are paused now, or count as paused because no node serves them. The tasks of queues
-        that were resumed are fetched from the store."""
+        """Records that exactly these queues are paused now, or count as paused because no node serves them. The
+        tasks of queues that were resumed are fetched from the store."""
         self._writer.paused = queues
-        # ``epochs`` leaves out the partitions that a paused queue has to itself, so their rows are forgotten.
+        # If each queue has its own partitions (Kafka), ``epochs`` leaves out those of paused queues. So their
+        # loaded rows are forgotten.
         self._due_queue.assign(self._partitions.epochs())
         self.left.assign(self._partitions.epochs())
         self._wanted.clear()
@@ -138,12 +140,12 @@ class Delays:
     # --- tasks that wait for room in memory -------------------------------------------------------------------
 
     def until_needed(self, piece: TaskSlice, may_have_run: bool) -> None:
-        """Lets a piece that may run wait in the store until its stream has room.
+        """Lets a piece that is ready to run wait in the store until its stream has room.
 
         There is no ``due_ms`` for this wait. A piece without a row is stored as if its queue were paused. Since the
         queue is not really paused, every owner of the partition finds the row due. A piece that has a row keeps it.
 
-        ``may_have_run``: the tasks are so old that they may have run, and the cluster has forgotten it. A new row
+        ``may_have_run``: the tasks are so old that the cluster may have forgotten an earlier run of them. A new row
         records this now, because after a long wait even tasks that never ran are that old.
         """
         if piece.row is None:
@@ -179,8 +181,9 @@ class Delays:
 
     @property
     def is_idle(self) -> bool:
-        """Whether a routine ``poll`` may be skipped: no write or look-up is queued, no reload or scan is
-        unfinished, and no row in memory is due, or waits for its time or for room."""
+        """Whether the caller may skip ``poll`` after frequent events, such as submits and workers' reports: no
+        write or look-up is queued, no reload or scan is unfinished, and no row in memory is due, or waits for its
+        time or for room."""
         if self._writer.to_defer or self._writer.to_move or self._look_ups.to_look:
             return False
         if self._to_reload or self._dependents.due:
@@ -256,8 +259,8 @@ class Delays:
         return (part for row in rows for part in self._due_queue.not_busy(row))
 
     def take_in_hand(self, row: WaitRow) -> list[WaitRow]:
-        """Records that another part of the node has fetched this row. Returns the parts of it that were not in
-        hand already."""
+        """Takes a row in hand that was fetched without this class. Returns the parts of it that were not in hand
+        already."""
         parts = self._due_queue.not_busy(row)
         for part in parts:
             self._due_queue.take(part)
@@ -311,7 +314,8 @@ class Delays:
                 self._due_queue.settled(piece.row, offset, count)
 
     def drops(self) -> list[LogPosition]:
-        """Returns the places whose rows the store may delete, as found since the last call."""
+        """Returns the places in the log (partition, offset, count) whose rows the store may delete, as found since
+        the last call."""
         return self._due_queue.drops()
 
     def next_look_ms(self, now_ms: int, wall_ms: int) -> int | None:

@@ -5,13 +5,15 @@
                      `-- the awaited task ended --> looked at again: it runs, or waits for the next
 
 Such a task is a *dependent*. The *log* has the submitted tasks, in *partitions* that each have one node as their
-owner. The *store* is a table beside the log, in which waiting tasks have *rows*. The caller sends a dependent there
-at once if it came from there, or must keep an order (``per``, as among one customer's tasks). By the rule of
-orders, a dependent does not hold back later tasks while it waits, and ``is_waiting`` can show that only for a row.
+owner. The *store* is a table beside the log, in which waiting tasks have *rows*. The caller puts a dependent into
+the store at once if it came from the store, or must run in order (``per``, as among one customer's tasks). Later
+tasks of that order may overtake a dependent while it waits, and ``is_waiting`` can confirm that wait only for a
+dependent with a row.
+
 A *batch* is tasks that were stored together, and a *piece* is some neighbouring tasks of one batch. A partition's
 *position* is the offset at which its next owner would begin to read. A task's id is a number, or 16 bytes
-(*keyed*): the hash of its idempotency key, or random. A *proposal* is a list of commands that the ledger applies
-in one step.
+(*keyed*): the hash of its idempotency key, or random. A *proposal* is a list of commands that the ledger applies in
+one step.
 
 Only the *ledger* (the cluster's replicated record of tasks) says whether a task has ended: executed, which is
 final, or *failed* (dead or cancelled), which a person's retry undoes. So a dependent never starts early, whatever
@@ -19,16 +21,16 @@ was lost or forgotten here: at worst nobody looks at it again. The node may miss
 its dependents again when it gets a partition, and when a snapshot from the leader has replaced its replica of the
 ledger. It also checks at intervals the rows that it has not indexed by their awaited task (ROWS_MAX).
 
-The option ``if_fails`` says what a dependent does if one of those tasks is dead or cancelled: "wait" for a retry by
-a person (also ""), "cancel" or "run". A dependent waits for one task at a time, the *awaited* one: for a failed one
-if there is any and ``if_fails`` is "wait", else for the last one that has not ended. So a group of a million
-tasks costs a few looks, and not one look for each task. With ``if_fails="cancel"``, the failure of any task of the
-group cancels the dependent, even if the awaited task never ends. So the node also checks such dependents at
-intervals.
+The option ``if_fails`` says what a dependent does if a task in its ``after`` is dead or cancelled: "wait" for a
+retry by a person (also ""), "cancel" or "run". A dependent waits for one task at a time, the *awaited* one: for a
+failed one if there is any and ``if_fails`` is "wait", else for the last one that has not ended. So an ``after``
+with a million tasks costs a few checks, and not one for each task. With ``if_fails="cancel"``, the failure of any
+task in ``after`` cancels the dependent, even if the awaited task never ends. So the node also checks such
+dependents at intervals.
 
-In the store the row of such a task has no due time, but a number made from the awaited id (``when_executed`` in
-oncekeeper/log/delay_port.py). The position of the partition passes it, so a dependent that waits for a person for a
-week holds up nothing.
+In the store the row of a dependent has no due time, but a number made from the awaited id (``when_executed`` in
+oncekeeper/log/delay_port.py). The partition's position may pass a task that has a row, so a dependent that waits
+for a person for a week holds up nothing.
 
 In a *chain*, each task waits for the one before it. If they are submitted together, they are usually neighbours in
 one partition (oncekeeper/log/partitioning.py). Their node may then ask for the right to run a task (its *claim*) in
@@ -39,8 +41,8 @@ A *flow* is a task with all that it submits, to any depth. A dependent of a whol
 unfinished task that a *walk* (a search through the flow) has found (node/coordinator/waiting/flows.py).
 
 The ledger does not store dependents, because a million of them would fill the memory and snapshots of all nodes,
-and each new rule about them would need a new ledger version. The node that runs a task does not submit the next one
-either, because a crash in between would lose that task.
+and each new rule about them would need a new ledger version. Nor is a dependent submitted only when the task before
+it has ended, because a crash between those two steps would lose the dependent.
 """
 
 from __future__ import annotations
@@ -96,11 +98,14 @@ def look_before(ledger: LedgerReads, batch: TaskBatch) -> Before:
     there is none. With ``if_fails="cancel"``, nothing is awaited once a task has failed."""
     after = batch.after
     # With ``unique`` or ``debounce``, a task may be *merged* into another one, its *lead*, which runs in its place.
-    # A recovery from a backup may have lost that record for a task in ``after``, so the unfinished tasks that may
-    # be its lead are awaited, too. Dependents that all have a ``fence`` skip this. A task gets that number with a
-    # claim, or when a recovery puts it in doubt. After a claim, its wait is known to be over. The recovery leaves
-    # it to a person if a possible lead has not ended: that lead may have this dependent in its own ``after``, and
-    # then both would wait for ever (node/recovery/lost_merges.py).
+    # A recovery from a backup may have lost the record of a merge for a task in ``after``, so the unfinished tasks
+    # that may be its lead are awaited, too.
+    #
+    # These leads are not awaited if each dependent of the batch has a ``fence``, a number that the ledger gives a
+    # task in two cases. Either the dependent is claimed, which shows that its wait was over. Or a recovery puts it
+    # in doubt. The recovery does so with an existing dependent if a possible lead has not ended, and a person then
+    # decides when the dependent may run. It must not wait for that lead: the lead may have this dependent in its
+    # own ``after``, and then both would wait for ever (node/recovery/lost_merges.py).
     if ledger.values.lost_leads and not all(ledger.describe(each).fence for each in batch.ids):
         after = with_lost_leads(ledger, after)
     still = failed = -1
@@ -137,7 +142,8 @@ def failed_before(ledger: LedgerReads, batch: TaskBatch) -> Ids:
 def _could_start(piece: TaskSlice) -> bool:
     """Whether the piece's wait for other tasks was already found over. The node checks the due time, then
     ``after``. Only then may it store the piece to wait for a limit of ``per`` (VALUE), or for a paused queue or
-    room in memory (both QUEUE). So such a row proves it."""
+    room in memory (both QUEUE). So a row with one of these two reasons proves that the wait for other tasks was
+    over."""
     return piece.row is not None and piece.row.reason in (WaitsFor.QUEUE, WaitsFor.VALUE)
 
 
@@ -186,7 +192,8 @@ class Dependents:
         self._partitions = partitions  # the partitions that this node owns
         self._here: dict[int, tuple[int, int, TaskSlice]] = {}
         """The pieces that wait in memory, by a serial number, the oldest first. Each entry has the time at which it
-        goes to the store (monotonic clock), the *key* of the awaited task (40 bits of its id), and the piece."""
+        goes to the store (monotonic clock), the *key* of the awaited task (40 bits of its id; not its idempotency
+        key), and the piece."""
         self.flows = Flows(ledger)
         """Keeps the dependents of a flow while it is walked."""
         self._number = 0
@@ -220,11 +227,12 @@ class Dependents:
     # --- what waits -------------------------------------------------------------------------------------------
 
     def alike(self, piece: TaskSlice) -> list[TaskSlice]:
-        """Divides the piece into parts whose tasks wait for the same. Call it before ``holds`` and ``before``.
+        """Divides the piece, so that all dependents of a part wait for the same tasks. Call it before ``holds`` and
+        ``before``.
 
         A dependent may itself be a part of the flow that it waits for. Such *inner* dependents wait for the rest of
-        the flow, but not for each other. The other dependents of the flow wait for them, too. If both kinds stayed
-        in one piece, that piece would wait for itself."""
+        the flow, but not for each other. The flow's other dependents wait for the inner ones, too. If both kinds
+        stayed in one piece, that piece would wait for itself."""
         if (flow := flow_of(piece.batch)) is None or (state := self.flows.state(flow)) is None:
             return [piece]
         return [part for part, _ in divided(piece, state.all_inner.spans(piece.ids))]
@@ -283,7 +291,7 @@ class Dependents:
 
     @property
     def has_business(self) -> bool:
-        """Whether pieces must leave the memory before HERE_MS is over: their wait has ended, or they are too
+        """Whether pieces must leave the memory before HERE_MS is over: their wait may be over, or they are too
         many."""
         return bool(self.freed) or self.tasks > HERE_MAX
 
@@ -344,14 +352,16 @@ class Dependents:
         return len(self._here) > self._chained or bool(self._rows)
 
     def awaits_any(self, ids: Ids) -> bool:
-        """Whether ``ended`` may have something to do. It is exact only for a single task."""
+        """Whether ``ended`` may have something to do. Only a single task is looked up; for several the answer is
+        always True."""
         if len(ids) != 1:
             return len(ids) > 0
         key = key_of(next(iter(ids)))
         return key in self._by_key or key in self._rows
 
     def ended(self, ids: Ids | None) -> None:
-        """These tasks have ended, or may have; None: any of them."""
+        """Moves the pieces and rows that await these tasks to ``freed`` and ``due``. The tasks have ended, or may
+        have. None: any task may have ended."""
         if ids is None:
             for key in (*self._by_key, *self._rows):
                 self._free(key)
@@ -375,7 +385,8 @@ class Dependents:
             last = ids.keys[-1] if ids.keys else sum(ids.runs[-1]) - 1
             numbers = self._by_key.get(key_of(last), ())
             if len(numbers) != 1:
-                # If several dependents wait for these tasks, they must queue, so that priorities decide.
+                # If several dependents wait for these tasks, none is taken: they must queue for a worker, so that
+                # their priorities decide which runs first.
                 continue
             (number,) = numbers
             piece = self._here[number][2]
@@ -419,7 +430,8 @@ class Dependents:
         """Tasks that run in order (``per``) may overtake an earlier one while that waits for other tasks. Returns
         whether it surely still waits: its row is in the index, and the awaited task has not changed since. False
         may also mean "unknown". ``reservation`` keeps the earlier task's place in that order: it has the task's
-        offset and row. The index may have a row with other bounds for the same offset."""
+        offset and row. The index may have that task in a row that begins or ends at another offset; such a row
+        counts, too."""
         row = reservation.row
         offset = reservation.offset
         rows = self._rows_like(row)
@@ -431,8 +443,8 @@ class Dependents:
 
     def _rows_like(self, row: WaitRow) -> Mapping[WaitRow, _Awaited]:
         # The row's ``due_ms`` is WHEN_EXECUTED_MS + 2 * (key of the awaited task), plus 1 if its tasks are keyed,
-        # and were very old when they were stored (``may_have_run``). They may then have run already, and the ledger
-        # have forgotten it.
+        # and were very old when they were stored (``may_have_run``). The ledger may then have forgotten an earlier
+        # run of them.
         return self._rows.get((row.due_ms - WHEN_EXECUTED_MS) >> 1, {})
 
     def unknown(self, rows: Iterable[WaitRow]) -> list[WaitRow]:

@@ -1,7 +1,7 @@
 """The delayed tasks that this node has loaded from the store, and when it runs or enqueues them (no I/O, no clock).
 
 The *store* is a table of waiting tasks beside the log (oncekeeper/log/delay_port.py). A *row* of it stands for
-consecutive tasks of one partition that have the same due time.
+consecutive tasks of one partition that have the same due time. The *coordinator* is the caller of this class.
 
     store --LoadDue--> wheel --due--> FetchDue --> the coordinator runs them ----settled----> drops
                             `--due--> EnqueueDue (appended anew, and no longer here)
@@ -24,10 +24,10 @@ before the cursor, the wheel gets the row only after a ``reload``.
 
 Once a row is due, its tasks are *busy*, or *in hand*, whether they were fetched or not. That ends when they are
 *settled* (have ended, or are on disk elsewhere) and ``drops`` has returned them. It also ends when they were moved,
-were *released* to wait in their row again, or were *enqueued*: appended to the log again, as the submitter may ask.
-If they are loaded again meanwhile, also as a part of their row, they are ignored, so that they do not run twice.
-After a crash, or on another node, the row is fetched again, and the *ledger* (the cluster's replicated record of
-tasks) says which of its tasks have run.
+were *released* to wait in their row again, or were *enqueued*: appended to the log again, which their submitter may
+ask for (``row.then``). If a load brings busy tasks again, even in a row that begins or ends elsewhere, they are
+ignored, so that they do not run twice. After a crash, or on another node, the row is fetched again, and the
+*ledger* (the cluster's replicated record of tasks) says which of its tasks have run.
 
 All times are wall-clock times, because users give due times by it. The clock may jump: see
 node/coordinator/waiting/timing_wheel.py.
@@ -75,8 +75,8 @@ class _Loaded(msgspec.Struct):
     epoch: int
     """The partition's epoch when loading began."""
     after: WaitRow | None = None
-    """The cursor: all rows up to this one are loaded. It need not exist in the store. None: no page has come
-    yet."""
+    """The cursor: all rows up to this one are loaded. This row may be a made-up one that the store does not have.
+    None: no page has come yet."""
     may_have_more: bool = True
     """Whether further rows may be due soon after the cursor, because the last page was full or none has come
     yet."""
@@ -98,8 +98,9 @@ class _Loaded(msgspec.Struct):
 
 
 class _Busy:
-    """The busy tasks, each with the due time of its row. A task counts as busy only for that time, so a row that
-    was moved since is a new one. But ``DueQueue.is_busy`` ignores the time."""
+    """The busy tasks, each with the due time of its row. A task counts as busy only in a row with that due time. So
+    if its row was moved to another time since, the row can become due again. But ``DueQueue.is_busy`` ignores the
+    due time."""
 
     def __init__(self) -> None:
         self.by_partition: dict[int, RunMap[int]] = {}
@@ -300,9 +301,9 @@ class DueQueue:
         return tuple(taken)
 
     def next_look_ms(self, wall_ms: int) -> int | None:
-        """Returns when to look again (wall clock), or None if no task waits here.
+        """Returns when to call ``poll`` again (wall clock), or None if no task waits here.
 
-        Rows that are due already cause no earlier look: they wait for room or for another request, not for a time.
+        Rows that are due already cause no earlier call: they wait for room or for another request, not for a time.
         This ignores the loading of further pages, because the coordinator calls ``poll`` about every second anyway.
         """
         due_ms = self._wheel.next_due_ms()
@@ -343,7 +344,7 @@ class DueQueue:
     def take(self, row: WaitRow) -> None:
         """Makes tasks busy that another part of the coordinator has fetched. Does nothing if the partition is not
         in ``_known``, as while it is paused. ``assign`` clears the busy tasks only of partitions in ``_known``, so
-        these would stay busy even after the node has lost the partition."""
+        the row's tasks would otherwise stay busy even after the node has lost the partition."""
         if row.partition in self._known:
             self._busy.add(row)
 

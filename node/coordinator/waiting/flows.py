@@ -1,10 +1,11 @@
 """Keeps the dependents of flows while their flows are walked, and remembers what the walks have found (no I/O).
 
 A *flow* is a task with all that it has submitted, and that those have submitted in turn. Its *dependents* wait
-until all of these have ended. A *walk* follows these links through the log, to find a task that has not ended. It
-goes on in *rounds*, each as far as the tasks have ended by then. One WalkFlows asks for one round of each of
-several flows. A task's state is in the *ledger* (the cluster's replicated record of tasks). A *piece* is some
-neighbouring dependents of one batch.
+until all of these have ended. The log lists the tasks that each task has submitted, its *children*. A *walk*
+follows these lists, to find a task that has not ended. It works in *rounds*. A round does not follow the list of a
+task that has not ended; a later round goes on from there. One WalkFlows asks for one round of each of several
+flows. A task's state is in the *ledger* (the cluster's replicated record of tasks). A *piece* is some neighbouring
+dependents of one batch.
 
     a dependent is checked --flow's state unknown or out of date--> WalkFlows --> FlowsWalked --> checked again
 
@@ -68,7 +69,7 @@ class Flows:
         """The flows for the next WalkFlows, each with the pieces that wait for it. A list may be empty, because
         node/coordinator/waiting/strays.py asks for rounds without adding a piece. That file keeps tasks in order
         across partitions. A task may overtake an earlier dependent only while the dependent's flow is not over, so
-        it needs the flow's state."""
+        that file needs the flow's state."""
         self._walking: dict[Flow, list[TaskSlice]] = {}
         """The same for the WalkFlows that is under way."""
 

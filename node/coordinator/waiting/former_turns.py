@@ -2,15 +2,18 @@
 
 With ``per="customer", ordered=True``, each customer is a *value*, whose tasks run one at a time, as they were
 submitted. That is an *order*, and handlers that give it the same name share it. A task has its *turn* while it has
-the value's *permit* from the *ledger* (the cluster's replicated record of tasks), also as a retry, in doubt or as a
-dead letter. The ledger finds a permit by the value's *key*, a hash of the value and of the order's name. So if a
-deploy changes that name or ``per``, the same customer gets another key, and the ledger would give a second task its
-turn. The name is the text of ``ordered="name"``; with ``ordered=True`` it is made from ``per``.
+the value's *permit* from the *ledger* (the cluster's replicated record of tasks). It can keep the permit while it
+waits for a retry, is a dead letter, or is in doubt (nobody knows whether it has run).
 
-Each permit records the *rule* under which it was given: ``per``, ``ordered`` and the related options.
-``HandlerInfo.per`` has a handler's whole rule as text. A permit is *former* if its handler is ordered in this
-node's code, and the recorded rule has another ``per`` or order than the present one. Other changes that can alter a
-key, such as a new default of an argument, are not noticed.
+The ledger finds a permit by the value's *key*, a hash of the value and of the order's name. So if a deploy changes
+that name or ``per``, the same customer gets another key, and the ledger would give a second task its turn. The name
+is the text of ``ordered="name"``; with ``ordered=True`` it is made from ``per``.
+
+Each permit records the *rule* under which it was given: all of the handler's options that apply to each value, such
+as ``per``, ``ordered``, ``concurrency`` and ``rate``. ``HandlerInfo.per`` has a handler's whole rule as text, not
+only its ``per``. A permit is *former* if its handler is ordered in this node's code, and the recorded rule has
+another ``per`` or order than the present one. Other changes that can alter a key, such as a new default of an
+argument, are not noticed.
 
 Before the first task of a *line* (the waiting tasks of one value) asks for a permit, the node computes the key that
 this task would have under each former rule of the handlers that now share its order. If a former permit has that
@@ -39,8 +42,8 @@ from oncekeeper.worker.messages import HandlerInfo
 def former_holder(
     values: ValueTable, handlers: Mapping[str, HandlerInfo], handler: str, body: bytes
 ) -> Permit | None:
-    """Returns a former permit for which a task without a permit must wait; None if there is none. ``body``: the
-    task's arguments."""
+    """Returns a former permit for which a task without a permit must wait; None if there is none. ``values``: the
+    ledger's table of permits. ``body``: the task's arguments."""
     rule = _declared(handlers, handler)
     if rule is None or not rule.ordered:
         return None
@@ -86,8 +89,11 @@ class FormerTurns:
         self._present = {(name, parse_rule(info.per)) for name, info in handlers.items()}
 
     def hold_back(self, key: bytes, piece: TaskSlice, offset: int) -> bool:
-        """Whether the first task of the line with this key must wait for a former permit. The task is in ``piece``,
-        and ``offset`` is its offset in the partition."""
+        """Whether the first task of the line with this key must wait for a former permit. If so, this also lists
+        the line in ``held``, until ``release`` is called for that permit's key. Returns False if the task has a
+        permit itself.
+
+        ``piece``: some tasks in memory, among them this one. ``offset``: the task's offset in the partition."""
         values = self._ledger.values
         if self._present.issuperset(values.rules) or piece.id_at(offset) in values.permits:
             return False
@@ -98,7 +104,8 @@ class FormerTurns:
         return permit is not None
 
     def release(self, keys: Collection[bytes] | None) -> Iterator[tuple[int, bytes]]:
-        """Forgets and yields the lines that wait for permits with these keys; None: with any key."""
+        """Removes from ``held`` and yields the lines that wait for permits with these keys; None: with any key.
+        Call it when these permits may have been freed."""
         if not self.held:
             return
         for key in [*self.held] if keys is None else keys:

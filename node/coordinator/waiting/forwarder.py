@@ -1,10 +1,10 @@
 """Moves tasks of queues that this node does not serve to the nodes that serve them (no I/O).
 
-In all logs but Kafka, a partition has tasks of all queues, and only its owner reads it. So a node that serves only
-some queues also reads tasks of others. It appends such a task to a partition whose owner serves the queue, and only
-then lets its own partition's *position* (the committed offset) pass the task. A crash in between leaves the task in
-the log twice, and the cluster lets only one of the two run. A *piece* is some neighbouring tasks of one batch,
-or tasks of several batches that the node has joined; ``unjoined`` takes those apart again.
+In each kind of log except Kafka, a partition has tasks of all queues, and only its owner reads it. So a node that
+serves only some queues also reads tasks of others. It appends such a task to a partition whose owner serves the
+queue, and only then lets its own partition's *position* (the committed offset) pass the task. A crash in between
+leaves the task in the log twice, and the cluster lets only one of the two run. A *piece* is some neighbouring tasks
+of one batch, or tasks of several batches that the node has joined; ``unjoined`` takes those apart again.
 
 If none of the partitions' owners serves a queue, that queue's tasks wait in the *store* (a table of waiting tasks
 beside the log), like those of a paused queue. In memory they would take the room of other tasks.
@@ -63,9 +63,9 @@ class Forwarder:
         owner of a partition does not, or once did not.
 
         A task with the option ``per`` is forwarded once it has its *permit*: its turn among the tasks of one value,
-        such as a customer. It may arrive before this node's copy of the cluster's state shows that permit. It could
-        then queue behind tasks that wait for the permit which it holds. So the caller may have to let that copy
-        catch up first (node/coordinator/line_up.py)."""
+        such as a customer. The task may arrive before this node's copy of the cluster's state shows that permit.
+        The node could then queue it behind tasks that wait for this very permit. So the caller may have to let that
+        copy catch up first (node/coordinator/line_up.py)."""
         return bool(self._choices) and any(queue not in each for each in self._choices) and self.serves(queue)
 
     def assign(self, owners: Mapping[int, frozenset[str]]) -> None:
@@ -96,7 +96,8 @@ class Forwarder:
         return [number for number, served in self._owners.items() if not served or queue in served]
 
     def moves(self) -> Iterator[m.Forward]:
-        """Moves all that has gathered. One write runs at a time, because few large writes are fast."""
+        """Yields one write for all pieces in ``_waiting``. Only one write runs at a time, because few large writes
+        are fast."""
         if self._waiting and not self._moving:
             ticket = next(self._numbers)
             self._moving[ticket] = [piece for _, piece in self._waiting]

@@ -36,12 +36,12 @@ class HashRange(msgspec.Struct):
     is_urgent: bool = False
     """Whether, since the last sweep began, a row could not be read because its encryption key is missing. Then the
     pause before the next sweep is the shortest one, however many lines there are, so that the line goes on soon
-    after the key has come."""
+    after the node has got that encryption key."""
     was_swept: bool = False
     """Whether any sweep has begun since this object was made. The node's periodic scan of the store
-    (node/coordinator/waiting/resumed.py) reports each range in which it meets a row. That sets ``is_due`` only
-    while this is False, because afterwards the periodic sweeps cover the range. If a sweep finds no line, and no
-    other is due, the node drops this object, so the next such report causes a sweep again."""
+    (node/coordinator/waiting/resumed.py) reports each range in which it meets a row. Such a report sets ``is_due``
+    only while this is False, because afterwards the periodic sweeps cover the range. If a sweep finds no line, and
+    ``is_due`` is not set, the node drops this object, so the next such report causes a sweep again."""
     lines: int = 0
     """How many hashes, so about how many lines, the running or last sweep has found. The pause before the next
     periodic sweep grows with it."""
@@ -49,13 +49,15 @@ class HashRange(msgspec.Struct):
     """Each (handler, queue) whose lines have ever found no room in memory. The sweep slows down while one of these
     pairs has no room, because it would only load more such lines. A pair's flag says what "no room" means for it.
 
-    False: too many of its lines are queued in memory to ask for a *permit* (the right to run a task of their
-    value); one is too many while all the node's lines together have very many tasks. True: its last line without
-    room had large arguments, and memory for those was short. Then the test is stricter: the pair has no room while
-    even one of its lines is queued to ask, or one of its tasks has an unused permit. Those tasks run sooner, so
-    they need the memory first.
+    False: the pair has no room while too many of its lines are queued in memory to ask for a *permit* (the right to
+    run a task of their value). The bound is a setting, but it drops to one line while all the node's lines together
+    have very many tasks.
 
-    ``ValueLoads`` sets all flags to False before each step of the sweep, because the shortage may be over. If it is
+    True: the pair's last line without room had large arguments, and memory for those was short. Then the test is
+    stricter: the pair has no room while even one of its lines is queued to ask, or one of its tasks has an unused
+    permit. Those tasks run sooner, so they need the memory first.
+
+    The caller sets all flags to False before each step of the sweep, because the shortage may be over. If it is
     not, the next line without room sets its flag again."""
     long_hashes: dict[int, dict[bytes, None]] = {}
     """The hashes that have more rows than a sweep reads of one hash. A sweep may not reach the rows of some of

@@ -1,14 +1,15 @@
 """Keeps a later submit of an id from running in place of the first (no I/O).
 
-A task's id is a *number*, or 16 bytes (``is_keyed``): the hash of its idempotency *key*, or random. Most logs
-refuse a second submit of a key, but some (Kafka) store each one. Until a task is first *claimed*, which is when a
-node asks to run it, the log tells which of its submits is the first (node/coordinator/waiting/second_copies.py).
+A task's id is a *number*, or 16 bytes (``is_keyed``): the hash of its idempotency *key*, or random. Most kinds of
+log refuse a second submit of a key, but some (Kafka) store each one. Until a task is first *claimed*, which is when
+a node asks to run it, the log tells which of its submits is the first (node/coordinator/waiting/second_copies.py).
 From then on the *ledger* (the cluster's replicated record of tasks) does, because the claim names a *fingerprint*:
 a checksum of the submit's handler, arguments and four options (time limit, priority, ``after`` and ``if_fails``).
-The ledger *binds* the id to the first fingerprint that it gets; only a person's retry may bind it anew. A later
-submit that differs only in these options is skipped, as the other logs would leave it out. One with another handler
-or other arguments becomes a dead letter, where those logs would raise KeyConflict, unless its submitter accepts
-that conflict.
+The ledger *binds* the id to the first fingerprint that it gets; only a person's retry may bind it anew.
+
+A later submit that differs only in these options is skipped, as the other logs would leave it out. One with another
+handler or other arguments becomes a dead letter, where those logs would raise KeyConflict, unless its submitter
+accepts that conflict.
 
 In any log, a *foreign* producer (one that is not Oncekeeper's client) may have invented a task's number. Then two
 unrelated tasks have one id, and the one that comes second becomes a dead letter. Tasks that Oncekeeper has numbered
@@ -80,9 +81,9 @@ def fate_of(piece: TaskSlice, task_id: TaskId, likeness: Likeness) -> Fate:
 @define(eq=False, slots=False)
 class LaterSubmits:
     _ledger: m.LedgerReads
-    """This node's replica. Its ``firsts`` has the fingerprints of first submits: ``bound`` has them by id until the
-    task is executed, ``of_executed`` keeps the part for handler and arguments a while longer, and ``numbers`` has
-    all numbers that were ever bound."""
+    """This node's replica of the ledger. Its ``firsts`` has the fingerprints of first submits: ``bound`` has them
+    by id until the task is executed, ``of_executed`` keeps a fingerprint's part for handler and arguments a while
+    longer, and ``numbers`` has all numbers that were ever bound."""
 
     are_stored = False
     """Whether the log stores every submit of an id (Kafka); set when partitions are assigned. Other producers may
@@ -116,14 +117,15 @@ class LaterSubmits:
         return self._is_foreign(piece.batch)
 
     def _is_foreign(self, header: Header) -> bool:
-        """Whether another producer has named the number, or may have. With ``are_stored``, that also holds for each
-        message that lacks the submit time or the submitter, which Oncekeeper always writes."""
+        """Whether a foreign producer has chosen the task's number, or may have. With ``are_stored``, that also
+        holds for each message that lacks the submit time or the submitter, which Oncekeeper always writes."""
         return not has_own_number(header) if self.are_stored else has_given_id(header)
 
     def fingerprints(self, pieces: Sequence[TaskSlice]) -> tuple[bytes, ...] | None:
         """Returns the fingerprints for a command that claims the pieces, or asks for their *permits* (their turns
-        under the option ``per``). None: the ledger need not compare. Empty: the tasks have none, so the ledger must
-        refuse each id for which it knows one. An empty fingerprint says the same of one task."""
+        under the option ``per``). None: the ledger need not compare. An empty tuple: no task names a fingerprint,
+        and the ledger must refuse each id for which it knows one. ``b""`` in the tuple says the same of one
+        task."""
         if not self.is_compared(pieces[0]):
             return None
         if not any(map(self.needs_fingerprints, pieces)):
@@ -151,7 +153,8 @@ class LaterSubmits:
         ]
 
     def fates(self, piece: TaskSlice, outcome: Outcome, wall_ms: int) -> Iterable[tuple[TaskSlice, Fate]]:
-        """Divides a piece for which ``may_have_any`` holds, and for which the ledger has answered ``outcome``."""
+        """Divides a piece into parts, each with the fate of its tasks. ``may_have_any`` must hold for the piece.
+        ``outcome``: the state of its ids, as the ledger has reported it."""
         is_new = outcome in (Outcome.NEW, Outcome.UNALLOCATED)
         if is_new and not self._ledger.firsts.has_any(piece.ids):
             return ((piece, Fate.GOES_ON),)
@@ -235,7 +238,8 @@ class LaterSubmits:
         return self._searched + self._to_search
 
     def searches(self) -> list[m.FindArguments]:
-        """A search may read much of the log, so all tasks that have come since the last one share the next."""
+        """Returns the request for the next search, if tasks wait and none is under way. A search may read much of
+        the log, so all tasks that have come since the last one share the next."""
         if self._searched or not self._to_search:
             return []
         self._searched = self._to_search
@@ -251,8 +255,8 @@ class LaterSubmits:
 
 
 def _by_log(piece: TaskSlice, event: m.ArgumentsFound) -> Iterator[Fate]:
-    """``event.checksums``: for each number, the checksums of handler and arguments of the tasks in the log that may
-    have run under it."""
+    """Yields each task's fate after a search. ``event.checksums``: for each number, the checksums of handler and
+    arguments of the tasks in the log that may have run under it."""
     for task_id, body in zip(piece.ids, piece.bodies, strict=True):
         if (firsts := event.checksums.get(task_id)) is None:
             yield Fate.INCOMPARABLE

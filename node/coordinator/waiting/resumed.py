@@ -1,17 +1,21 @@
 """Scans the log's store for waiting tasks that have no due time, such as those of a resumed queue (no I/O).
 
-The store is a table beside the log, sorted by due time. The rows of a paused queue have no real due time, but a
-very large number that stands for the queue (``when_resumed`` in oncekeeper/log/delay_port.py), so the rows of one
-queue lie beside each other. Tasks that were stored only for lack of room in memory have that number, too. A scan
-goes through all such rows of a partition, page by page, and leaves out the queues that are paused: their rows are
-not even read, however many there are. A queue also counts as paused if this node has found no node that serves it.
+The store is a table beside the log, sorted by due time. Each *row* has some waiting tasks of one partition. The
+rows of a paused queue have no real due time, but a very large number that stands for the queue (``when_resumed`` in
+oncekeeper/log/delay_port.py), so the rows of one queue lie beside each other. Tasks that were stored only for lack
+of room in memory have that number, too. A scan goes through all such rows of a partition, page by page, and leaves
+out the queues that are paused: their rows are not even read, however many there are. A queue also counts as paused
+if this node has found no node that serves it.
 
-A partition is scanned when this node gets it, when a queue was paused or resumed, and again at intervals,
-because a write of the partition's former owner may reach the store late. A scan also finds the tasks that wait for
-other tasks (node/coordinator/waiting/dependents.py): their rows come after those of the queues. The rows that wait
-for a value of ``per``, such as one customer, come last. There may be millions, so a scan only finds out which
-ranges have some. In place of a due time, such a row has a hash of its value, and the hashes of one handler lie in
-one range. There are only 32 ranges, so several handlers may share one (node/coordinator/waiting/hash_range.py).
+A partition is scanned when this node gets it, when a queue was paused or resumed, and again at intervals, because a
+write of the partition's former owner may reach the store late. A scan also finds the tasks that wait for other
+tasks (node/coordinator/waiting/dependents.py): their rows come after those of the queues.
+
+Last come the rows that *wait for a value*: for their turn among the tasks of one customer, or of whatever else a
+handler's option ``per`` names. In place of a due time, such a row has a hash of its value, and the hashes of one
+handler lie in one range. There are only 32 ranges, so several handlers may share one
+(node/coordinator/waiting/hash_range.py). There may be millions of these rows, so a scan only finds out which ranges
+have some.
 """
 
 from __future__ import annotations
@@ -52,9 +56,9 @@ class ResumedTasks:
         """The scans that are under way, by partition."""
         self._epochs: dict[int, int] = {}
         """The partitions that the last ``assign`` was given, each with its epoch (see ``_Scan``). The next
-        ``assign`` starts scans only for those that are missing here, or have another epoch. Partitions that a
-        paused queue had to itself at that time are missing. A resume does not add them, because ``pause`` starts
-        the scans itself."""
+        ``assign`` starts scans only for those that are missing here, or have another epoch. If each queue has its
+        own partitions (Kafka), those of the queues that were paused at that time are missing. A resume does not add
+        them, because ``pause`` starts the scans itself."""
         self._paused: list[int] = []
         """The number that stands for each paused queue in place of a due time, ascending. A scan skips these."""
         self.hash_ranges: Mailbox[tuple[int, int]] = Mailbox()
@@ -63,7 +67,7 @@ class ResumedTasks:
 
     def pause(self, queues: Iterable[str], epochs: Mapping[int, int]) -> None:
         """Notes that exactly these queues are paused now, and scans anew. ``epochs``, here and below: the epoch of
-        each partition that this node owns, without those that a paused queue has to itself."""
+        each partition that this node owns, without a paused queue's own partitions."""
         self._paused = sorted(map(when_resumed, queues))
         self.scan_again(epochs)
 
@@ -122,8 +126,8 @@ class ResumedTasks:
             # The page has ended just before a paused queue, so skip that queue. Its rows have two numbers: an even
             # one, and the next for tasks that may have run so long ago that the cluster has forgotten the run.
             # These are ``until_ms`` plus 1 and plus 2. (The log may still have the message of a task that has run.
-            # If it is that old, the task is put in doubt and not started: ``may_have_run`` in
-            # node/coordinator/base/partitions.py.)
+            # If the message is that old, the node does not simply start the task, but treats its outcome as
+            # unknown: ``may_have_run`` in node/coordinator/base/partitions.py.)
             scan.after = _before(load.partition, load.until_ms + 3)
         else:
             del self._scans[load.partition]

@@ -15,11 +15,12 @@ priority, either delayed or not) overtake it (node/coordinator/backlog.py). So t
 read, which goes in the order of the log. It looks for earlier copies when a task gets room in memory. A *piece* is
 some neighbouring tasks of one batch.
 
-A second copy may also be right: when a person retries a task, it is appended to the log again, and the earlier copy
-may be gone at any moment. So a copy is skipped only if the ledger says that nothing but a reschedule has happened
-to the task yet. If it has other arguments than the first, it becomes a dead letter instead, unless its submitter
-accepts such a conflict (``fate_of``). The node first makes sure that its replica is up to date (a *Confirm*). Once
-a task was claimed, the ledger itself tells the copies apart (node/coordinator/waiting/later_submits.py).
+A second copy may also be the one that must run: when a person retries a task, it is appended to the log again, and
+the earlier copy may be gone at any moment. So a copy is skipped only if the ledger says that nothing has happened
+to the task yet, except perhaps a *reschedule* (a change of its due time). If the copy has other arguments than the
+first, it becomes a dead letter instead, unless its submitter accepts such a conflict (``fate_of``). The node first
+makes sure that its replica is up to date (a *Confirm*). Once a node has asked to run the task, the ledger itself
+tells the copies apart (node/coordinator/waiting/later_submits.py).
 
 An id is 16 bytes (``is_keyed``: the hash of a key, or random) or a *number*. Usually Oncekeeper has given out the
 number (``has_own_number``). But another Kafka producer may write any number, even that of an existing task.
@@ -79,8 +80,8 @@ class _Read:
     def add(self, piece: TaskSlice) -> None:
         """Notes the piece's tasks as first copies, unless an earlier one is noted.
 
-        A delayed task may be appended to the log again when it is due (ENQUEUED). That copy replaces the first one,
-        which has left the store, so it always counts as first."""
+        A delayed task may be appended to the log again when it is due (ENQUEUED). The earlier copy has then left
+        the store, so the new one always counts as first."""
         is_enqueued = piece.batch.then == ENQUEUED
         is_compared = is_keyed(piece) or not has_own_number(piece.batch)
         fingerprints = piece.fingerprints if is_compared else []
@@ -270,7 +271,8 @@ class SecondCopies:
     def confirmed(self, piece: TaskSlice) -> Iterable[tuple[TaskSlice, Fate]]:
         """Call it after a Confirm. Divides a piece by what becomes of its tasks: those that are no second copies go
         on. If an earlier submit was found, the piece is marked ``may_be_repeat``, also where it goes on: the task
-        may have started before this copy was submitted, so the copy's time does not tell the task's age."""
+        may have started before this copy was submitted, so the node must not take this copy's submit time for that
+        of the first submit."""
         if (firsts := self._unconfirmed.pop(piece, None)) is None:
             return ((piece, Fate.GOES_ON),)
         piece.may_be_repeat = True

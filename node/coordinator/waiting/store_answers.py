@@ -66,9 +66,9 @@ def answer_of_store(
         #
         # The answer also has all rows from the first task's offset to the last's, whichever tasks they hold. A
         # Kafka topic that was made anew begins at offset 0 again, so a task of the old topic may occupy the offset
-        # of one of ours. If ours must go to the store, it is then appended to the log again to get a free offset.
-        # That copy would look like a repeated submit, and be skipped. To prevent this, the coordinator forgets that
-        # it has read the tasks at these rows' offsets (node/coordinator/waiting/second_copies.py).
+        # of a new task. If the new task must go to the store, it is then appended to the log again to get a free
+        # offset. That copy would look like a repeated submit, and be skipped. To prevent this, the coordinator
+        # forgets that it has read the tasks at these rows' offsets (node/coordinator/waiting/second_copies.py).
         case m.LookUp(ticket, read, by_id=True):
             whole = LogPosition(read[0].partition, read[0].base, read[-1].end - read[0].base)
             stored = store.having_rows([task_id for tasks in read for task_id in tasks.batch.ids])

@@ -62,8 +62,8 @@ class StoreWriter:
     _numbers: Iterator[int]
     """Gives out the tickets."""
     _due_queue: DueQueue
-    """Has the rows that are due soon in memory, and has their tasks fetched when they are due. It is told of the
-    rows that this class writes, because it may have loaded that span of time already, and of those that may be
+    """Has the rows that are due soon in memory, and has their tasks fetched when they are due. This class tells it
+    of each written row, because it may have loaded that span of time already. It is also told which rows may be
     deleted."""
     _dependents: Dependents
     """Knows which rows wait for other tasks, and says when to look at them again."""
@@ -127,10 +127,10 @@ class StoreWriter:
         """Lets the piece wait in the store until its queue is resumed. If the queue is not paused, the row is due
         at once; tasks for which there is no room in memory wait in this way.
 
-        ``may_have_run``: the tasks are so old that the ledger may have forgotten an earlier run. Such a task is put
-        in doubt and not simply started. After a long pause all tasks are that old, also those that surely have not
-        run, so the row must record now which kind it has. Its ``due_ms`` is an even number made from a hash of the
-        queue's name, plus 1 if ``may_have_run``.
+        ``may_have_run``: the tasks are so old that the ledger may have forgotten an earlier run. The node does not
+        simply start such a task, but treats its outcome as unknown. After a long pause all tasks are that old, also
+        those that surely have not run, so the row must record whether they are that old already when it is written.
+        Its ``due_ms`` is an even number made from a hash of the queue's name, plus 1 if ``may_have_run``.
         """
         self._without_time(piece, when_resumed(piece.batch.queue) + int(may_have_run))
 
@@ -184,10 +184,10 @@ class StoreWriter:
             yield m.MoveDelayed(ticket, moves)
 
     def _written(self, written: list[_Write]) -> None:
-        """Reports new or moved rows that wait for no time: those that wait for other tasks to ``_dependents``, and
-        those that wait for a permit through ``written_for_values``. Rows that wait for a queue which is not paused
-        become due at once. The scan that finds the rows of resumed queues (node/coordinator/waiting/resumed.py) may
-        have run before the write, and missed them."""
+        """Reports new or moved rows whose ``due_ms`` is no time: those that wait for other tasks to
+        ``_dependents``, and those that wait for a permit through ``written_for_values``. Rows that wait for a queue
+        which is not paused become due at once. The scan that finds the rows of resumed queues
+        (node/coordinator/waiting/resumed.py) may have run before the write, and missed them."""
         self._note_dependents(written)
         self.written_for_values += [
             piece
@@ -242,8 +242,8 @@ class StoreWriter:
 
     def confirmed(self, piece: TaskSlice) -> bool:
         """Call it when our replica has caught up after ``deferred``. Lets the position pass the piece, and deletes
-        the rows of its tasks that were executed, cancelled or merged into another task. Returns False if the piece
-        was not waiting for this."""
+        the rows of its tasks that were executed, cancelled or merged into another task, which runs in their place.
+        Returns False if the piece was not waiting for this."""
         if piece not in self.unconfirmed:
             return False
         self._pass(piece)

@@ -5,10 +5,10 @@ its value from the *ledger* (the cluster's replicated record of tasks) to run; t
 waiting tasks in one partition are a *line*. A *dependent* waits for other tasks. A *flow* is a task with all its
 descendants, and a *walk* finds out whether it is over.
 
-An *order* is a rule (``ordered`` or ``debounce``) under which a value's tasks start as they were submitted. The
-index is needed while there are *strays*: tasks of an order whose submitter did not know the present rule, and so
-may have put them into any partition, also the right one. A task that waits for a time or for other tasks is kept
-aside, and takes its place when that wait is over.
+An *order* is a rule under which a value's tasks start as they were submitted: ``ordered``, or ``debounce`` (a newer
+task replaces a waiting one). The index is needed while there are *strays*: tasks of an order whose submitter did
+not know the present rule, and so may have put them into any partition, also the right one. A task that waits for a
+time or for other tasks is listed apart from its line, and takes its place in the line when that wait is over.
 
 A *search* reads the waiting tasks, and adds them here. They may have *rows* in the *store*, a table beside the log.
 A person may *reschedule* a delayed task, which *moves* its due time. Its row then has the new time, but its message
@@ -148,20 +148,20 @@ class StrayIndex:
         self._flows = flows  # knows what the walks of flows have found
         self.strays = Counter[str]()
         """By the name of an order: how many ``_Neighbours`` entries (not tasks) of the index are its strays. An
-        order without any has no key. While there are any, the index is needed."""
+        order without strays is left out. The index is needed while this is not empty."""
         self.tasks = 0
         """How many tasks the index has, also those that have had their turn and are not forgotten yet. If a line
         waits very long, the node suspects a stale entry, and makes the index anew. That takes longer with more
         tasks, so the higher this number is, the longer the node keeps the old index first."""
         self._newly_added = 0
-        """How many tasks were added since the last ``tidy``. The next ``tidy`` may pass that many more values than
+        """How many tasks were added since the last ``tidy``. The next ``tidy`` adds this to its bound
         TIDY_KEPT_MAX, so that it keeps up with the searches."""
         self.reschedules = 0
         """How often the node has heard, since this index was begun, that any tasks may have been rescheduled. The
         caller counts them. A due time that was read before the last of them is *unsure*."""
         self._values: OrderedDict[bytes, _Value] = OrderedDict()
         """The tasks of each value, by its key. ``tidy`` moves each value that it has looked at from the front to
-        the end, so that all get their turn."""
+        the end, so that it reaches all of them in time."""
         self._strayed: OrderedDict[bytes, None] = OrderedDict()
         """The keys of those values that have had a stray. ``tidy`` looks at them first, because the index
         is needed until all strays are forgotten."""
@@ -279,11 +279,11 @@ class StrayIndex:
         if not reschedules or (value := self._values.get(key)) is None:
             return []
         firsts = [heap[0] for heap in value.ready.values() if heap]
-        # For each partition: the offset of its first task, if that was submitted no later than the head, which so
-        # may have to wait for it. Delayed tasks at lower offsets count as earlier, too, even with a later submit
-        # time than the head's (the submitters' clocks may differ). If such a task was moved to the present, it is
-        # first in its line, and waits for the head. Unless its time is read again, the two lines wait for each
-        # other.
+        # For each partition: the offset of its first task, if that was submitted no later than the head. The head
+        # may have to wait for that task. Delayed tasks at lower offsets of that partition count as earlier, too,
+        # even with a later submit time than the head's (the submitters' clocks may differ). If such a delayed task
+        # was moved to the present, it is first in its line, and waits for the head. Unless its time is read again,
+        # the two lines wait for each other.
         awaited = {each.partition: each.offset for each in firsts if each.submitted_ms <= head.submitted_ms}
         return [
             tasks.place
@@ -304,7 +304,7 @@ class StrayIndex:
 
     def correct(self, key: bytes, rows: Mapping[LogPosition, list[WaitRow]], read_after: int) -> None:
         """Gives the value's tasks at these places the times of their rows. The places are from ``unsure_before``.
-        ``read_after``: as in ``_Neighbours``. If some tasks of an entry have had their turn since, the entry has
+        ``read_after``: as in ``_Neighbours``. If some tasks of a ``_Neighbours`` have had their turn since, it has
         shrunk, and no longer matches its place in ``rows``. It then stays unsure."""
         if (value := self._values.get(key)) is None:
             return

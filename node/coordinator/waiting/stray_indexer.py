@@ -7,8 +7,9 @@ lists the waiting tasks of all partitions by value. It stays empty until a searc
 A *search* (node/coordinator/base/stray_search.py) reads, in several *steps*, what the partitions have gained since
 the last one. It may also read the *store*, a table of waiting tasks beside the log. The search that meets the first
 stray begins again, and reads the store, too. A search *covers* the tasks that were in the log before it began: when
-it ends, the index has the strays that came before them, but those in the store only if a search has read them. If
-each queue has its own partitions, as on Kafka, searches read only those of the orders' queues.
+it ends, the index has the strays that are earlier than these tasks. But strays that wait in the store are included
+only if a search has read the store. If each queue has its own partitions, as on Kafka, searches read only those of
+the orders' queues.
 """
 
 from __future__ import annotations
@@ -36,8 +37,9 @@ class StrayIndexer:
     tasks of its value may overtake it."""
 
     orders: Mapping[str, DeclaredOrder] = field(factory=dict, init=False)
-    """By the handler's name: the order's name, the rule and the queue of each handler that has an order. That is
-    one with ``ordered``, or with ``debounce`` (a newer task of a value replaces a waiting one)."""
+    """By the handler's name: the order's name, the rule and the queue of each handler that has an order. A handler
+    has an order if it has the option ``ordered``, or ``debounce`` (a newer task of a value replaces a waiting
+    one)."""
     index: StrayIndex | None = None
     """The waiting tasks of all partitions, by value; empty unless ``_has_met_stray``. None before the first
     search, and after the index was dropped because it is outdated or no longer needed."""
@@ -58,8 +60,8 @@ class StrayIndexer:
     _covering: dict[int, int] | None = None
     """What ``_covered`` becomes when the running search ends. None: no search is under way."""
     _look_ups: Mapping[LogPosition, bytes] = field(factory=dict, init=False)
-    """The places in the log of tasks that may have been rescheduled, each with the *key* (hash) of their value. The
-    running search reads their due times from the store again."""
+    """The places in the log of tasks that may have been *rescheduled* (given another due time), each with the *key*
+    (hash) of their value. The running search reads their due times from the store again."""
     _read_after = 0
     """How many reschedules the index had counted when the running search began. Once that count is higher, the due
     times that this search has read may be wrong."""

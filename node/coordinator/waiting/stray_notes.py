@@ -8,8 +8,8 @@ submitter lacked the rule, so it may stand in any partition. While an order has 
 partitions, so that it starts no task before an earlier one of the same customer.
 
 That costs time, so the *ledger* (the cluster's replicated record of tasks) has a *note* for each order: until when
-it may have strays, by the ledger's own clock. A node that knows of a stray keeps moving that time on. So a stray
-may wait for as long as it needs.
+it may have strays, by the ledger's own clock. A node that knows of a stray keeps moving that time on. So the note
+does not expire, however long the stray waits.
 
 A deploy that changes an order's name or ``per`` makes strays of all its waiting tasks, and it may be that no node
 reads one: they may be in the *store* (a table of waiting tasks, which a node reads only when their wait may be
@@ -32,9 +32,9 @@ from oncekeeper.node.coordinator.base.stray_search import DeclaredOrder
 from oncekeeper.raft.ledger.commands import NoteStrays
 
 NOTED_MS = 120_000
-"""How far ahead a node sets the note. It does so again when less than half is left, so nodes go on searching for a
-minute or more after the last stray. More may come, because a client with an old rule asks for new ones only once a
-minute."""
+"""How far into the future a node sets the end of a note. It renews the note when less than half is left, so nodes
+go on searching for a minute or more after the last stray. More strays may come, because a client with an old rule
+asks for the present rules only once a minute."""
 NOTE_AGAIN_MS = 1_000
 """How often a node considers telling the ledger of its strays."""
 
@@ -86,8 +86,8 @@ class StrayNotes:
                 self.meet(order, now_ms)
 
     def meet(self, order: str, now_ms: int) -> None:
-        """This node has read a stray of the order in one of its own partitions, or ``meet_changes`` has found
-        another rule in the ledger."""
+        """Has the order's note made or renewed for a while (``_met_ms``). Call it when this node has read a stray
+        of the order in one of its own partitions, or ``meet_changes`` has found another rule in the ledger."""
         if order not in self._met_ms:
             self.hurry()  # the other nodes must learn it at once
         self._met_ms[order] = now_ms
@@ -116,16 +116,16 @@ class StrayNotes:
     def poll(self, now_ms: int, found: Iterable[str], searched: Iterable[str]) -> None:
         """Makes the commands, if it is time. ``found``: the orders whose notes must not expire. Those are the ones
         of which searches have found strays that still wait, and, once a search has run for 10 s, all with an
-        unexpired note, because it may yet find their strays. ``searched``: the orders of which searches have read
-        all waiting tasks, in the log and the store."""
+        unexpired note, because that search may yet find their strays. ``searched``: the orders of which searches
+        have read all waiting tasks, in the log and the store."""
         if now_ms < self._note_ms:
             return
         self._note_ms = now_ms + NOTE_AGAIN_MS
         self._met_ms = {name: ms for name, ms in self._met_ms.items() if ms + NOTED_MS // 2 > now_ms}
         until_ms = self._ledger.values.strays_until_ms
         soon_ms = self._ledger.now_ms + NOTED_MS // 2
-        # For an order of which the ledger has no note with our rules yet, 0 says "searched, and no stray found".
-        # That ends no note of another node, because the ledger keeps the later time.
+        # For an order of which the ledger has no note with our rules yet, a duration of 0 says "searched, and no
+        # stray found". That ends no note of another node, because the ledger keeps the later time.
         notes = {name: 0 for name in searched if not self._has_our_rules(name)}
         for name in (*self._met_ms, *found):
             if until_ms.get(name, 0) < soon_ms or not self._has_our_rules(name):

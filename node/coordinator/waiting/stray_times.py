@@ -3,7 +3,7 @@
 The tasks of a *value*, such as one customer, may have to start in order although they stand in several partitions.
 Those of one partition are a *line*, and the first is its *head*. The *index*
 (node/coordinator/waiting/stray_index.py) lists them all, with their due times. A head waits for an earlier task
-that is due, and passes one that is not. Within a partition, *earlier* goes by the offset; between partitions, by
+that is due, and overtakes one that is not. Within a partition, *earlier* goes by the offset; between partitions, by
 the time of the submit on the submitter's wall clock.
 
 A person may *reschedule* a delayed task: give it another due time. A node hears that this has happened, but not to
@@ -28,8 +28,8 @@ from oncekeeper.node.coordinator.base.messages import LedgerReads
 from oncekeeper.node.coordinator.waiting.stray_index import FirstOfValue, StrayIndex, needs_permit
 
 LOOK_UPS_MAX = 256
-"""One search serves at most so many checks, and looks up at most so many *places* (ranges of offsets in the
-log). Each look-up is a query, and lines with new tasks wait for the search, too."""
+"""One search serves at most so many checks, and looks up at most so many *places* (ranges of offsets in the log).
+Each look-up is a query, and the search must stay short, because lines with new tasks wait for it, too."""
 
 _Line = tuple[int, bytes]
 """A line's partition, and the *key* (hash) of its value."""
@@ -38,8 +38,8 @@ _Line = tuple[int, bytes]
 class _Check(NamedTuple):
     head: FirstOfValue
     reschedules: int
-    """How many reschedules the index had counted when the check began. The check ends when the due times before the
-    head were all read after the last of these, or the head no longer waits."""
+    """How many reschedules the index had counted when the check began. The check ends when the due times of all
+    tasks before the head were read after the last of these reschedules, or the head no longer waits."""
 
 
 @define(eq=False, slots=False)
@@ -64,9 +64,9 @@ class StrayTimes:
         return self._open
 
     def check(self, index: StrayIndex, key: bytes, head: FirstOfValue) -> bool:
-        """Returns whether the head may rely on the due times in the index. It may if none before it was read before
-        the last reschedule. Otherwise this begins a check for the line, unless one is open, and returns True only
-        if an earlier check of this same head has ended (``_checked``)."""
+        """Returns whether the head may rely on the due times in the index. It may if the due times of all earlier
+        tasks of its value were read after the last reschedule. Otherwise this begins a check for the line, unless
+        one is open, and returns True only if an earlier check of this same head has ended (``_checked``)."""
         line = head.partition, key
         if not index.unsure_before(key, head, index.reschedules):
             return True
