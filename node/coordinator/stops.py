@@ -35,9 +35,9 @@ class Stops:
 
     def poll(self) -> None:
         """Forgets the tasks whose claim has ended: our replica of the ledger no longer has them as HELD (claimed).
-        Call it at each event. A lagging replica cannot make it forget a task too early. A task is added only when
-        our replica shows its cancel, so the replica shows the claim by then, even if the claim's answer has not
-        come."""
+        Call it at each event. Even with a lagging replica, no task is forgotten too early. A task is added only
+        when our replica shows its cancel, so the replica shows the claim by then, even if the claim's answer has
+        not come."""
         self._stopped = {
             task_id
             for task_id in self._stopped

@@ -15,13 +15,13 @@ which its next owner would begin to read. Evidence is gathered in this order:
    raft/ledger/late_reports.py.) But an outside program that has *pulled* the task runs on without its node. So such
    a task waits until the program's time to run it is over.
 2. *The handler's policy*: ``rerun`` and ``skip`` rule at once; ``check`` runs the user's check in a worker.
-   A task that somebody cancelled while it ran does not count as executed by ``skip``: it is cancelled.
-   If a workflow began before a restore from a backup, its further tasks may be in doubt
-   (``_has_restored_step``). ``skip`` would leave out all of them, so a person decides. A person also
-   decides in place of a check that finds effects by the task's id: before the restore, the id may have differed.
-   A log entry that cannot be decoded has no handler and never ran, so it is ruled "not executed".
-   A check that cannot tell is asked again, until the task has been in doubt for ``check_wait_ms``: the service
-   that it asks may be down, or restarting.
+   - A task that somebody cancelled while it ran does not count as executed by ``skip``: it is cancelled.
+   - If a workflow began before a restore from a backup, its further tasks may be in doubt (``_has_restored_step``).
+     ``skip`` would count all of them as executed, even those that never ran, so a person decides. A person also
+     decides in place of a check that finds effects by the task's id: before the restore, the id may have differed.
+   - A log entry that cannot be decoded has no handler and never ran, so it is ruled "not executed".
+   - A check that cannot tell is asked again, until the task has been in doubt for ``check_wait_ms``: the service
+     that it asks may be down, or restarting.
 3. *A person*: if the policy is ``hold``, if no node has the handler, or if the check could not tell in that time or
    has raised ``Undecidable``. The task's message is *parked* (stored outside of its partition), and the task is
    ruled *held*. Then nobody need read it from the log again, so the partition's position may pass it.
@@ -105,9 +105,9 @@ class _Doubt:
     one."""
 
     def is_early(self, absent_ms: int) -> bool:
-        """The lost attempt may have sent a request that is still on its way. The handler says for how long
-        (``absent_ms``). Returns whether the check is due within that time, so that its "no effect" proves nothing
-        yet."""
+        """Returns whether the check begins so early that its "no effect" proves nothing yet. The lost attempt may
+        have sent a request that is still on its way. ``absent_ms``: how long that can take, as the handler
+        declares."""
         return self.look_ms < self.since_ms + absent_ms
 
 
@@ -166,8 +166,8 @@ class Suspects:
     _other_apps: OtherApps
     """Knows whether another node has a handler that this one lacks."""
     _moved_keys: MovedKeys
-    """Knows whether a task's idempotency key was used before in another queue of its handler, which a deploy has
-    moved."""
+    """A deploy may move a handler to another queue. This knows whether a task's idempotency key was used before in
+    another queue of its handler."""
 
     handlers: Mapping[str, HandlerInfo] = field(factory=dict, init=False)
     """What the application registers, by name."""
@@ -175,12 +175,12 @@ class Suspects:
     """An ordered set of the doubts with a task that has no ruling yet. Each of them is also in ``_waiting``,
     ``_parking`` or ``_checking``."""
     _waiting: list[tuple[int, int, _Doubt]] = field(factory=list, init=False)
-    """A heap of those that wait for testimony, an outside program, an answer of the log, a node with their handler,
-    or the next check. The entries are (``look_ms``, serial, doubt)."""
+    """A heap of the doubts that wait for testimony, an outside program, an answer of the log, a node with their
+    handler, or the next check. The entries are (``look_ms``, serial, doubt)."""
     _parking: dict[TaskSlice, _Doubt] = field(factory=dict, init=False)
     """Those that are being parked, by their piece."""
     _checking: dict[int, tuple[_Doubt, int]] = field(factory=dict, init=False)
-    """Those whose check runs, by the number of its Work. Each with how many tasks have no answer yet."""
+    """The doubts whose check runs. The Work's number maps to (doubt, how many of its tasks have no answer yet)."""
     _serials: Iterator[int] = field(factory=itertools.count, init=False)
     """Orders the doubts that have the same ``look_ms``."""
     _rulings: deque[_Ruling] = field(factory=deque, init=False)
@@ -197,8 +197,8 @@ class Suspects:
     of that task's submit. The repeat looks young, and becomes a doubt of its own, but it has the same fence."""
     returned: Mailbox[TaskSlice] = field(factory=Mailbox, init=False)
     """The pieces that the ledger no longer has in doubt under their doubt's fence, for example because testimony
-    has closed it. The caller takes them out, and decides anew what becomes of them. It also empties ``to_park``,
-    ``held`` and ``unsure``."""
+    has ended the doubt. The caller takes them out, and decides anew what becomes of them. The caller also empties
+    ``to_park``, ``held`` and ``unsure``."""
     to_park: Mailbox[tuple[TaskSlice, str, int]] = field(factory=Mailbox, init=False)
     """The pieces that a person must decide about, each with the reason and the fence of the lost claim. The caller
     parks them, and then calls ``parked``."""
@@ -212,7 +212,7 @@ class Suspects:
         """``fence``: the claim that was lost. ``is_old``: the tasks are known to be so old that the ledger may have
         forgotten an earlier run. ``may_be_old``: that, or their age is unknown."""
         piece.enter(SliceState.IN_DOUBT)
-        if not (self._undecided or self._checking or self._rulings):  # ``drop`` leaves checks running
+        if not (self._undecided or self._checking or self._rulings):  # a check may outlast ``drop``
             self._submitted_ms.clear()
             self._forgotten.clear()
         if is_old:
@@ -267,16 +267,17 @@ class Suspects:
             elif is_parked(suspect.held_by):
                 self.held.append(part)
             elif suspect.held_by:
-                # A restore from a backup has left the task to a person, but could not park it, because the log
-                # lacked its message or its dead letter. Now this node has read the message, for example from a
-                # second submit, so park it.
+                # The task is held, but not parked. A restore from a backup has left it to a person, and could not
+                # park it, because the log lacked its message or its dead letter. Now this node has read the
+                # message, for example from a second submit, so park it.
                 self._park(replace(doubt, piece=part), suspect.held_reason)
             else:
                 for alike in self._alike(doubt, part, suspect):
                     self._decide(alike, suspect, now_ms, effects)
 
     def _alike(self, doubt: _Doubt, piece: TaskSlice, suspect: Suspect) -> Iterator[_Doubt]:
-        """Yields a doubt for each part of the piece about which one decision can be made."""
+        """Yields a doubt for each part of the piece about which one decision can be made, with the ledger's facts
+        filled in. Tasks that need a process of their own get a doubt each."""
         for some, past in by_past(self._ledger, piece):
             is_apart = doubt.is_apart or past.runs_apart
             stops = self._ledger.stops(some.ids)
@@ -384,11 +385,13 @@ class Suspects:
         effects.append(m.Dispatch(work))
 
     def _claimed_ms(self, doubt: _Doubt, info: HandlerInfo, covers_older: bool) -> int:
-        """Returns since when a check's records must be complete to prove "no effect" (wall clock); 0: unknown. That
-        is a lower bound for the time of the claim, if our replica knows one, and this is surely the first attempt
-        since the submit or a person's retry. Otherwise it is the time of the submit. ``covers_older``: the doubt is
-        about attempts before this claim, which the ledger has forgotten, or lost in a *recovery* (a restore from a
-        backup)."""
+        """Returns the earliest time at which the tasks can have taken effect (wall clock); 0: unknown. A check can
+        prove "no effect" only if the records that it searches reach back so far.
+
+        If this is surely the first attempt since the submit or a person's retry, the result is a lower bound for
+        the time of the claim, provided that our replica knows one. Otherwise it is the time of the submit.
+        ``covers_older``: the doubt is about attempts before this claim, which the ledger has forgotten, or lost in
+        a *recovery* (a restore from a backup)."""
         # A task whose id is a number counts by its own submit time: a recovery claims thousands of tasks under one
         # fence, so the fence's earliest time could be needlessly early. A task with an id of 16 bytes
         # (``is_keyed``) counts by that earliest time, because its own message may be a later repeat of the submit.

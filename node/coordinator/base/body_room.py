@@ -7,12 +7,13 @@ the node has joined. A *piece* is all or a part of one batch; ``piece.weight`` i
 that batch.
 
 A *stream* is the tasks of one queue, handler and priority; delayed tasks form streams of their own. As with the
-number of tasks (node/coordinator/backlog.py), a stream has room while it has fewer bytes than are still unused. Its
-further tasks stay on disk, in the log or in the log's *store* of waiting tasks, and the node goes on to the tasks
-of other streams behind them. Only tasks that cannot wait there are taken all the same, such as delayed ones that
-are read from the log.
+number of tasks (node/coordinator/backlog.py), a stream has room while its heavy batches take fewer bytes than the
+whole node still has free. So a stream that is alone gets about half of the bound. Its further tasks stay on disk,
+in the log or in the log's *store* of waiting tasks, and the node goes on to the tasks of other streams behind them.
+But tasks that cannot wait on disk are kept in memory even without room, such as delayed ones that are read from the
+log.
 
-Tasks are added when they come, but not subtracted when they go: tasks leave in many ways, and if the code missed
+Bytes are added when tasks come, but not subtracted when they go: tasks leave in many ways, and if the code missed
 one, the sum would grow until the node stops for ever. Instead the node adds up anew what it has (a *count*), when
 the sum is high enough to hold a stream back.
 """

@@ -57,8 +57,9 @@ class NodeLoad(msgspec.Struct, frozen=True, array_like=True):
     """How much of each worker's slots the node's tasks take. The unit is a 40th of a slot, but the numbers are
     rounded to the nearest whole slot (multiples of 40), so that they change less often."""
     hungry: frozenset[tuple[str, str]] = frozenset()
-    """The pairs of lane and queue for whose tasks the node finds no room. On each worker that serves these,
-    the other nodes then share that lane's slots equally with the hungry ones."""
+    """The pairs of lane and queue for whose tasks the node finds no room. On each worker that serves such a queue,
+    every other node then divides that lane's slots equally between itself and all nodes that are hungry for
+    them."""
 
 
 class TellLoad(msgspec.Struct, frozen=True):
@@ -68,10 +69,10 @@ class TellLoad(msgspec.Struct, frozen=True):
 class OthersUse(msgspec.Struct, frozen=True):
     """Another node has told what it uses and wants of the remote workers. This replaces its earlier ``load``.
 
-    If the connection to that node ends, the caller makes this event itself: at first with the last ``parts``, but
-    with nothing ``hungry``. That node's tasks still take their slots, and other nodes take them over only once its
-    registration in the ledger has expired (after ``session_timeout_ms``). So the caller clears ``parts`` only after
-    1.5 times that timeout."""
+    If the connection to that node ends, the caller makes this event itself: at first with the last ``load.parts``,
+    but with an empty ``load.hungry``. That node's tasks still take their slots, and other nodes take those tasks
+    over only once its registration in the ledger has expired (after ``session_timeout_ms``). So the caller clears
+    ``parts`` only after 1.5 times that timeout."""
 
     node: str
     load: NodeLoad

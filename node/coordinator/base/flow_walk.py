@@ -1,7 +1,8 @@
 """Finds the task that keeps a flow from being over (``after=parent.with_children``; no I/O).
 
-A *flow* is a task with all that it has submitted, and that those have submitted in turn. Its *dependents* wait
-until all of these have ended. A *walk* follows these links, in rounds. A task is *open* until the *ledger* (the
+A *flow* is a task with all that it has submitted, and that those have submitted in turn. Its *dependents* are tasks
+that wait until all of these have ended. A *walk* goes from each task to its *children*, the tasks that it has
+submitted. Each *round* of a walk goes on as far as tasks have ended. A task is *open* until the *ledger* (the
 cluster's replicated record of tasks) has shown the walk that it is executed:
 
     open --it has ended--> its lists are read (oncekeeper/log/children.py) --> its children are open
@@ -24,11 +25,11 @@ A *failed* task is *dead* (given up after its last attempt) or cancelled. It sta
 it. With ``if_fails="run"`` its lists are read, too: before it failed, it may have submitted tasks that did not wait
 for its success.
 
-A task in a flow may itself wait for that flow, directly or through other tasks. Such tasks are *inner* ones. When
-they wait for the flow, no inner task counts, or none of them could ever start. Dependents outside of the flow do
-wait for them. The lists say what each child waits for. They are read in any order, so a task may turn out to be an
-inner one long after it was found. If a task's idempotency key was submitted several times, one submit that waits
-for the flow is enough to make the task inner.
+A task in a flow may itself wait for that flow, directly or through other tasks. Such tasks are *inner* ones. An
+inner task that waits for the flow does not wait for its inner tasks, because otherwise none of them could ever
+start. Dependents outside of the flow do wait for the inner tasks. The lists say what each child waits for. They are
+read in any order, so a task may turn out to be an inner one long after it was found. If a task's idempotency key
+was submitted several times, one submit that waits for the flow is enough to make the task inner.
 
 A round stops early when it has found STEP_IDS tasks that have not ended, so a long backlog costs little. Only a
 *full* round is sure to look at all of them, and so to find every failure. Each round checks the known failed tasks
@@ -85,7 +86,8 @@ class FlowState:
     """How many tasks of the flow were seen to be executed. People see it as progress, and a node drops its walk
     when this reaches ``tasks``."""
     tasks: int = 0
-    """How many tasks of the flow are known so far. Both counts cover ``Flow.after``, too."""
+    """How many tasks of the flow are known so far. This count and ``executed`` include all tasks of
+    ``Flow.after``."""
 
     @cached_property
     def all_inner(self) -> _IdSet:
@@ -135,8 +137,8 @@ class FlowWalk:
         """The tasks in ``flow.after`` that were not named ``with_children``, so that only their own end counts."""
 
     def round(self, ledger: LedgerReads, is_full: bool) -> Round:
-        """Goes on as far as tasks have ended. A round that is left unfinished loses tasks, so then the caller must
-        drop the whole walk."""
+        """Makes one round. While it runs, only the generator knows some of the open tasks. So a caller that does
+        not run it to its end must drop the whole walk."""
         inner = self._inner_open + self._inner_failed
         failed_before = self._failed
         self._inner_open = []
@@ -304,9 +306,10 @@ def _hindrances(state: FlowState, dependents: Ids) -> tuple[TaskId | None, Ids]:
     """Returns a task that has not ended, and the failed ones, as far as they count for these dependents. Inner
     tasks count only once all others have ended or failed, and only if one of the dependents is no inner task.
 
-    A batch may have both kinds, if a task of the flow has submitted the idempotency keys of only some of its tasks
-    again. It gets the answer for outside ones, which starts no task early. But its inner tasks would wait for
-    themselves, so the coordinator divides it first (``Dependents.alike``)."""
+    Dependents that were submitted together may be partly inner and partly not, if a task of the flow has submitted
+    only some of their idempotency keys again. Such a mixed group gets the answer for dependents outside of the
+    flow, so no task starts early. But its inner tasks would wait for themselves, so the coordinator divides the
+    group first (``Dependents.alike``)."""
     if state.unended is None and state.all_inner.others(dependents):
         return last_of(state.inner), _union((state.failed, state.inner_failed))
     return state.unended, state.failed
@@ -354,8 +357,9 @@ def _union(parts: Iterable[Ids]) -> Ids:
 class _Followers:
     """Finds children by the tasks that they wait for.
 
-    Each awaited task has a linked list of the ``after`` values that name it. Tasks that are awaited together share
-    the entries, so a range of any length costs one entry. Further children with the same ``after`` cost none."""
+    A child's ``after`` is the tasks that it waits for. Each awaited task has a linked list, with an *entry* for
+    each ``after`` that names it. Tasks that are awaited together share the entries, so a range of any length costs
+    one entry. Further children with the same ``after`` cost none."""
 
     def __init__(self) -> None:
         self._by_after: dict[Ids, dict[Ids, None]] = {}

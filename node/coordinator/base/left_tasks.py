@@ -19,19 +19,21 @@ RANGES_MAX = 20_000
 """How many ranges are noted for one partition. Beyond that, a stream's last range grows instead, and then also
 covers tasks of other streams."""
 ROWS_MAX = 200_000
-"""With so many rows noted in all partitions (some 300 bytes each), the node leaves no more tasks in the store,
-not even those that have waited in the log for a day (``LeftStream.since_ms``). Tasks that find no room then stay in
-memory all the same, unless they were just read and can be left in the log."""
+"""With so many rows noted in all partitions (some 300 bytes each), the node leaves no more tasks in the store. Nor
+does it move those there that have waited in the log for a day (``LeftStream.since_ms``). Tasks that find no room
+then stay in memory all the same, unless they were just read and can be left in the log."""
 
 
 @dataclass(slots=True)
 class LeftStream:
-    """The tasks that one stream has left in one partition. From the offset ``first`` on, these are all of its tasks
-    that were read, so a later read can take them all back without bringing any twice.
+    """The tasks that one stream has left in one partition. From the offset ``first`` on, the node has left every
+    task of the stream that it has read. So a second read from there can take all of the stream's tasks into memory,
+    and gets none twice.
 
     The exception is tasks whose message has the option ``per`` (limits or an order for each customer, say). They
-    are never left, and that read skips them. A task with ``per`` only in its handler's code is left only if its
-    stream has left tasks here already. That read then takes it back like any other."""
+    are never left, and the second read skips them. If only the handler's code has ``per``, and the message does
+    not, the task is left only if its stream has left tasks here already. The second read then takes it like any
+    other."""
 
     since_ms: int
     """Since when the first of them could run (wall clock), or an earlier time. 0: unknown.
@@ -54,7 +56,8 @@ class LeftTasks:
 
     def __init__(self) -> None:
         self.streams: dict[StreamName, LeftStream] = {}
-        """The streams that have left tasks here. Of those that have room again, the first is read next."""
+        """The streams that have left tasks here. Of those that have room again, the first in this dict is read
+        next."""
         self._size = 0
         """How many ranges all streams have."""
 
@@ -77,7 +80,7 @@ class LeftTasks:
 
     def taken(self, name: StreamName, end: int, count: int, since_ms: int) -> None:
         """Notes that the stream's ``count`` left tasks below the offset ``end`` are in memory again. ``since_ms``:
-        the new value for the rest."""
+        the new ``LeftStream.since_ms``, for the tasks that stay in the log."""
         # The stream goes to the end, so that the streams take turns at being read.
         stream = self.streams[name] = self.streams.pop(name)
         while stream.ranges and stream.ranges[0][1] <= end:
@@ -107,8 +110,8 @@ class LeftRows:
         """Grows with each row that is taken out. So a row that is left later sorts behind those that have waited
         longer."""
         self._epochs: Mapping[int, int] = {}
-        """The partitions that this node owns, except any that a paused queue has to itself. Each has its *epoch*, a
-        number that changes whenever the node gets the partition anew."""
+        """The partitions that this node owns, except those that belong to a single queue which is paused. Each has
+        its *epoch*, a number that changes whenever the node gets the partition anew."""
         self._size = 0
         """How many rows there are."""
         self.tasks: Counter[int] = Counter()

@@ -27,7 +27,7 @@ the owner queues it for its own workers again."""
 ASK_MS: Final = 2_000
 """How long a node waits for the answer to a wish."""
 OLDER_MS: Final = 1_000
-"""Among tasks of one queue and priority, another node's task goes ahead of a node's own only if it has waited this
+"""Among tasks of one queue and priority, a node prefers another node's task to its own only if it has waited this
 much longer. Without such a margin, nodes with equal backlogs would swap tasks all the time."""
 
 Kind = tuple[str, str]
@@ -53,10 +53,18 @@ class Offer(msgspec.Struct, frozen=True, array_like=True):
     count: int
     """How many such tasks wait in that node's memory. It may refuse to lend some of them."""
     waited_ms: int
-    """How urgent the first of them is; higher is more urgent. It is how long the task has waited, shifted by far
-    more than any wait for its priority, its queue's rank if it has one, and whether it goes ahead of its queue, as
-    a delayed task does when it is due (node/coordinator/scheduling/urgency.py). It is a duration, so the nodes'
-    clocks need not agree."""
+    """How urgent the first of them is; higher is more urgent. It is how long the task has waited, plus a huge
+    amount for each level of urgency, so it can be negative. It is no point in time, so the nodes' clocks need not
+    agree.
+
+    A level may be raised, so that no task starves. Otherwise, the first of these that differs decides
+    (node/coordinator/scheduling/urgency.py):
+
+    - the task's priority;
+    - its queue's place in a fixed order, earlier first. Only workers of Celery, another task system, can ask for
+      such an order. Without one, all queues are equal here;
+    - whether the task goes ahead of the others in its queue, as a delayed task does when it is due;
+    - the real wait."""
 
     @property
     def kind(self) -> Kind:
@@ -80,7 +88,7 @@ class Wish(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     code: Annotated[str, Meta(description="as in the offer")]
     count: Annotated[int, Meta(ge=1, le=LOAN_TASKS_MAX)]
     waited_ms: Annotated[int | None, Meta(description="only tasks that have waited at least so long")] = None
-    """The least urgency. The wait is counted as in ``Offer.waited_ms``, so a priority shifts it. None: any."""
+    """The least urgency of the wanted tasks, counted as in ``Offer.waited_ms``. None: any will do."""
 
 
 class LentTasks(msgspec.Struct, frozen=True):
@@ -91,23 +99,25 @@ class LentTasks(msgspec.Struct, frozen=True):
     """With ``partition``: where the first of them stands in the log."""
     batch: TaskBatch  # has only the lent tasks
     row: WaitRow | None
-    """Their row in the *store*, a table of waiting tasks beside the log. It has their place and what they waited
-    for, so the borrower can treat them as if it had fetched them itself. None: they came from the log."""
+    """Their row in the *store*, a table of waiting tasks beside the log. The row says where they stand in the log
+    and what they waited for, so the borrower can treat them as if it had fetched them itself. None: they came from
+    the log."""
     ready_ms: int
     """Since when they could run (wall clock); 0: unknown."""
     waited_ms: int
     """As in Offer."""
     key_places: tuple[int, ...] = ()
     parents: Ids = NO_IDS
-    """With ``key_places``: the parts of ``batch.after`` (the tasks that these have waited for) that its encoding
-    drops. An id is a number or 16 bytes, and the encoding puts all ranges of numbers first. ``key_places`` restores
-    the order in which the tasks were named: for each 16-byte id, how many ranges came before it; empty if all
-    ranges came first. The borrower needs that order, because the handler gets the awaited tasks' results in it.
+    """With ``key_places``: the parts of ``batch.after`` (the tasks that these have waited for) that are lost when
+    ``batch`` is serialized. An id is a number or 16 bytes, and serializing puts all ranges of numbers first.
+    ``key_places`` restores the order in which the tasks were named: for each 16-byte id, how many ranges came
+    before it; empty if all ranges came first. The borrower needs that order, because the handler gets the awaited
+    tasks' results in it.
 
-    ``parents`` are those awaited tasks for which all that they submit, to any depth, was awaited too. They travel
-    so that the borrower has the whole message, which it stores if a task fails for good."""
+    ``parents`` are the awaited tasks whose children (all tasks that they submit, to any depth) were awaited, too.
+    They travel so that the borrower has the whole message, which it stores if a task fails for good."""
     after_order: str = ""
-    """A third part of ``batch.after`` that its encoding drops. If the awaited tasks make very many separate ranges
+    """A third part of ``batch.after`` that serializing loses. If the awaited tasks make very many separate ranges
     and 16-byte ids, they are sorted to save room, and this text encodes the order in which they were named
     (oncekeeper/message/after_order.py). Otherwise it is empty."""
 

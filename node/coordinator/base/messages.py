@@ -99,14 +99,14 @@ class Assigned(msgspec.Struct, frozen=True):
     (``Forward``). It also sees here whether other nodes may forward tasks to it. Empty if the log itself assigns
     the partitions, or this node takes no tasks now."""
     costs: Costs = msgspec.field(default_factory=Costs)
-    """What the kind of log makes cheap or dear, such as whether its store needs a copy of each task."""
+    """What the kind of log makes cheap or costly, such as whether its store needs a copy of each task."""
 
 
 class WorkersReady(msgspec.Struct, frozen=True):
     """How many tasks of each lane can run at once in the processes that have started. Only a node without a disk
     sends this event. A crash of such a node puts all its claimed tasks in doubt, even those that never started. So
-    it claims only for the idle ones of these slots, and nothing for a lane with 0. That does not hold for handlers
-    with ``on_doubt="rerun"``, whose tasks in doubt simply run again."""
+    it claims only as many tasks as these slots can start at once, and nothing for a lane with 0. That does not hold
+    for handlers with ``on_doubt="rerun"``, whose tasks in doubt simply run again."""
 
     slots: Mapping[str, int]
     """By lane. All are 0, although processes have started, while the database that keeps the node's ledger refuses
@@ -143,10 +143,12 @@ class Borrowed(msgspec.Struct, frozen=True):
 
 class OthersAsked(msgspec.Struct, frozen=True):
     """The answer to AskOthers. ``known`` says for each handler whether its tasks, which this node cannot run, may
-    run elsewhere. True, so they wait: another node has the handler (with other parameters, if this node has it,
-    too), or new code or a later remote worker or node may bring it. False: nobody has it, so they become dead
-    letters. None: no node that answered has it, and some did not answer, so they wait for a limited time
-    (node/coordinator/other_apps.py)."""
+    run elsewhere (node/coordinator/other_apps.py):
+
+    - True: another node has the handler, or new code or a later remote worker or node may bring it. The tasks wait.
+      If this node has the handler, too, only a node that has it with other parameters counts.
+    - False: nobody has the handler. The tasks become dead letters.
+    - None: no node that answered has it, and some did not answer. The tasks wait for a limited time."""
 
     known: Mapping[str, bool | None]
 
@@ -202,9 +204,10 @@ class PermitsFreed(msgspec.Struct, frozen=True):
 
 LOG_UNCONFIRMED = Rejected("the task log has not confirmed that it belongs to this ledger")
 """A ledger that is an old copy, or that a recovery has replaced, would let tasks run again. So the node asks for
-claims and permits only once the log has confirmed that it belongs to this ledger. After CLAIM_WAIT_S
-(node/session/generation.py) without that, the node answers the request itself with this. It also does so for
-granted claims that it has given back, because the log did not confirm in that time that they may start."""
+claims and permits only once the log has confirmed that it belongs to this ledger. If that takes longer than
+CLAIM_WAIT_S (node/session/generation.py), the coordinator's caller gives it this answer in place of the ledger's.
+The caller also does so for granted claims that it has given back, because the log did not confirm in that time that
+their tasks may start."""
 
 
 class Answers(msgspec.Struct, frozen=True):
@@ -369,7 +372,7 @@ class Confirm(msgspec.Struct, frozen=True):
 
 
 class LookUpHandlers(msgspec.Struct, frozen=True):
-    """Ask the log which handlers these tasks have, which the ledger does not know. The answer is HandlersFound.
+    """Ask the log which handlers these tasks have. The ledger does not know that. The answer is HandlersFound.
 
     A task's id is the hash of its queue and its idempotency key. So after a handler has moved to another queue, a
     repeated submit gets a new id. It is a repeat only if the task with that key in the former queue has the same
@@ -379,9 +382,9 @@ class LookUpHandlers(msgspec.Struct, frozen=True):
 
 
 class FindArguments(msgspec.Struct, frozen=True):
-    """A program that is not Oncekeeper's client has used these numbers as ids, which belong to other tasks. Search
-    the log for those tasks, to compare the arguments (node/coordinator/waiting/later_submits.py). The answer is
-    ArgumentsFound."""
+    """A program that is not Oncekeeper's client has submitted tasks with these numbers as ids, but earlier tasks
+    have used the same ids. Search the log for the earlier tasks, to compare the arguments
+    (node/coordinator/waiting/later_submits.py). The answer is ArgumentsFound."""
 
     numbers: Ids
     unknown_until_ms: int

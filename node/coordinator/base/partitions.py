@@ -51,7 +51,8 @@ class _Partition:
     next_offset: int
     """Where reading goes on."""
     committed: int
-    """The position that the node was last told to commit (``Partitions.moved``); at first, where reading began."""
+    """The position that ``Partitions.moved`` has last returned, for the node to commit; at first, where reading
+    began."""
     read: PageLoad = PageLoad.NONE
     """Whether a read is under way. It is OUTDATED if tasks were appended meanwhile, because the read may miss
     them."""
@@ -142,8 +143,8 @@ class Partitions:
         return bool(self._queues) and self._queues.get(number) in self._paused
 
     def pause(self, queues: frozenset[str]) -> bool:
-        """Exactly these queues are paused from now on. Returns whether queues have partitions of their own, so that
-        the reading of whole partitions may stop or start."""
+        """Exactly these queues are paused from now on. Returns whether each queue has partitions of its own. Only
+        then can this call stop or start the reading of a partition."""
         self._paused = queues
         return bool(self._queues)
 
@@ -204,12 +205,12 @@ class Partitions:
         partition.old_end = max(partition.old_end, item.end)
 
     def may_have_run(self, piece: TaskSlice) -> bool:
-        """Whether a task that the ledger calls new may have run so long ago that the ledger has forgotten it. It
-        never forgets a run if the task's id is a number, only if it is the hash of an idempotency key, or random.
-        ``is_keyed`` is true for both of these.
+        """Whether a task that the ledger calls new may have run so long ago that the ledger has forgotten it. The
+        ledger forgets a run only if the task's id is random or the hash of an idempotency key (``is_keyed``), and
+        never if the id is a number.
 
-        For a task from the store, its age does not count. Its row says whether that was possible when the row was
-        written, and a run since then would have deleted the row.
+        For a task from the store, its age does not count. Its row says whether a forgotten run was possible when
+        the row was written, and a run since then would have deleted the row.
         """
         if not is_keyed(piece):
             return False
@@ -330,8 +331,8 @@ class Partitions:
                 break
             if partition.exhausted and not partition.left.streams:
                 continue
-            # A second read is allowed up to twice ``window_max``. The tasks that fill the window may be waiting for
-            # tasks that were left, and would otherwise wait for ever.
+            # A second read is allowed up to twice ``window_max``. The tasks in memory may be waiting for tasks that
+            # were left, and would otherwise wait for ever.
             in_memory = partition.in_memory() - in_overflows(number)
             is_reading = partition.read is not PageLoad.NONE
             if is_reading or self.is_paused(number) or in_memory >= 2 * self._settings.window_max:
@@ -402,16 +403,18 @@ class Partitions:
         in_hand: Mapping[int, int],
         further_ready: Mapping[int, int],
     ) -> list[PartitionView]:
-        """Counts the tasks of each partition. ``ready`` and ``further_ready`` count as waiting, and so do left
-        tasks and those in the state ELSEWHERE. Those that ``wait`` as EARLY or NEW count as delayed, and
-        ``doubted`` as suspect. Unsettled tasks that are not waiting, delayed or suspect count as running, also
-        those that wait as HELD.
+        """Counts the unsettled tasks of each partition, in four groups:
 
-        ``kept``: tasks that count as delayed, because they are being stored with a due time, looked up in the
-        store, or checked for a cancel that came while they were stored. ``in_hand``: by partition, how many tasks
-        of the store this node is dealing with, because their wait there may be over. It need not have fetched them
-        yet. Their offsets do not count them, so they are added to the unsettled ones. ``further_ready``: by
-        partition, how many tasks wait behind others of their value, or are ``in_hand`` and wait to be fetched.
+        - waiting: ``ready``, ``further_ready``, left tasks, and those in the state ELSEWHERE;
+        - delayed: ``kept``, and those that ``wait`` as EARLY or NEW;
+        - suspect: ``doubted``;
+        - running: all others, also those that ``wait`` as HELD.
+
+        ``kept``: tasks that are being stored with a due time, looked up in the store, or checked for a cancel that
+        came while they were stored. ``in_hand``: by partition, how many tasks of the store this node is dealing
+        with, because their wait there may be over. It need not have fetched them yet. ``_Partition.in_memory`` does
+        not count them, so they are added to the unsettled tasks. ``further_ready``: by partition, how many tasks
+        wait behind others of their value, or are ``in_hand`` and wait to be fetched.
         """
         early = [piece for piece, why in self._waiting if why in (Outcome.EARLY, Outcome.NEW)]
         elsewhere = [piece for piece, _ in self._waiting if piece.state is SliceState.ELSEWHERE]

@@ -1,5 +1,5 @@
 """Divides pieces (tasks that the node treats as one) by their tasks' *past*: what the *ledger* (the cluster's
-replicated record of tasks) remembers of their earlier attempts besides their number (no I/O).
+replicated record of tasks) remembers of their earlier attempts, besides how many there were (no I/O).
 
 For example, it counts the attempts that were lost in crashes (dedup/pasts.py). Nearly all tasks have no past,
 which is NO_PAST. ``ledger.has_pasts`` says whether any task in the cluster has one."""

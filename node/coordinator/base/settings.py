@@ -19,9 +19,10 @@ class ValueSettings(msgspec.Struct, frozen=True):
     line none; the rest go to the store. Very many lines can still exceed it. So beyond four times this, only one
     line of each partition, handler and queue may wait to ask for a permit, instead of ``ready_max``."""
     line_tasks: int = 256
-    """Tasks of one line in memory. Only a 16th of this once all lines together have half of ``tasks_max``. With
-    ``unique`` or ``debounce``, a line that is asking for a permit may keep up to a quarter of ``tasks_max``. A
-    line with large arguments keeps one task once over half of ``CoordinatorSettings.bodies_bytes_max`` is used."""
+    """How many tasks one line may have in memory. It may have only a 16th of this once all lines together have half
+    of ``tasks_max``. With ``unique`` or ``debounce``, a line that is asking for a permit may keep up to a quarter
+    of ``tasks_max``. A line with large arguments keeps one task once over half of
+    ``CoordinatorSettings.bodies_bytes_max`` is used."""
     ready_max: int = 4_096
     """How many lines of one partition, handler and queue may wait in memory to ask for a permit. Further ones go to
     the store. The number also pauses reading the log, in two cases. All reading pauses while the node has more new
@@ -45,15 +46,16 @@ class ValueSettings(msgspec.Struct, frozen=True):
     120 times as long.) Second, a task that has had its permit for this long may be stuck in a line or in the store,
     where it blocks its value. So the node looks for it there, and lets it go on."""
     read_max: int = 512
-    """Tasks of one read, if the partition's last read put at least half as many tasks into lines one by one. Each
-    may need a new line, and a large read would block the event loop, which also replicates the ledger. The
-    log's reader also cuts any read after about so many such tasks, but always by the default of this field."""
+    """How many tasks a read of the log asks for at most, if the partition's last read put at least half of this
+    number into lines one by one. Each may need a new line, and a large read would block the event loop, which also
+    replicates the ledger. The log's reader also ends any read after about so many such tasks, but it always uses
+    the default value of this field."""
     overflow_row: int = 16
     """A batch can go into an overflow if it has at least so many tasks, all of one value and with small
     arguments, and that value's line is long already."""
     overflow_copies: int = 128
-    """Overflows go to the store in the background, in at most ten steps a second. This is the tasks of one step if
-    the store needs a copy of each task, which is slow, as on Kafka."""
+    """Overflows go to the store in the background, in at most ten steps a second. This is how many tasks one step
+    moves, if the store needs a copy of each task's message. Copying is slow, and is needed on Kafka."""
     overflows_bytes_max: int = 256 << 20
     """How many bytes of memory all overflows may take, if the store needs copies. Other stores are quick, so there
     the bound is a 32nd of this. Beyond it, overflows go to the store as fast as it takes them."""
@@ -70,9 +72,9 @@ class CoordinatorSettings(msgspec.Struct, frozen=True):
     node: str
     """This node's name."""
     horizon_ms: int = 50
-    """The node claims twice as many short tasks (under about 0.1 s) as its workers have lately finished in this
-    time, or in the time that the ledger takes to answer, if longer (node/coordinator/scheduling/lane.py). It may
-    claim more to keep all its workers busy."""
+    """The node claims short tasks (under about 0.1 s) in advance: twice as many as its workers have lately finished
+    in this time. If the ledger takes longer than this to answer, that time counts instead
+    (node/coordinator/scheduling/lane.py). It may claim more to keep all its workers busy."""
     rerun_horizon_ms: int = 200
     """Replaces ``horizon_ms`` for handlers with ``on_doubt="rerun"``. Their tasks in doubt just run again, so it
     does little harm if the node has claimed many when it crashes."""
@@ -82,8 +84,8 @@ class CoordinatorSettings(msgspec.Struct, frozen=True):
     With True, it waits as long as another node may have the handler."""
     has_links: bool = True
     """Whether this node reaches the remote workers that are connected to other nodes. Containers do not. With True,
-    each node finds idle remote workers by itself. So this node *borrows* another node's ready tasks to run them on
-    a remote worker only if they are more urgent than its own waiting tasks."""
+    another node can give its ready tasks to any idle remote worker itself. So this node takes over (*borrows*) such
+    tasks to run them on a remote worker only if they are more urgent than its own waiting tasks."""
     claim_max: int = 32_768  # tasks that are claimed for one of this node's own pools, and have not ended
     work_ms: int = 20
     """About how long the tasks run that a worker gets in one message (a Work)."""
@@ -96,8 +98,9 @@ class CoordinatorSettings(msgspec.Struct, frozen=True):
     # little more than a busy node usually waits between two reads of the log (node/effects/wake_pacer.py).
     next_claim_ms: int = 40
     ready_max: int = 65_536
-    """Tasks in memory that wait for a worker; further ones stay on disk. Slow tasks and those under a limit usually
-    count for at most half of this, so there can be more (node/coordinator/backlog.py)."""
+    """Tasks in memory that wait for a worker; further ones stay on disk. However many slow tasks and tasks under a
+    limit wait, they usually count only as half of this number at most. So they cannot stop the reading for all
+    others, and the real total can be higher (node/coordinator/backlog.py)."""
     bodies_bytes_max: int = 512 << 20
     """Bytes of arguments in memory, of batches with over 1 KiB per task. At this bound, all reading pauses."""
     read_max: int = 8_192  # tasks of one read
@@ -125,8 +128,9 @@ class CoordinatorSettings(msgspec.Struct, frozen=True):
     workers get ``grace_ms_max`` while it is the only live node. A long grace costs little then, because no other
     node could take them over."""
     lost_attempts_max: int = 20
-    """An attempt that is lost with its worker or node need not use up a retry. So that this ends, a task gets at
-    most ``1 + retries + lost_attempts_max`` attempts in all. Then it becomes a dead letter."""
+    """An attempt that is lost with its worker or node need not use up a retry. So that such attempts do not go on
+    for ever, a task gets at most ``1 + retries + lost_attempts_max`` attempts in all. Then it becomes a dead
+    letter."""
     served: frozenset[str] = frozenset()
     """The queues that this node's own workers serve; empty: all. It moves tasks of other queues to a node that
     serves them, unless it reaches a remote worker that does."""

@@ -68,8 +68,8 @@ class Closing:
     Work until the ledger has the settlement. 0: there was no Work, or the journal was told to forget it already.
 
     The number also tells when the node stops counting the tasks against the room of their pool of workers. With 0
-    they have never started, and it does so when the ledger answers. Otherwise it has done so at the worker's
-    report."""
+    the tasks have never started, and count until the ledger answers the settlement. Otherwise they have counted
+    until the worker's report."""
     number_at: int = 0
     """The index of the first of these tasks in that Work."""
     start_by_ms: int = 0
@@ -83,9 +83,9 @@ class Closing:
     """What the ledger is told."""
     delay_ms: int = 0
     """With RETRY: how long the tasks wait for their next attempt. With DOUBT: how long an outside program may still
-    run them. Until ``ended`` sets it, it has what the worker has reported: the delay that the handler has asked
-    for, or the outside program's remaining time. If the handler has asked for none, a retry gets the usual backoff
-    (``retry_delay_ms``)."""
+    run them. Before the call of ``ended``, the field has what the worker has reported: the delay that the handler
+    has asked for, or the outside program's remaining time. If the handler has asked for none, a retry gets the
+    usual backoff (``retry_delay_ms``)."""
     culprit: Culprit = Culprit.ITSELF
     """If the worker was lost or a time limit was hit: what may be to blame. ITSELF: these tasks. ANY_TASK: any task
     in their process. NODE: the node. LATER_TASK: one that began after these had returned, and before their outcome
@@ -216,8 +216,10 @@ def closings_of(closing: Closing, ended: Ended, info: HandlerInfo, past: Past | 
     """Yields how to settle a claim whose tasks started and ended like this. DEAD tasks must be parked first.
     INVALID means that another attempt would not help, as when the arguments do not fit the handler.
 
-    ``past``: what the ledger remembers of the tasks' earlier attempts. None if the ledger's version is too old to
-    remember that: then every lost attempt uses up a retry."""
+    ``past``: what the ledger remembers of the tasks' earlier attempts, such as how many were *lost*: in doubt, and
+    then resolved as "not executed" without a failure of the handler. Only failures count against ``info.retries``,
+    so lost attempts are subtracted from the attempt's number. ``past`` is None if the ledger's version is too old
+    to count them. Then lost attempts count as failures, so each uses up one of the retries."""
     match ended:
         case Ended.DONE:
             yield closing.ended(Result.DONE)
@@ -228,9 +230,9 @@ def closings_of(closing: Closing, ended: Ended, info: HandlerInfo, past: Past | 
         case _ if info.on_doubt == "rerun" and (closing.culprit is Culprit.ITSELF or past is None):
             yield from _failed(closing, info, past)
         case _:
-            # The worker was lost or the time limit was hit, so the tasks are in doubt. That also holds for a
-            # handler that may safely run twice (``on_doubt="rerun"``), if they were not to blame: the doubt is then
-            # resolved as "not executed", which uses up no retry.
+            # The worker was lost or the time limit was hit, so the tasks are in doubt. With a handler that may
+            # safely run twice (``on_doubt="rerun"``), they get here only if something else may be to blame and
+            # ``past`` is not None. Their doubt is then resolved as "not executed", which uses up no retry.
             doubt = Lost.SHARED if closing.culprit is Culprit.ANY_TASK else Lost.STARTED
             if closing.ran_on:
                 doubt = Lost.RAN_ON
@@ -251,17 +253,22 @@ def _failed(closing: Closing, info: HandlerInfo, past: Past | None) -> Iterator[
 def is_unfit(closing: Closing, ended: Ended, info: HandlerInfo) -> bool:
     """Whether the worker refused the tasks before it called their handler, because their arguments do not fit its
     code. An error that a handler raises has a ``cause``, and a refusal has none. Programs in other languages report
-    no causes at all, so for them this returns False. They tell no parameter types (``takes``), or fetch their tasks
-    from outside of the cluster (kind "pulled")."""
+    no causes at all, so for them this returns False. Their handlers are recognised because they name no parameter
+    types (``takes``), or fetch their tasks from outside of the cluster (kind "pulled")."""
     return ended is Ended.INVALID and closing.cause is None and bool(info.takes) and info.kind != "pulled"
 
 
 def end_before_start(attempt: int, past: Past, info: HandlerInfo, lost_attempts_max: int) -> str:
     """Returns why a task that was granted this attempt is settled as DEAD instead; "" if it may run.
 
-    ``past.is_given_up``: an attempt was in doubt, and has then turned out to have failed. It was the last allowed
-    one, or the handler had said that a retry would not help (``gave_up``). The ledger does not know how many
-    retries a handler allows, so the node that claims the task next must end it."""
+    An earlier attempt may have been in doubt until the ledger learned that its handler had failed: from the
+    worker's journal after its node had restarted, or from the late answer of an outside program. The ledger does
+    not know how many retries a handler allows, so it lets the task be claimed again, and this node must end it.
+    ``past.is_given_up``: that failure has left no retry, or the handler had said that a retry would not help
+    (``gave_up``).
+
+    Attempts that are lost without a failure use up no retry. ``lost_attempts_max`` is how many further attempts a
+    task gets for these."""
     if past.is_given_up(info.retries):
         how = "its handler gave up" if past.gave_up else "it failed, and had no retry left"
         return f"{how}; the error was lost with the node"
@@ -273,8 +280,10 @@ def end_before_start(attempt: int, past: Past, info: HandlerInfo, lost_attempts_
 def retry_delay_ms(ids: Ids, attempt: int, info: HandlerInfo) -> int:
     """Returns an exponentially growing delay, of which the upper half is random (jitter).
 
-    ``attempt``: 1 for the first delay; each further one doubles it, up to the handler's maximum. The random part is
-    computed from that and ``ids``, so that a simulation can be repeated exactly.
+    ``attempt`` is 1 for the shortest delay, and each higher number doubles the delay, up to the handler's maximum.
+    It need not be the number of the task's attempt: for a retry, the caller passes how often the task has failed,
+    and after a doubt, how often an attempt was lost. The random part is computed from ``attempt`` and ``ids``, so
+    that a simulation can be repeated exactly.
 
     Source: Brooker, "Exponential Backoff And Jitter", AWS Architecture Blog, 2015.
     """
@@ -295,15 +304,18 @@ def make_work(
 ) -> Work:
     """Returns the Work that a worker gets for a piece.
 
-    If the tasks are steps of a workflow, the worker may go on with the workflow as soon as a step has ended
-    (``may_report``). That saves the task which would otherwise do so. It needs new enough nodes and workers, which
-    only ``ledger`` can show. So if ``ledger`` is None, the worker may not."""
+    A workflow's *steps* are the tasks that it starts. When a step has ended, usually another task gives its result
+    to the workflow, and lets that go on. With ``may_report``, the step's worker may do so itself, which saves that
+    task. Old releases cannot read what the worker then records. So ``may_report`` is True only if ``ledger`` is
+    given, and shows that all nodes and the queue's workers are new enough. Tasks that start a workflow get the
+    flag, too: it lets the workflow use the newer records from its beginning."""
     traceparents = piece.traceparents
     # ``run_keys``: the tasks' idempotency keys, if they are steps of a *run* (one call of a workflow) or start one
     # (``starts_runs``). The worker finds the run by them.
     # ``near``: a partition of this node. The log may put the workflow's next step there, so that the step comes to
-    # this node, whose worker has the run in memory. Tasks that this node has borrowed from another node (marked by
-    # GUEST) are in that node's partition, so they name none.
+    # this node, whose worker has the run in memory. ``piece.epoch`` usually numbers this node's ownership of the
+    # partition. It is GUEST if another node owns the partition, and has only lent the tasks to this node to run.
+    # Then ``near`` is None.
     run_keys = run_keys_of(piece.keys, info.starts_runs) if is_keyed(piece) else ()
     is_of_runs = bool(run_keys) or info.starts_runs
     return Work(

@@ -4,9 +4,9 @@ A batch of 1,000 tasks is one slice while all of them are in the same state; oth
 coordinator's work grows mostly with the number of slices, not of tasks. Single submits, and tasks that got permits
 together, are joined into slices (node/coordinator/joined_tasks.py).
 
-The parts of the coordinator hand slices to each other. Each part that takes a slice calls ``enter`` with the state
-that it stands for, and ``MOVES`` has the transitions that are allowed. In the code a single slice is a ``piece``,
-because ``slice`` is a built-in of Python.
+The components of the coordinator hand slices to each other. A component that takes a slice calls ``enter`` with the
+state that says what it does with the tasks, and ``MOVES`` has the transitions that are allowed. In the code a
+single slice is a ``piece``, because ``slice`` is a built-in of Python.
 
 The *log* has the submitted tasks in partitions, and a task's *body* is its arguments. The *store* is a table of
 waiting tasks beside the log. A partition's *position* is the offset at which its next owner would begin to read.
@@ -162,19 +162,23 @@ class TaskSlice(msgspec.Struct, eq=False):
     ready_ms: int = 0
     """Since when the tasks could run (wall clock): when the log got them, when they were due, or when a debounce or
     their wait in memory for other tasks ended. 0: unknown, as after a wait in the store for anything but a time. It
-    is used for statistics, ``sort_key``, joining, and moving old tasks to the store. A debounce counts from it.
+    is used for statistics, for ``sort_key``, to join slices, and to move old tasks to the store. A debounce counts
+    from it.
 
     It also helps to tell the first submit of a range id from a later one, if the ledger has no checksum for the id
-    (``fingerprints``). A later submit must not run (node/coordinator/waiting/later_submits.py). If the id had a
-    checksum once and was executed, a task that became ready within the last day counts as one. If it never had one,
-    only a task that another producer has numbered is suspected:
+    (``fingerprints``). A later submit must not run (node/coordinator/waiting/later_submits.py). If the ledger has
+    dropped the checksum of an executed id, a task that became ready within the last day counts as a later submit.
+    If the id never had a checksum, only a task whose id was chosen by a program other than Oncekeeper's client may
+    be a later submit. The node searches the log for the first submit, to compare the two, in these cases:
 
     - if the id was cancelled before any claim: when the task came after that cancel (a delayed task, or one with
       ``after``, is judged by its submit time instead);
-    - if the id was executed or merged: unless the task was ready while claims could still lack checksums."""
+    - if the id was executed or merged: unless the task was ready before the ledger began to record checksums, or
+      before its last recovery from a backup."""
     weight: int = 0
-    """The bytes of all bodies of the batch, because the piece keeps them all in memory, plus the text with the
-    order of ``batch.after``. 0 if that is at most 1 KiB per task: such tasks are bounded by their number."""
+    """The bytes of all bodies of the batch, because the piece keeps them all in memory. If the batch waits for very
+    many tasks (``batch.after``), the text that records their order counts, too. 0 if that is at most 1 KiB per
+    task: such tasks are bounded by their number."""
     sort_key: tuple[int, int] | None = None
     """Orders the tasks that wait for a claim, the lowest first: a time (ms, monotonic clock), and a number that
     breaks ties. None until they are queued. A refused claim keeps the key, and an attempt clears it. Just before a
@@ -183,9 +187,10 @@ class TaskSlice(msgspec.Struct, eq=False):
     The time is when this node queued them. Under a limit of rate or concurrency, except for retries, it is
     ``ready_ms`` (if 0: the submit or due time), converted to that clock. After a debounce, it is when that ended.
 
-    Each level of urgency subtracts more than any wait can make up for. Priority counts first, then the rank of the
-    queue, then whether the tasks go ahead of the others in their queue, as most delayed ones do when they are due.
-    The level may be raised, so that no piece starves.
+    The tasks also have a *level* of urgency. Each level subtracts more from that time than any wait can make up
+    for. The level comes first from their priority, then from the rank of their queue, then from whether they go
+    ahead of the others in their queue, as most delayed ones do when they are due. The level may be raised, so that
+    no piece starves (``lift``).
 
     Usually all queues have the same rank. But workers of Celery, another task system, can take their tasks from
     Oncekeeper, and may be set up to empty their queues in a fixed order. They tell the node that order, and a queue
@@ -195,8 +200,9 @@ class TaskSlice(msgspec.Struct, eq=False):
     not. ``sort_key`` has only the raised level, and a debounced task gets a new key each time that it is queued
     again. From this field the new key gets the raised level back. Means nothing without a ``sort_key``."""
     overtaking: tuple[int, float, object] | None = None
-    """Tasks that more urgent ones keep passing earn credit towards a ``lift``. This saves that progress while they
-    are being claimed or are lent, so that they need not earn it again if they come back. Its parts:
+    """Waiting tasks earn credit towards a ``lift`` when more urgent tasks keep *passing* (overtaking) them. This
+    field saves that progress while the waiting tasks are being claimed or are lent, so that they need not earn it
+    again if they come back. The tuple has:
 
     1. when the first passing task became ready (ms, monotonic clock). Only tasks that became ready a certain time
        after that give credit, so that a short burst of urgent tasks passes as a whole;
@@ -206,10 +212,10 @@ class TaskSlice(msgspec.Struct, eq=False):
     None: no task had passed them, or the piece is queued again. Means nothing without a ``sort_key``."""
     is_sure: bool = False
     """Whether our replica of the ledger was confirmed to be up to date for these tasks. Only then does the node
-    believe that they, or those that they wait for, are dead or cancelled: somebody may have retried them. The node
-    also confirms its replica if that may be wrong about a permit. For example, a task that was cancelled and
-    retried has lost its permit, but a replica that lags still shows it. By using it, the task would overtake
-    earlier ones of its value. The next sorting clears the flag."""
+    believe that they, or those that they wait for, are dead or cancelled: a lagging replica may have missed that
+    somebody has retried them. The node also confirms its replica if that may be wrong about a permit. For example,
+    a task that was cancelled and retried has lost its permit, but a replica that lags still shows it. By using it,
+    the task would overtake earlier ones of its value. The next sorting clears the flag."""
     is_apart: bool = False
     """Whether each task needs a process of its own, because it may have killed a shared one. It is set before the
     piece waits for a claim."""
@@ -377,7 +383,8 @@ class JoinedSlice(TaskSlice, kw_only=True):
 
     @property
     def first_submit_ms(self) -> int | None:
-        # ``batch`` has the newest time of all that were joined, also of tasks that this part does not have.
+        # Not ``batch.submitted_ms``: that is the newest submit time of all tasks that were joined, even of those
+        # that ``part`` has cut off since.
         return min((each.batch.submitted_ms for each in self.members if not each.may_be_repeat), default=None)
 
     @property

@@ -71,9 +71,9 @@ class FetchDue(msgspec.Struct, frozen=True):
 
 
 class DueFetched(msgspec.Struct, frozen=True):
-    """The answer to FetchDue. ``found`` has the rows that still wait for the same time, each with its message.
-    A row may come back in several parts, or only in part. One whose encryption key is missing is left out. It stays
-    in the store, and a later LoadDue finds it."""
+    """The answer to FetchDue. ``found`` has the rows whose due time in the store has not changed, each with its
+    message. A row may come back in several parts, or only in part. One whose encryption key is missing is left out.
+    It stays in the store, and a later LoadDue finds it."""
 
     fetch: FetchDue
     found: tuple[tuple[WaitRow, Fetched | Undecodable], ...]
@@ -84,7 +84,7 @@ class DueFetched(msgspec.Struct, frozen=True):
 class EnqueueDue(msgspec.Struct, frozen=True):
     """Append the tasks of these rows to the end of their queues, and delete the rows. It replaces FetchDue for
     tasks with ``when_due="enqueue"``. A row whose encryption key is missing stays in the store, and a later LoadDue
-    finds it. The answer is DueEnqueued, whose ``undecodable`` lacks such a row."""
+    finds it. Such a row is not in ``DueEnqueued.undecodable``. The answer is DueEnqueued."""
 
     rows: tuple[WaitRow, ...]
 
@@ -126,8 +126,8 @@ class LoadLines(msgspec.Struct, frozen=True):
     there, such a row makes the node ask for ``LinesLoaded.log_end``."""
     until_ms: int = 0
     """The present time (wall clock). Of each line's reservations that wait for a later time, only the soonest is
-    wanted: until its time, none of them is due, so later tasks of the line may overtake them. Those that wait for
-    other tasks or for a permit are all wanted."""
+    wanted. Until its time, none of them is due, so none holds back the line's later tasks. Reservations that wait
+    for other tasks or for a permit are all wanted."""
     holders: tuple[tuple[TaskId, int], ...] = ()
     """Tasks that hold a permit but are not in the node's memory, and so may be blocking their value. None of them
     still waits for a *debounce*, the time in which a newer task may replace it. The store looks for them by id, in
@@ -135,15 +135,15 @@ class LoadLines(msgspec.Struct, frozen=True):
     queue or for room in memory never.
 
     A row that waits for a time is wanted only if it is due by the time beside the id (wall clock). The node then
-    makes it due at once. That time is:
+    makes the row due at once. The time beside the id is:
 
     - With ``debounce`` or ``unique`` (one task runs in place of several of its value), unless the task waits for a
-      retry after a failure: ALL. Nobody can postpone a task between its permit and its first attempt, so a node
+      retry after a failure: ALL. No person can postpone a task between its permit and its first attempt. So a node
       chose the row's time, perhaps by a wrong clock, or by a longer debounce that a deploy has since shortened.
-    - For such a retry with ``debounce``: the debounce's end as the permit records it (``Permit.due_ms``), plus
-      100 ms because rows' times are rounded up. A short retry delay is not written to the store, so the row may
-      still have that time. It is computed from submit times, so a submitter's wrong clock can have put it in the
-      future. A later time is the retry's own, or a person's choice, and must stay.
+    - For such a retry with ``debounce``: the debounce's end as the permit records it (``Permit.due_ms``), but later
+      by 100 ms, because rows' times are rounded up. A short retry delay is not written to the store, so the row may
+      still be due at the debounce's end. That end is computed from submit times, so a submitter's wrong clock can
+      have put it in the future. A later time is the retry's own, or a person's choice, and must stay.
     - For all other tasks: 100, because they have no debounce, so ``Permit.due_ms`` is 0. No real time is so early,
       so their rows are left to wait. A person or a retry's delay has chosen their time."""
 
@@ -227,8 +227,8 @@ class DelayedMoved(msgspec.Struct, frozen=True):
 
 
 class LookUp(msgspec.Struct, frozen=True):
-    """These tasks are retries, or are due by their message. But somebody may have rescheduled them, which only a
-    row shows. So ask the store whether it has rows for them. The answer is LookedUp."""
+    """These tasks are retries, or the due time in their message has come. But somebody may have rescheduled them,
+    which only a row shows. So ask the store whether it has rows for them. The answer is LookedUp."""
 
     ticket: int
     read: tuple[Fetched, ...]
