@@ -12,22 +12,24 @@ still runs once:
 - a leader that dies after it leaves the firing in the ledger, where the next leader finds it;
 - a task that was appended twice runs once, because both copies have the same id;
 - a leader that was frozen, and was replaced, may believe that times were missed which its successor has fired. So
-  each ``Fire`` names the time that it follows, and is refused if another one was decided since.
+  each ``Fire`` names the last time that its sender knows, and is refused if the ledger has another one.
 
 The ledger does not decide when a firing is due, because it has no wall clock and does not interpret timetables. It
 does decide whether a firing is left out because the last one's task has not ended (the option ``overlap``,
 raft/ledger/overlaps.py).
 
-From version 8 of the ledger's rules on, a deletion or a change of its times (``when`` or ``zone``) may *set a
-schedule aside*, because the code that declares it may come back. If the next ``PutSchedule`` comes within
-``ASIDE_MS`` and has the former owner and times, the schedule goes on where it was, or after its last firing if it
-has fired meanwhile. Its option ``catch_up`` decides which of the missed times still fire. But if the schedule is
-paused, resumed or moved in between, what was set aside is dropped.
+From version 8 of the ledger's rules on, a command that deletes a schedule or changes its times (``when`` or
+``zone``) may *set it aside*: the ledger keeps the former schedule, because the code that declares it may come back.
+If the next ``PutSchedule`` comes within ``ASIDE_MS`` and has the former owner and times, the schedule goes on from
+its former last time, or from its last firing if it has fired meanwhile. Its option ``catch_up`` decides which of
+the missed times still fire. But if the schedule is paused, resumed or moved in between, the former one is dropped.
 
 A schedule's last time (``last_ms``) is the later of ``fired_ms``, the last time that has fired or was left out, and
 ``since_ms``: when it got its times or was resumed, or the time to which the leader has *moved* it after a jump of
-the clock. These times are by the wall clock. An *entry* is one batch of commands in Raft's log. The answer
-``Stale`` means that a command rests on an outdated view of the schedule, and has changed nothing.
+the clock. These times are by the wall clock.
+
+An *entry* is one batch of commands in Raft's log, and ``state.index`` is the index of the one being applied. The
+answer ``Stale`` means that a command rests on an outdated view of the schedule, and has changed nothing.
 """
 
 from __future__ import annotations
@@ -114,12 +116,13 @@ def _has_times_of(schedule: Schedule, timetable: Timetable) -> bool:
 
 
 def _begin_change(state: LedgerState, command: PutSchedule | DeleteSchedule) -> bool:
-    """A leader with an outdated view must not undo a newer change of the application's schedules. So this returns
-    False if the leader has not seen the last entry that changed them (``declared_index``). Otherwise it notes this
-    entry as that one, and drops what was set aside too long ago.
+    """Returns False if the sender has not seen the last entry that changed the schedules which the code declares
+    (``declared_index``), because an outdated leader must not undo a newer change. An earlier change in the present
+    entry does not count. Otherwise sets ``declared_index`` to the present entry, and drops the schedules that were
+    set aside too long ago.
 
-    ``seen_index`` is the last entry that the leader had applied. It is 0 in a person's command. For that, and
-    before version 8 (RANKS_SINCE), this function checks and changes nothing, and returns True."""
+    ``seen_index`` is the last entry that the leader had applied. It is 0 in a person's command. For such a command,
+    and before version 8 (RANKS_SINCE), this function checks and changes nothing, and returns True."""
     if state.version < RANKS_SINCE or not command.seen_index:
         return True
     if state.declared_index != state.index:
@@ -132,7 +135,7 @@ def _begin_change(state: LedgerState, command: PutSchedule | DeleteSchedule) -> 
 
 
 def _set_aside(state: LedgerState, command: PutSchedule | DeleteSchedule, schedule: Schedule) -> bool:
-    """Keeps the schedule if the command asks for that. Returns whether it has."""
+    """Sets the schedule aside if the command asks for that, from version 8 on. Returns whether it did."""
     is_kept = command.sets_aside and state.version >= RANKS_SINCE
     if is_kept:
         state.set_aside[command.name] = SetAside(schedule, state.now_ms)
@@ -145,7 +148,8 @@ def _is_over(state: LedgerState, aside: SetAside) -> bool:
 
 def _take_aside(state: LedgerState, name: str, owner: str) -> Schedule | None:
     """Removes what was set aside under this name. Returns it if it has this owner (never so for ""), and is at most
-    ASIDE_MS old. Otherwise returns None; if the schedule was deleted, all but its era is then forgotten."""
+    ASIDE_MS old. Otherwise returns None. If it discards a schedule in this way, and no other has the name now, it
+    also drops the ledger's other records of that name, except the era."""
     aside = state.set_aside.pop(name, None)
     if aside is None:
         return None
@@ -243,8 +247,8 @@ def fire(state: LedgerState, command: Fire) -> Done | Stale:
             note_task(state, name, overlap, at_ms)
     if command.missed:
         # Remember the span of missed times, if it is over five minutes. The cause may be a wall clock that was
-        # wrongly set ahead. When that clock is corrected, the leader can tell by the span that the former time was
-        # the wrong one.
+        # wrongly set ahead. When that clock is later set back, the leader sees from the span that this undoes a
+        # jump ahead.
         note_gap(state, name, last_ms, at_ms)
     state.schedules[name] = replace(
         known, fired_ms=at_ms, fired=known.fired + runs, missed=known.missed + command.missed

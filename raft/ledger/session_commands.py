@@ -31,7 +31,7 @@ class Join(msgspec.Struct, frozen=True, array_like=True, tag="J"):
     speaks: int = 1
     """The highest version of the ledger's rules that the node's program knows. The Join is rejected if the ledger
     has a higher one."""
-    queues: tuple[str, ...] = ()  # whose tasks the node takes; empty: those of all queues
+    queues: tuple[str, ...] = ()  # the queues from which the node takes tasks; empty: all
 
 
 class Heartbeat(msgspec.Struct, frozen=True, array_like=True, tag="H"):
@@ -61,9 +61,9 @@ class Leave(msgspec.Struct, frozen=True, array_like=True, tag="L"):
 class Enlist(msgspec.Struct, frozen=True, array_like=True, tag="EN"):
     """Gives a remote worker a lease, or renews the one that it ``continues``. Version 6.
 
-    A new lease closes the worker's lease of a lower incarnation. If the old lease is absent, the command only
-    closes it, and answers ``Gone`` ("you have no lease"); the worker then asks again. The answer is also ``Gone``
-    if a higher incarnation has a lease.
+    A request for a new lease closes the worker's lease of a lower incarnation. If that old lease is absent, the
+    command only closes it, and answers ``Gone`` ("you have no lease"); the worker then asks again. The answer is
+    also ``Gone`` if a higher incarnation has a lease.
     """
 
     name: str  # no other worker or node ever has it
@@ -73,14 +73,14 @@ class Enlist(msgspec.Struct, frozen=True, array_like=True, tag="EN"):
     """The lease that the worker has. If that is closed, the answer is ``Gone``. 0: the worker asks for a new one,
     but if this incarnation has a lease already, that one is renewed. A renewal ignores ``timeout_ms`` and the
     fields from ``queues`` to ``source``."""
-    queues: tuple[str, ...] = ()  # whose tasks the worker takes; empty: those of all queues
+    queues: tuple[str, ...] = ()  # the queues from which the worker takes tasks; empty: all
     code: bytes = b""  # a digest of ``handlers`` and ``scope``
     handlers: bytes = b""
     """The encoded list of the worker's handlers. The ledger only stores it for the nodes. It may be empty if the
     ledger has this ``code`` already."""
     scope: tuple[str, ...] = ()
-    """The queues that the worker's access token allows; empty: all. It takes tasks only from these. If it declares
-    a handler of another queue, nodes use that declaration only if nobody else declares the handler."""
+    """The queues that the worker's access key allows; empty: all. The worker takes tasks only from these. If it
+    declares a handler of another queue, nodes use that declaration only if nobody else declares the handler."""
     host: str = ""  # its machine's name, for people
     release: str = ""
     """The worker's release of Oncekeeper, such as "0.3.0". While a worker of an old release has a lease, nodes
@@ -92,10 +92,10 @@ class Enlist(msgspec.Struct, frozen=True, array_like=True, tag="EN"):
     then, so the ledger closes its absent lease. Version 7."""
     handler_queues: tuple[tuple[str, str], ...] = ()
     """Pairs of (handler, queue). The id of a task with an idempotency key depends on its queue. So the ledger
-    remembers each handler's last few queues, and nodes still recognise a key after its handler has moved. The node
-    that admits the worker first lists the queues that it knew for these handlers, because the ledger may lack those
-    from before version 8. The pairs that the worker declares follow, as the newest. A renewal ignores this field.
-    Version 8."""
+    remembers each handler's last few queues, and nodes still recognise a key after its handler has moved. The first
+    pairs are the queues that the sending node knew for these handlers, because the ledger may lack those from
+    before version 8. The pairs that the worker declares follow, and so count as the newest. A renewal ignores this
+    field. Version 8."""
 
 
 class Keep(msgspec.Struct, frozen=True, array_like=True, tag="KP"):
@@ -109,11 +109,11 @@ class Lapse(msgspec.Struct, frozen=True, array_like=True, tag="Z"):
     """The leader reports a silent node. Its session becomes absent, or closes if none of its tasks may still run.
     The leader measures the silence by its own clock, because ledger time moves in steps, and would end the session
     late. A node's ``timeout_ms`` includes one such step (``advance_ms_max``) as a margin. The leader's clock needs
-    none, so the leader waits that much less than ``timeout_ms``. Version 5.
+    no such margin, so the leader waits only for ``timeout_ms`` minus that step. Version 5.
 
     ``expires_ms`` is the session's expiry (ledger time), as far as the leader knows. Each renewal changes it, and
-    so does a catch-up of ledger time after an outage. If the ledger has another value, the report is outdated, and
-    the session goes on."""
+    so does a jump of ledger time that makes up for an outage. If the ledger has another value, the report is
+    outdated, and the session goes on."""
 
     session: int
     expires_ms: int

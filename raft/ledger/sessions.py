@@ -20,9 +20,9 @@ move ahead by at least that jump, so that it ends no session whose node may stil
 
 Ledger time moves in steps of up to a second, so it ends a session a step or two late, and later still if the leader
 has died. From version 5 on, the leader does not wait for that: it measures by itself how long a node has been
-silent, and proposes ``Lapse`` (node/leader/silent_nodes.py). The command names the last heartbeat that the leader
-knows, by the ``expires_ms`` that this heartbeat has set. Therefore no two heartbeats of a session may set the same
-``expires_ms``, even if ledger time stands still between them.
+silent, and proposes ``Lapse`` (node/leader/silent_nodes.py). The command carries the ``expires_ms`` of the last
+heartbeat that the leader knows, and has no effect if a later heartbeat has changed that value. Therefore no two
+heartbeats of a session may set the same ``expires_ms``, even if ledger time stands still between them.
 """
 
 from __future__ import annotations
@@ -159,16 +159,16 @@ def advance(state: LedgerState, command: Advance) -> Advanced:
     catch_up(state, command)
     if command.timekeeper != state.timekeeper:
         # A new timekeeper's first Advance usually adds no time. It does in two cases: the ledger has never had a
-        # timekeeper, or ``catch_up`` has just moved the clock. That jump leaves out one ordinary step, which is
-        # added below.
+        # timekeeper, or ``catch_up`` has just moved the clock. ``catch_up`` makes its jump shorter by
+        # ``advance_ms_max``, because it expects ``elapsed_ms`` to be added below.
         takes_over = state.timekeeper != ""
         state.timekeeper = command.timekeeper
         if takes_over and state.now_ms == before:
-            # A rate limit allows N starts in a window of time. A start's window begins only at the second ``tick``
-            # after the start was granted, because the time that the first two steps add may have passed before the
-            # grant. This Advance adds no time, but still counts as a tick, because the next step is measured from
-            # here. ``limits`` has the rates of queues and handlers, and ``values`` those of each customer or the
-            # like (a handler's option ``per``).
+            # A rate limit allows N starts in a window of time. Each Advance calls ``tick``. The window for a
+            # granted start begins only at the second tick after the grant, because the time that the first two
+            # steps add may have passed before the grant. This Advance adds no time, but still counts as a tick,
+            # because the next step is measured from here. ``limits`` has the rates of queues and handlers, and
+            # ``values`` those of each customer or the like (a handler's option ``per``).
             state.limits.tick(state.now_ms, state.sessions)
             state.values.tick(state.now_ms)
             return Advanced(state.now_ms)

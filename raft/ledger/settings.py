@@ -16,8 +16,9 @@ class LedgerSettings(msgspec.Struct, frozen=True, array_like=True):
     when it applies old Raft entries again. A new value, or a new field (at the end), comes with a new version: see
     raft/ledger/versions.py.
 
-    When a limit is reached, commands that could add more are answered ``Rejected``. That includes a cancel, but not
-    the report of an attempt's end. Of nodes, proposers and remembered answers, the oldest are forgotten instead.
+    When a limit is reached, commands that could add more are answered ``Rejected``. At ``entries_max``, that
+    includes a cancel, but not the report of an attempt's end. The limits on nodes, proposers and remembered answers
+    reject nothing: the ledger forgets the oldest instead.
     """
 
     command_ids_max: int = 1_048_576
@@ -25,17 +26,19 @@ class LedgerSettings(msgspec.Struct, frozen=True, array_like=True):
     commands_max: int = 4096  # in one proposal
     session_claims_max: int = 4_194_304  # open claims of one session or lease, in ids
     entries_max: int = 8_388_608
-    """How many entries the ledger's map from ids to task states may have, which bounds its memory. Consecutive
-    range ids in the same state are one entry, and each keyed id is one. Executed tasks do not count. From version 7
-    on, neither do cancelled ones and *dead* ones (that have failed for good). With a handler's option ``unique`` or
-    ``debounce``, one task runs in place of others, each of which takes an entry. From half of this limit on, such
-    tasks mostly run themselves instead, so that room is left for claims."""
+    """How many entries the ledger's map from ids to task states may have (not Raft entries). This bounds its
+    memory. Consecutive range ids in the same state are one entry, and each keyed id is one. Executed tasks do not
+    count. From version 7 on, neither do cancelled ones and *dead* ones (that have failed for good).
+
+    With a handler's option ``unique`` or ``debounce``, one task runs in place of others, and each replaced task
+    takes an entry. From half of this limit on, the ledger mostly stops replacing tasks, and lets each one run, so
+    that room is left for claims."""
     sessions_max: int = 1024
     """While so many sessions are live, no further node may join. Leases do not count, nor do the sessions of silent
     nodes that are only kept because their tasks may still run."""
     nodes_max: int = 4096
-    """Of how many nodes the last join is remembered, so that an older process of a node cannot join again. Of those
-    without a session, the earliest to join is forgotten first."""
+    """For how many nodes the ledger remembers the last join, so that an older process of a node cannot join again.
+    Beyond this, it forgets the node without a session that joined longest ago."""
     range_ids_max: int = 1_048_576
     """How many range ids a client may reserve with one command."""
     queues_max: int = 4096
@@ -43,11 +46,13 @@ class LedgerSettings(msgspec.Struct, frozen=True, array_like=True):
     do not count."""
     classes_max: int = 65_536
     """How many handlers may have a *class*: the nodes' finding whether their tasks compute or wait, and are short
-    or long. The same number also bounds each of three other tables. The first has the limits (of rate or
-    concurrency) of queues and handlers. The other two serve handlers with the option ``ordered`` or ``debounce``,
-    whose tasks nodes must search for if a submitter has put some into a wrong partition of the task log. The second
-    table has the names of the orders for which a search was reported. The third has the handlers that these reports
-    name; when it is full, it forgets the oldest."""
+    or long.
+
+    The same number also bounds each of three other tables. The first has the limits (of rate or concurrency) of
+    queues and handlers. The other two serve the options ``ordered`` and ``debounce``. A submitter may put such a
+    task into a wrong partition of the task log, so nodes search for these tasks, and report each search. The second
+    table has the names that were searched for: that in ``ordered``, or else the handler's. The third has the
+    handlers that the reports name; when it is full, it forgets the oldest."""
     schedules_max: int = 10_000  # how many schedules may exist at the same time
     schedule_bytes_max: int = 65_536
     """The largest size of the arguments of a schedule's task."""
@@ -62,13 +67,13 @@ class LedgerSettings(msgspec.Struct, frozen=True, array_like=True):
     """The longest delay of a retry. It also bounds other waits, such as the time for which a silent node's tasks
     may run on. A command that asks for more is rejected."""
     keyed_retention_ms: int = 35 * 86_400_000
-    """How long keyed ids are remembered after they were executed; then they count as new. The time begins anew
-    while another task waits for them (``after``), or a message of theirs is still unread, as in a paused queue. The
-    nodes can change this setting (raft/ledger/key_keeping.py)."""
+    """How long keyed ids are remembered after they were executed; then they count as new. The leader keeps
+    restarting this time while another task waits for them (``after``), or the task log has a message of theirs that
+    is still unread, as in a paused queue. The nodes can change this setting (raft/ledger/key_keeping.py)."""
     closed_retention_ms: int = 35 * 86_400_000
-    """How long dead and cancelled ids are remembered after their end; then they count as new. The time begins anew
-    while another task waits for them (``after``), while their message is still unread, or while a dead task makes
-    the later tasks of its order wait (``ordered``).
+    """How long dead and cancelled ids are remembered after their end; then they count as new. This time is
+    restarted again and again while another task waits for them (``after``), while their message is still unread, or
+    while a dead task makes the later tasks of its order wait (``ordered``).
 
     The ledger keeps three more things for up to so long: the state of a waiting task that was never claimed (the
     task still runs afterwards); an attempt that was declared "not executed", but whose silent node or worker may

@@ -19,7 +19,8 @@ bytes piece by piece, while the loop applies further Raft entries. ``freeze`` en
     from version 7 on   tag | length | the row (``_Body``, as MessagePack) | failed tasks | executed set
     before              the row, with the failed tasks and the executed set in it
 
-The row must be in memory as a whole to be decoded. All that follows it is read piece by piece.
+The *row* is the encoded ``_Body``, and the *failed* tasks are the dead (failed for good) and cancelled ones. The
+row must be in memory as a whole to be decoded. All that follows it is read piece by piece.
 """
 
 from __future__ import annotations
@@ -82,7 +83,7 @@ class _Body(msgspec.Struct, frozen=True, array_like=True):
     now_ms: int
     """The ledger's own clock. It starts at 0, and only reports of elapsed time (``Advance``) move it."""
     timekeeper: str
-    """The node that last reported elapsed time; "": none yet. The first report of another node adds no time,
+    """The node that last reported elapsed time; "": none yet. The first report of a different node adds no time,
     because the former node may have reported the same time already. The exception is a report that lets the clock
     catch up after an outage (see ``database_ms``)."""
     next_id: int
@@ -104,8 +105,8 @@ class _Body(msgspec.Struct, frozen=True, array_like=True):
     (``LedgerState.tokens``)."""
     values: tuple[TaskValue, ...]
     """The distinct states in the map of states (not ``LedgerState.values``). Each is stored once, in the order in
-    which ``runs`` and then ``keyed`` first name it. From version 7 on, these three fields lack the failed (dead and
-    cancelled) tasks, which follow the row."""
+    which ``runs`` and then ``keyed`` first name it. From version 7 on, these three fields lack the failed tasks,
+    which follow the row."""
     runs: tuple[tuple[int, int, int], ...]
     """The map's runs, ascending: (start, count, position in ``values``)."""
     keyed: tuple[tuple[tuple[bytes, ...], int], ...]
@@ -121,14 +122,14 @@ class _Body(msgspec.Struct, frozen=True, array_like=True):
     recent starts that count for that. Also each queue's share of the workers (raft/ledger/limits.py)."""
     stopped: tuple[tuple[Ids, str], ...] = ()
     """Tasks that were cancelled while they ran, and by whom. If such a task would wait for another attempt, the
-    ledger cancels it instead. An entry stays while its task is *in doubt* (it may or may not have taken effect). It
+    ledger cancels it instead. A task stays listed while it is *in doubt* (it may or may not have taken effect). It
     is removed if the doubt is left to a person, who then decides whether the task runs again."""
     access: tuple[tuple[str, Access], ...] = ()
     """The people and programs that have an access key of their own, by name. The cluster's token, and the tokens of
-    roles, work without an entry here."""
+    roles, work without being listed here."""
     pasts: tuple[tuple[Ids, Past], ...] = ()
     """What a task's earlier attempts mean for its next: for example, how many were lost in crashes and so use up no
-    retry. Few tasks have an entry. It stays until the task is executed or forgotten (dedup/pasts.py)."""
+    retry. Few tasks have such a record. It stays until the task is executed or forgotten (dedup/pasts.py)."""
     limit_tickets: tuple[LimitTicket, ...] = ()
     """The queue for ``limits``: each pool of workers, of any node, that a limit has refused a start, in the order
     in which they get their turn (``LedgerState.limits.queue.tickets``)."""
@@ -152,12 +153,12 @@ class _Body(msgspec.Struct, frozen=True, array_like=True):
     queues_of_permits: tuple[tuple[TaskId, str], ...] = ()
     """With a handler's option ``unique="waiting"``, a task that has not started also does the work of later ones,
     which then never run. That must not happen if its queue is paused and theirs is not. So this has the queue of
-    each task that still takes in later ones, by id (``ValueTable.queues``)."""
+    each task that can still do the work of later ones, by id (``ValueTable.queues``)."""
     overruled: tuple[tuple[Ids, Overruled], ...] = ()
     """Attempts that were in doubt because their node or worker had gone silent or registered anew, and were then
     declared "not executed": by a person, the handler's option ``on_doubt``, or its function that looks for the
-    effect. If the node or worker reports a success after all, that can still prevent a second run. Each stays until
-    it reports, ``settings.closed_retention_ms`` have passed, or there are too many."""
+    effect. If the node or worker reports a success after all, that can still prevent a second run. An attempt stays
+    listed until its node or worker reports, ``settings.closed_retention_ms`` have passed, or there are too many."""
     late_effects: tuple[tuple[Ids, LateEffect], ...] = ()
     """Tasks that may have taken effect twice, because an attempt in ``overruled`` has finished after all, or still
     ran when its silent node or worker should have killed it. These notes only inform people."""
@@ -171,19 +172,20 @@ class _Body(msgspec.Struct, frozen=True, array_like=True):
     node_codes: tuple[tuple[bytes, NodeCode], ...] = ()  # the versions of nodes' applications, by digest
     code_of: tuple[tuple[str, bytes], ...] = ()  # the digest that each node has declared last, by its name
     ranks: tuple[tuple[bytes, int], ...] = ()
-    """A number for each version of code, in the order in which they first ran. For each application, the leader
-    takes the schedules of the highest version that runs. The key is a node's digest, or a remote worker's digest of
-    handlers followed by that of its source."""
+    """A number for each version of the application's code, which grows in the order in which the versions first
+    ran. For each application, the leader takes the schedules of the running version with the highest number. A
+    node's version is named by its digest in ``node_codes``, and a remote worker's by its digest in ``codes``
+    followed by that of its source."""
     schedule_clocks: tuple[tuple[str, ScheduleClock], ...] = ()
     """For each schedule whose times have jumped (a changed wall clock, or a long outage), by name: its last jumps,
     and how often the leader has moved it back to before a time that had fired. That count is part of its tasks'
     ids, so such a time can fire again."""
     set_aside: tuple[tuple[str, SetAside], ...] = ()
     """By name: schedules as they were before the leader deleted them or changed their times, kept in case the code
-    that declares them comes back. If it does within a day, they go on from here. The leader asks for this if that
-    code is an application's newest and no node runs it. It always does if the ledger has ``codes``, because any
-    schedule may then be that of a remote worker that has gone. A changed schedule is in ``schedules``, too, in its
-    new form."""
+    that declares them comes back. If it does within a day, they go on from here. The leader asks to keep a schedule
+    if that code is an application's newest version and no node runs it. It asks for every schedule if ``codes`` is
+    not empty, because any schedule may then be that of a remote worker that has gone. A changed schedule is in
+    ``schedules``, too, in its new form."""
     declared_index: int = 0
     """The last entry in which the leader changed the schedules that the code declares. 0: none. A change from a
     leader that has not seen this entry is refused, because it could undo a newer deploy."""
@@ -193,26 +195,28 @@ class _Body(msgspec.Struct, frozen=True, array_like=True):
     time, and adds it if it is over five seconds, but at most a quarter of the time for which the ledger remembers
     ended tasks."""
     worked_ms: int = 0
-    """The sender's wall clock at the timekeeper's last report, or at a later command that asks to run tasks,
-    reports their results, or begins a wait; 0 while ``database_ms`` is 0. After a gap, ``now_ms`` gains no more
+    """When the timekeeper made its last report, or a later command asked to run tasks, reported their results, or
+    began a wait (by the sender's wall clock); 0 while ``database_ms`` is 0. After a gap, ``now_ms`` gains no more
     than the time since then, so a delay that such a command has just begun is not cut short."""
     firsts: FirstSubmitsRow = FirstSubmitsRow()
-    """The task log may have several submits of one id: of a key on Kafka, or of a number that another producer has
-    named. For such an id, this has a checksum of handler, arguments and some options of the first submit that asked
-    to run. A submit with another checksum cannot run; an equal one is the same task (dedup/first_submits.py)."""
+    """The task log may have several submits of one id: Kafka stores a repeated idempotency key again, and another
+    producer may use a numeric id a second time. For such an id, this has a checksum of handler, arguments and some
+    options of the first submit that asked to run. A submit with another checksum cannot run; an equal one is the
+    same task (dedup/first_submits.py)."""
     lost_fences: tuple[tuple[Ids, int], ...] = ()
     """Ensures that the application gets only one *notice* that a task has failed for good. A node stores the notice
-    before it tells the ledger. If it dies in between, the attempt is put in doubt or given back unstarted, and the
-    task may fail again, with a second notice. So this has the *fence* (the Raft index that granted it) of each
-    task's first attempt that ended in one of these two ways. A notice's idempotency key has that fence; without an
-    entry, it has the failing attempt's own. Both notices thus have the same key. The entry is removed when the task
-    is executed or forgotten, or when a person's retry or a recovery from a backup lets a dead or cancelled task
-    wait again."""
+    before it tells the ledger. If the node dies in between, the attempt is put in doubt or given back unstarted,
+    and the task may fail again, with a second notice. So this has the *fence* (the Raft index that granted it) of
+    each task's first attempt that ended in one of these two ways. A notice's idempotency key contains that fence,
+    or the failing attempt's own if the task is not listed here. Both notices thus have the same key.
+
+    A task's fence is removed when the task is executed or forgotten, or when a person's retry or a recovery from a
+    backup lets a dead or cancelled task wait again."""
     run_doubt: RunDoubt = RunDoubt()
     """After the task log was restored from a backup, any workflow that was submitted before ``before_ms`` (wall
     clock; 0: there was no restore) may repeat a *step*, one of its tasks. So nodes put each step of these workflows
-    in doubt instead of running its first attempt, unless it is safe to repeat (``on_doubt="rerun"``). A person ends
-    that for all workflows at once."""
+    in doubt instead of running its first attempt, unless it is safe to repeat (``on_doubt="rerun"``). That lasts
+    until a person says to trust these workflows, all at once."""
     handler_queues: tuple[tuple[str, tuple[str, ...]], ...] = ()
     """For each handler, the last few queues that its code has declared. Handlers and queues are in the order in
     which they were last declared. A key's id depends on the queue, so after a handler has moved, a node needs these

@@ -35,8 +35,9 @@ STANDSTILL_MS: Final = 5_000
 leader usually takes less."""
 RETURN_MS_MAX: Final = 60_000
 """After an outage of the database, other containers may come back later than the first. So the deadlines of all
-holders move further than the clock: by the length of the outage, but at most by this. If the proposer has no
-live or absent session, the standstill counts as a time in which no container ran, and there is no extra time."""
+holders move by the clock's jump plus an extra time: the length of the outage, but at most this. If the proposer has
+no *session* (registration in the ledger), not even an expired one whose tasks may still run, the standstill counts
+as a time in which no container ran, and there is no extra time."""
 RETENTION_PARTS: Final = 4
 """The ledger remembers for a time, the *retention*, how tasks have ended. One standstill counts for at most the
 retention (of executed keys or of dead and cancelled tasks, whichever is shorter) divided by this number. A longer
@@ -46,14 +47,14 @@ restart its retention (node/leader/memory_renewer.py)."""
 
 def catch_up(state: LedgerState, command: Advance) -> None:
     # ``command.database_ms`` is the database's clock when the command was made, and ``state.database_ms`` that at
-    # the previous Advance (0: none yet). ``after_ms`` is ``state.database_ms`` as the proposer last saw it. If
-    # these two differ, another Advance has come between, and this command's time is outdated. It then makes only an
-    # ordinary step.
+    # the previous Advance (0: none yet). ``command.after_ms`` is ``state.database_ms`` as the proposer last saw it.
+    # If these two differ, another Advance has come between, and this command's time is outdated. The command then
+    # makes only its ordinary step: the caller adds ``elapsed_ms``.
     if state.version < STANDSTILLS_SINCE or not command.database_ms or command.after_ms != state.database_ms:
         return
     away_ms = command.database_ms - state.database_ms if state.database_ms else 0  # by the database's clock
-    # The first two rules above. ``wall_ms`` is the proposer's wall clock, and ``worked_ms`` that at the last work
-    # or Advance.
+    # The first two rules at the top of this file. ``wall_ms`` is the proposer's wall clock now, and ``worked_ms``
+    # the wall clock at the last ``note_work`` or Advance.
     passed_ms = min(away_ms, state.wall_ms - state.worked_ms)
     state.database_ms = command.database_ms
     state.worked_ms = state.wall_ms
@@ -64,10 +65,10 @@ def catch_up(state: LedgerState, command: Advance) -> None:
     # the database was away. *Absent*: its session has expired, but its tasks may still run.
     has_outlived = command.timekeeper in state.session_of or absent_named(state, command.timekeeper)
     _prolong_holders(state, leap_ms + (min(away_ms, RETURN_MS_MAX) if has_outlived else 0))
-    # A rate limit allows N starts in a window of time. A start's window begins only at the second ``tick`` after
-    # it, because the first two steps of the clock may add time from before the start. Tick twice before the jump,
-    # so that the standstill counts for all windows. ``limits`` has the rates of queues and handlers, and ``values``
-    # those of each customer or the like.
+    # A rate limit allows N starts in a window of time. Each step of the clock calls ``tick``. The window for a
+    # start begins only at the second tick after that start, because the first two steps of the clock may add time
+    # from before the start. Tick twice before the jump, so that the standstill counts for all windows. ``limits``
+    # has the rates of queues and handlers, and ``values`` those of each customer or the like.
     for _ in range(2):
         state.limits.tick(state.now_ms, state.sessions)
         state.values.tick(state.now_ms)
@@ -76,7 +77,7 @@ def catch_up(state: LedgerState, command: Advance) -> None:
 
 
 def time_at(state: LedgerState, wall_ms: int) -> int:
-    """Estimates the ledger time after a catch-up at the wall clock time ``wall_ms``. Use it only for times that
+    """Estimates what ledger time would be if it caught up at ``wall_ms`` (wall clock). Use it only for times that
     people see: unlike ``catch_up``, it trusts one wall clock without checking it against the database's."""
     passed_ms = wall_ms - max(state.database_ms, state.worked_ms)
     if not state.database_ms or passed_ms <= STANDSTILL_MS:

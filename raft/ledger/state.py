@@ -7,9 +7,11 @@ handler's option ``per`` names, such as one customer.
 A *claim* is the right to run a task, and its *fence* is the index of the entry that granted it. Its *holder* is the
 *session* of a node, or the *lease* of a remote worker. A *suspect* is a task in doubt. An *entry* is one proposal,
 a batch of commands, in the replicated log; but ``entries`` and ``entries_max`` count items of ``states``. A *range
-id* is a task's id that is a number. A *key* is one of 16 bytes: a hash, as of an idempotency key, or random. A
-*container* is a node without a disk. ``Advance`` is the command that moves the ledger's clock. A *proposer* is a
-proposal's sender.
+id* is a task's id that is a number. A *key* is an id of 16 bytes: a hash, as of an idempotency key, or random.
+
+A *dead* task, or *dead letter*, has failed for good. A *recovery* rebuilds the ledger after its last changes were
+lost. A *container* is a node without a disk. ``Advance`` is the command that moves the ledger's clock. A *proposer*
+is a proposal's sender.
 
 Every id that is neither new nor executed has one value in ``states``; executed ids are in ``executed``; every
 other id is new. Commands change an id's value only by ``move``, ``amend``, ``execute`` and ``forget``. These also
@@ -89,8 +91,8 @@ STOPPED_SINCE = 2
 SEEN_ENDS_SINCE = 7
 """A person's retry of a dead or cancelled task may arrive late, after the task was cancelled anew. From this
 version on, the command names the Raft index and the ledger time that its sender had seen, and does not undo a later
-cancel. Version 7 may still undo one that came before the ledger's clock moved again; version 8 does not
-(raft/ledger/steering.py)."""
+cancel. In version 7, the retry may still undo a cancel that came before the ledger's clock moved again. Version 8
+prevents that, too (raft/ledger/steering.py)."""
 FAILED_APART_SINCE = 7
 """The first version of the ledger in which *failed* tasks (dead, cancelled or closed; dedup/failed.py) do not count
 for ``entries_max``, are forgotten a few at a time, and have their own part of a snapshot."""
@@ -178,9 +180,9 @@ class LedgerState:
         lasted, and catches up (raft/ledger/standstills.py). 0 before the first, and for nodes with disks."""
         self.worked_ms = 0
         """The proposer's wall clock at the last ``Advance``, or at a later command that claims tasks, reports their
-        results, or begins a wait (``note_work``). The clock catches up by at most the shorter of two times: that
-        since ``database_ms``, and that since this, each by its own clock. So a delay which such a command has just
-        begun is not cut short. 0 while ``database_ms`` is 0."""
+        results, or begins a wait (``note_work``). Ledger time catches up by at most the shorter of two times: that
+        since ``database_ms`` by the database's clock, and that since ``worked_ms`` by the wall clock. So a delay
+        which such a command has just begun is not cut short. 0 while ``database_ms`` is 0."""
         self.next_id = 1
         """The lowest range id that was not allocated yet."""
         self.last_session = 0
@@ -214,8 +216,8 @@ class LedgerState:
         a node next declares one."""
         self.ranks: dict[bytes, int] = {}
         """For each version of the application, by a digest of handlers and source: a number that grows in the order
-        in which nodes and remote workers first ran them. The highest is the newest. Of the versions that nobody
-        runs, only the newest are remembered (raft/ledger/code_versions.py)."""
+        in which nodes and remote workers first ran the versions. The highest is the newest. Of the versions that
+        nobody runs, only the newest are remembered (raft/ledger/code_versions.py)."""
         self.handler_queues: dict[str, tuple[str, ...]] = {}
         """For each handler, the queues that versions of the application have declared for it. Handlers and queues
         are in the order in which they were last declared. If there are too many, the first ones are forgotten
@@ -227,10 +229,10 @@ class LedgerState:
         does not undo a cancel, and no copy of a rescheduled task starts before the new time. They also name the
         tasks that may finish their present attempt, but get no further one."""
         self.run_doubt = RunDoubt()
-        """A *run* is one call of a workflow. After the task log was restored from a backup, a run may start tasks
-        again that it had started before. This has the time before which such runs were submitted (wall clock; 0: no
-        restore). Until a person trusts these runs, nodes put their tasks in doubt instead of starting them, unless
-        their handler has ``on_doubt="rerun"`` (raft/ledger/run_doubts.py)."""
+        """Here a *run* is one call of a workflow. After the task log was restored from a backup, a run may start
+        tasks again that it had started before. This has the time before which such runs were submitted (wall clock;
+        0: no restore). Until a person trusts these runs, nodes put their tasks in doubt instead of starting them,
+        unless their handler has ``on_doubt="rerun"`` (raft/ledger/run_doubts.py)."""
         self.firsts = FirstSubmits()
         """The task log may have several submits of one id, as Kafka does for a repeated idempotency key. For such
         an id, this has a checksum of the first submit that asked to run, and a submit with another checksum cannot
@@ -262,7 +264,7 @@ class LedgerState:
         *permits*: the tasks whose turn it is. The ledger does not know the handlers' options, so it requires a
         permit only if the node's claim says so (``Claim.needs_permit``)."""
         self.merged = IdIndex()
-        """The tasks that never run, because another one, their *lead*, runs in their place (``unique``,
+        """The tasks that do not run, because another one, their *lead*, runs in their place (``unique``,
         ``debounce``). Each is listed under the number that its lead's permit has as ``Permit.merge``, so that all
         can be found when the lead ends."""
         self.stopped: RunMap[str] = RunMap()
@@ -276,9 +278,9 @@ class LedgerState:
         """A node tells the application that a task has failed for good, and only then the ledger. If the node dies
         in between, the claim is put in doubt, or given back unstarted, and the task may fail again under a new
         fence. So this has the fence of a task's first claim that ended in one of these ways. The notices of both
-        failures have it in their idempotency key, so the application gets only one (raft/ledger/lost_fences.py). It
-        is dropped when the task is executed or forgotten, or when a person's retry or a recovery revives it after
-        its end."""
+        failures have this fence in their idempotency key, so the application gets only one
+        (raft/ledger/lost_fences.py). The fence is dropped when the task is executed or forgotten, or when a
+        person's retry or a recovery lets a dead or cancelled task wait again."""
         self.overruled = OverruledClaims()
         """The claims that were in doubt, and were resolved as "not executed" after their holder had timed out or
         registered anew. They are kept because the holder may still report that the task has finished, which can
@@ -300,11 +302,11 @@ class LedgerState:
         ended: to submit the next one anyway (the default), or to skip that time. A schedule without an entry has
         the default."""
         self.schedule_clocks: dict[str, ScheduleClock] = {}
-        """If a wall clock was far ahead and is set right, the leader moves a schedule back, and times that came too
-        early get a task again. By the schedule's name, this has how often that happened, so that these tasks get
-        new ids, and the last jumps in its times, by which the leader recognises a corrected clock
-        (raft/ledger/leaps.py). Missed times that span over five minutes are a jump, too. A schedule without any
-        jump is not listed."""
+        """For each schedule whose times have jumped, by name: its last jumps, and how often it was moved back to
+        before a firing. Missed times that span over five minutes count as a jump, too. By the jumps, the leader
+        recognises that a wall clock which was far ahead has been set right. It then moves the schedule back, and
+        times that fired too early fire again. The count of such moves gives their tasks new ids
+        (raft/ledger/leaps.py)."""
         self.set_aside: dict[str, SetAside] = {}
         """Schedules as they were before they were deleted or got other times, because the code that declares them
         stopped running. If a rollback brings it back within ASIDE_MS (raft/ledger/schedules.py), they go on from
@@ -368,7 +370,7 @@ class LedgerState:
         return self.now_ms + ms
 
     def move(self, ids: Ids, count: int, old: TaskValue | None, new: TaskValue) -> None:
-        """Changes the value of ``ids`` from ``old`` (None: they are new) to ``new``.
+        """Changes the value of ``ids`` from ``old`` (None: they are new) to ``new``, or cancels them (see below).
 
         ``count`` is the number of ids. No id may be in the batch twice."""
         # Somebody may have cancelled a running task (``stopped``), or the further attempts of one that runs or is
@@ -404,8 +406,8 @@ class LedgerState:
             self._follow(ids, new)
 
     def _follow(self, ids: Ids, new: TaskValue | None) -> None:
-        """Updates the permits of tasks that have a new value (None: they were executed), and ends the tasks that
-        were merged into them."""
+        """Updates the permits of tasks that have a new value (None: they were executed). If one of them is a lead
+        and has ended, this also ends the tasks that it has replaced (see ``merged``)."""
         for lead in self.values.changed(ids, new):
             self.end_merged(lead, is_executed=new is None)
 
@@ -435,7 +437,8 @@ class LedgerState:
             self.stopped.remove(ids)
 
     def execute(self, ids: Ids, count: int, old: TaskValue) -> None:
-        """Marks ``ids``, which have the value ``old``, as executed. For ``count``, see ``move``."""
+        """Marks ``ids``, which have the value ``old``, as executed, and also the tasks in whose place they ran. For
+        ``count``, see ``move``."""
         self._leave(count, old)
         self._uncharge(ids, old)
         removed = self.states.unended.remove(ids)
@@ -525,8 +528,8 @@ class LedgerState:
         return None
 
     def _tidy(self, old: TaskValue) -> None:
-        """An index goes on listing ids that have left it. Shortens the list for the value ``old``, if most of its
-        ids have left."""
+        """An index goes on listing ids whose value has changed. Removes these from the list that ``home(old)``
+        names, if that list is long and they are most of it."""
         if isinstance(old, Suspect) and old.node not in self.suspects:
             return
         if (home := self.home(old)) and home[0].wasteful(home[1]):
@@ -534,9 +537,10 @@ class LedgerState:
             held.relist(key, [part for part, _, _ in self.under(held, key)])
 
     def under(self, held: IdIndex, key: int) -> Iterator[tuple[Ids, int, TaskValue]]:
-        """Yields the ids that really belong under ``key`` of the index ``held``, each once, with count and value.
+        """Yields (ids, count, value) for the ids that belong under the number ``key`` of the index ``held``, each
+        id once.
 
-        The index may list ids that have left; the map of states decides."""
+        The index may still list ids whose value has changed, so this checks each in ``states``."""
         listed = merged(held.parts(key))
         for part, count, value in cut(listed, self.states.unended.spans(listed)):
             if value is not None and self.home(value) == (held, key):

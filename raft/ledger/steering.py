@@ -5,10 +5,11 @@ clock. A *reschedule* gives a waiting task another due time.
 
 A person may retry a dead or cancelled task. The retry first *parks* the task's message (stores it apart). Then a
 command makes the task waiting, and the leader moves the parked message into the task log. The command may arrive
-late, when another retry has used up that message and the task was cancelled again. A cancel parks nothing, so the
-task would wait for ever. So the command names the Raft index and the ledger time that its sender had seen, and does
-not undo a later cancel. But the state of a cancelled task has only the time, and the ledger's clock moves in steps.
-So if a cancel follows a retry within one step, the ledger also keeps the index of the cancel's entry (``cancels``).
+late, when another retry has already moved that message, and the task was cancelled again. A cancel parks no new
+message, so the late command would leave the task waiting for ever. So the command names the Raft index and the
+ledger time that its sender had seen, and does not undo a later cancel. But a cancelled task's state has only the
+ledger time of the cancel, and that clock moves in steps. So if a cancel follows a retry within one step, the ledger
+also keeps the index of the cancel's entry (``cancels``).
 
 A reschedule changes the due time of all copies that the task log has of a task. But a leader that was frozen in the
 middle of a person's retry may append another copy of the task at any time, with the old due time. And a busy node
@@ -16,11 +17,13 @@ may just have lent the task to another node, which is about to claim it. So the 
 (``due_times``), and grants no claim before it, by the clock of the claiming node.
 
 If two reschedules overlapped, the task log could keep the time of one, and the ledger that of the other. The task
-would then be due, and yet not start. So they take ``turns``.
+could then be due in the log, while the ledger refuses its claim. So only one reschedule at a time may work on a
+task (``turns``).
 
-A handler's ``expires`` counts from when a task was due. After a reschedule the task log cannot say when that was:
-the message has the old time, and the new one is overwritten if the task then waits for something else, such as a
-paused queue. So the ledger keeps that time, too (``expires_from``).
+A task is cancelled if it waits for longer than its handler's option ``expires``, counted from when it was due.
+After a reschedule the task log cannot say when that was: the message has the old time, and the new one is
+overwritten if the task then waits for something else, such as a paused queue. So the ledger keeps the start of that
+count, too (``expires_from``).
 
 The cancel of a workflow's run must not interrupt the tasks that it has started, and must not let them be tried
 again. So the ledger notes that their present attempt is the last (``last_attempts``). It also does so for those *in
@@ -61,8 +64,8 @@ class Turn(msgspec.Struct, frozen=True, array_like=True):
 _ONLY_STORED: Final = Turn(0, 0, is_stored=True)
 """A turn that belongs to no reschedule, and only remembers ``is_stored``. It replaces the turn of a successful
 reschedule if the task is claimed or put in doubt before its new time, which a recovery from a backup may do. The
-flag must stay for a later recovery: if that restores an older task log, it writes only the times of successful
-reschedules into it."""
+flag must stay for a later recovery, which may restore an older task log. That recovery writes a time from
+``due_times`` into the log only if the flag is set."""
 
 
 class SteeringRow(msgspec.Struct, frozen=True, array_like=True):
@@ -86,8 +89,8 @@ class Steering:
         self.cancels = _map_of(row.cancels)
         """For tasks that were cancelled while the ledger's clock still showed ``revived_ms``: the index of the Raft
         entry that did it. The clock cannot tell whether such a cancel came before or after a retry, so a retry is
-        refused if its sender had not seen this entry. Tasks that were new to the ledger when they were cancelled
-        are not listed."""
+        refused if its sender had not seen this entry. Tasks that had no state in the ledger when they were
+        cancelled are not listed."""
         self.due_times = _map_of(row.due_times)
         """For waiting tasks that were rescheduled: the time before which no copy of them may start (wall clock). If
         the log stores every submit, as Kafka does, a person's retry also notes the parked message's due time, if
@@ -102,7 +105,8 @@ class Steering:
         not started yet, is kept from starting."""
         self.turns = _map_of(row.turns)
         """For waiting tasks: the turn of their last reschedule, even if that has ended. When a task stops waiting,
-        its entry is removed, or becomes ``_ONLY_STORED``, which stays if the task waits again before its time."""
+        its turn is removed, or replaced by ``_ONLY_STORED`` (see there). That stays if the task waits again before
+        its time in ``due_times``."""
         self.expires_from = _map_of(row.expires_from)
         """For tasks that were rescheduled with success: the time from which their handler's ``expires`` counts
         (wall clock). That is the new due time, or the time of the reschedule if that is later. Unlike
@@ -122,10 +126,11 @@ class Steering:
     def changed(
         self, ids: Ids, old: TaskValue, new: TaskValue, index: int, now_ms: int, wall_ms: int
     ) -> None:
-        """Call it when ids that had a state in the ledger get another one. Their notes stay if they go on waiting,
-        or go on running or being in doubt. Otherwise the notes are dropped, with two exceptions: a due time that is
-        still ahead stays until the task ends, and ``expires_from`` is dropped only by a cancel. ``index`` is that
-        of the entry being applied, ``now_ms`` the ledger time, and ``wall_ms`` the clock of the node that sent the
+        """Call it when ids that had a state in the ledger get another one. Their notes in the five tables stay if
+        they go on waiting, or go on running or being in doubt. Otherwise the notes are dropped, with two
+        exceptions: a due time that is still ahead stays until the task ends, and ``expires_from`` is dropped only
+        by a cancel. A cancel at the time ``revived_ms`` is noted in ``cancels``. ``index`` is that of the entry
+        being applied, ``now_ms`` the ledger time, and ``wall_ms`` the wall clock of the node that sent the
         entry."""
         stays_waiting = isinstance(old, Waiting) and isinstance(new, Waiting)
         stays_at_work = isinstance(old, OpenClaim | Suspect) and isinstance(new, OpenClaim | Suspect)
@@ -149,7 +154,7 @@ class Steering:
             self.expires_from.remove(ids)
 
     def _ahead(self, ids: Ids, wall_ms: int) -> list[tuple[Ids, int]]:
-        """Returns the due times of these tasks that have not come yet."""
+        """Returns (ids, due time) for those of the tasks whose time in ``due_times`` is after ``wall_ms``."""
         if not self.due_times:
             return []
         return [(part, wall_ms + ms) for part, _, ms in self.early(ids, len(ids), wall_ms) if ms]
@@ -181,15 +186,15 @@ class Steering:
     def reschedule(self, ids: Ids, due_ms: int, is_stored: bool) -> None:
         """Notes the new time of these tasks. A reschedule takes several steps, and its node may die after any of
         them. Until the task log has the new time (``is_stored``), either the old or the new time may turn out to
-        hold. So until then ``due_times`` keeps the earlier of the two, and a task without an entry gets none. That
-        way the ledger holds the task back too long in neither case."""
+        hold. So until then ``due_times`` keeps the earlier of the two, and a task that is not in it is not added.
+        Whichever time holds, the ledger then does not delay the task beyond it."""
         for part, _, former_ms in cut(ids, self.due_times.spans(ids)):
             if is_stored or (former_ms is not None and due_ms < former_ms):
                 self.due_times.set(part, due_ms)
 
     def early(self, ids: Ids, count: int, wall_ms: int) -> Iterable[tuple[Ids, int, int]]:
-        """Returns the ids in parts, each with its count and by how many milliseconds a claim would be early.
-        ``wall_ms``: the claiming node's clock; with 0, nothing is early."""
+        """Divides the ids into (ids, count, by how many milliseconds a claim would be early). ``wall_ms``: the
+        claiming node's wall clock; with 0, nothing is early."""
         if not (self.due_times and wall_ms):
             return ((ids, count, 0),)
         parts = cut(ids, self.due_times.spans(ids))

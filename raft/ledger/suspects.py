@@ -16,13 +16,15 @@ So a timeout alone never frees a task for another attempt. With ``on_doubt="reru
     claimed --its session closes, its grace is over, or its holder reports a doubt--> suspect
     suspect --testimony: finished--> executed        suspect --resolution: executed-->     executed
             --testimony: never started--> waiting            --resolution: not executed--> waiting (next attempt)
-            --testimony: failed--> waiting (next)            --resolution: held-->         suspect, for a person
+            --testimony: failed--> waiting (next attempt)    --resolution: held-->         suspect, for a person
             --testimony: started, unknown, ran on--> suspect
 
-"Gave up" means that a retry is useless: the handler said so, or the task is invalid. The task becomes waiting, as
-after "failed", but the node that claims it next makes it a dead letter even if it has retries left. A task becomes
-cancelled instead of waiting if somebody has made this attempt its last (``Cancel.after_attempt``). So does one
-whose holder was told to stop it (``Cancel.running``), unless it was held since: then the person decides.
+*Held* means that the doubt is left to a person. A holder may also testify "gave up": the attempt failed and a retry
+is useless, because the handler said so or the task is invalid. The task becomes waiting, as after "failed". But the
+node that claims it next makes it a *dead letter* (a task that has failed for good), even if it has retries left.
+
+A task becomes cancelled instead of waiting if somebody has made this attempt its last (``Cancel.after_attempt``).
+So does a task whose holder was told to stop it (``Cancel.running``), unless its doubt was left to a person since.
 
 Only the holder can testify (a remote worker through a node), in the incarnation that had the claim or a later one.
 Each incarnation can testify once about a suspect; its later testimonies change nothing. A suspect lists only the
@@ -31,15 +33,15 @@ therefore testify again, and each report counts like the first one of a new inca
 the doubt, and "never started" is refused, as after any earlier testimony.
 
 The usual report of an attempt's result is a *settlement*. A *late* one, which comes when the claim is a suspect
-already, counts as the testimony of the claim's incarnation. So does a doubt that the holder reports itself. A
-remote worker's one testimony may be used up in that way, so its node sends the worker's own report under the next
-incarnation.
+already, counts as the testimony of the claim's incarnation. So does a doubt that the holder reports itself. In
+these ways, a remote worker's incarnation may count as having testified before the worker sends its own testimony.
+The node that passes on that testimony therefore names the next incarnation.
 
 A claim that is resolved as "not executed" is *overruled* if its holder had gone silent or registered anew. That
 holder may yet report that the attempt has finished, or ran on. If it has finished, and the task now waits or is in
-doubt again, the task counts as executed. After either report the ledger warns people of a possible second effect,
-with two exceptions. The report is "finished" while the task waits, also if that is for the retry of a later
-attempt. Or the resolution said that a second run does no harm (raft/ledger/late_reports.py).
+doubt again, the task counts as executed. After either report the ledger warns people of a possible second effect.
+It does not if the resolution said that a second run does no harm. Nor does it if the report is "finished" and the
+task now waits, even if a later attempt has failed meanwhile (raft/ledger/late_reports.py).
 
 The testimony "failed" makes a task waiting even after its last allowed failure. The ledger does not know how many
 retries a handler allows, and a task may be called dead only once a node has *parked* its message (stored it for a
@@ -49,8 +51,9 @@ task before.
 
 In this file an id's *value* is its state in the ledger, such as an OpenClaim or a Suspect. It is None if the task
 is new or executed. A command's answer is a list of *spans*, each with the outcome for some neighbouring ids.
-SETTLED means that the command was accepted, and FENCED that it is about another claim, or is a testimony that
-the ledger refuses: one of another node, of an incarnation before the claim's, or as ``take_report`` says.
+SETTLED means that the command was accepted, and FENCED that it was refused. That happens if it names another claim.
+A testimony is also refused if it comes from another holder, or from an incarnation before the claim's, or in the
+two cases that ``take_report`` names.
 """
 
 from __future__ import annotations
@@ -72,8 +75,9 @@ from oncekeeper.raft.ledger.records import Session, WorkerLease
 from oncekeeper.raft.ledger.state import LedgerState, TaskValue
 
 _OPEN = (Fact.STARTED, Fact.UNKNOWN, Fact.RAN_ON)
-"""The facts that leave a task in doubt. RAN_ON: it started, and still ran after the end of its grace, when its
-holder should have killed it, because its machine was frozen. That has nothing to do with the task's time limit."""
+"""The facts that leave a task in doubt. RAN_ON: the task started, and still ran after the end of its grace. Its
+holder should have killed it by then, but the machine was frozen. That has nothing to do with the task's time
+limit."""
 
 
 class HolderReport(NamedTuple):
@@ -119,8 +123,8 @@ def suspect_claim(
 
 
 def open_claims(state: LedgerState, session: int) -> list[tuple[Ids, OpenClaim]]:
-    """Returns the claims of a node's or remote worker's session, by fence and attempt. The ids are sorted too, so
-    that all replicas agree."""
+    """Returns the claims of a node's or remote worker's session as (ids, claim), sorted by fence and attempt. The
+    ids are sorted too, so that all replicas agree."""
     held = state.open.get(session)
     if held is None:
         return []
@@ -145,8 +149,8 @@ def testify(state: LedgerState, command: Testify) -> Answered:
     holders = state.overruled.holders_named(command.node)
     for testimony in command.testimonies:
         # For an overruled claim the ledger takes one last report, and then forgets the claim. So it ignores
-        # "unknown" here. A node that has joined again says that of tasks about which its workers have not reported
-        # yet, and their later report, which may be "finished", must still count.
+        # "unknown" here. A node that has joined again says "unknown" of tasks about which its workers have not
+        # reported yet, and their later report, which may be "finished", must still count.
         for holder in holders if testimony.fact is not Fact.UNKNOWN else ():
             hear_late(state, holder, testimony.fence, testimony.ids, testimony.fact)
         _testify_of(state, command, testimony, spans)
@@ -174,11 +178,12 @@ def _testify_of(state: LedgerState, command: Testify, testimony: Testimony, span
 def take_report(
     state: LedgerState, ids: Ids, count: int, suspect: Suspect, incarnation: int, report: HolderReport
 ) -> bool:
-    """Records the testimony of this incarnation of the suspect's node, and closes the suspect if it is sufficient.
+    """Records the testimony of this incarnation of the suspect's node, and ends the doubt unless the fact is in
+    ``_OPEN``.
 
-    Returns False if the testimony is refused, which happens in two cases. This incarnation has testified before and
-    now names a result: that is refused even if both reports agree, as "started" and then "finished" do. Or it says
-    "never started" after an earlier testimony of any incarnation.
+    Returns False if the testimony is refused, which happens in two cases. First, this incarnation has testified
+    before, and now reports a fact that would end the doubt. That is refused even if both reports agree, as
+    "started" and then "finished" do. Second, it says "never started" after an earlier testimony of any incarnation.
 
     So no incarnation can overturn its own word. A refused result is not recorded, and the task stays in doubt until
     a later incarnation reports the result, or a resolution decides."""

@@ -29,7 +29,8 @@ class TaskState(msgspec.Struct, frozen=True):
     fence: int = 0
     """The fence of the last claim. 0 if there was none, and for executed and merged ids."""
     session: int = 0
-    """With ``node`` and ``incarnation``: who holds the claim, or held the one that is in doubt."""
+    """This field, ``node`` and ``incarnation`` name the holder of the present claim, or of the claim that is in
+    doubt. ``node`` may also be a remote worker's name."""
     node: str = ""
     incarnation: int = 0
     attempt: int = 0
@@ -50,19 +51,20 @@ class TaskState(msgspec.Struct, frozen=True):
     Suspect: its holder went silent ("lapsed"), registered anew ("replaced"), signed off ("left"), or reported that
     it does not know the result ("doubt").
 
-    Waiting: an attempt failed ("retry"), its claim was given back ("released"), its holder reported that a suspect
-    had failed or never started ("testimony"), somebody else decided that a suspect was not executed ("ruled"), it
-    was retried after it was dead or cancelled ("revived"), or it got a new start time before its first claim
-    ("held").
+    Waiting: an attempt failed ("retry"), its claim was given back ("released"), it was a suspect and its holder
+    reported that it had failed or never started ("testimony"), it was a suspect and somebody else decided that it
+    was not executed ("ruled"), it was retried after it was dead or cancelled ("revived"), or it got a new start
+    time before its first claim ("held").
 
     Cancelled: "closed" if it was a dead letter that was given up, by a person, its workflow or a recovery."""
     by: str = ""
-    """Who cancelled or closed the task, or what did, such as "its expiry"."""
+    """Who cancelled the task, or gave up its dead letter. It may also be a cause, such as "its expiry"."""
     testified: tuple[int, ...] = ()
     """For a suspect: the incarnations of ``node`` that have reported that it was started, or may have been; at
     most the first eight."""
     held_by: str = ""
-    """With ``held_reason``: who ruled that a person must decide about the suspect, and why."""
+    """For a suspect that is left to a person: who ruled that a person must decide. ``held_reason`` says why. Both
+    have nothing to do with the ``why`` "held"."""
     held_reason: str = ""
     reason: str = ""
     """With ``why`` "closed": the reason that was given for giving up the dead letter."""

@@ -3,13 +3,14 @@
 A *proposal* is a batch of commands for the *ledger*, the cluster's replicated state machine. *Ledger time* is its
 own clock. Each *proposer* has a random id, and numbers its proposals (*sequence*). The size of answers is counted
 in *spans*, each of which is the outcome for some neighbouring ids. Each proposal, and each answer without spans,
-counts as one more.
+counts as one further span.
 
 A node that got no answer proposes the same again. It must then get the first answers, and the commands must not
-take effect twice. The memory is limited: it holds the last sequences of each proposer, a number of proposers, and a
-total size. A sequence so old that its answers may be forgotten is refused, because it may have been applied before.
-So while one of its proposals is unanswered, a proposer must not send so many newer ones that a repeat would be
-refused (node/effects/proposer.py). It takes a new random id at each start, because its sequences begin at 1 again.
+take effect twice. The memory has three limits: on the sequences of each proposer, on the number of proposers, and
+on the total size. A sequence so old that its answers may be forgotten is refused, because it may have been applied
+before. So while one of its proposals is unanswered, a proposer must not send so many newer ones that a repeat would
+be refused (node/effects/proposer.py). It takes a new random id at each start, because its sequences begin at 1
+again.
 
 A proposer is forgotten after ``idle_ms`` of ledger time (by default an hour) without a new proposal. So is the
 least recently used one if there are too many proposers or spans. In both cases the ledger takes its next proposal
@@ -67,8 +68,8 @@ class Tokens:
         self._proposers: dict[int, _Proposer] = {}  # the least recently used first
 
     def set_limits(self, per_proposer: int, spans_max: int, proposers_max: int, idle_ms: int) -> None:
-        """Changes the limits. What exceeds them is dropped only by later calls of ``keep``, or of ``retire`` for
-        ``idle_ms``."""
+        """Changes the limits, but drops nothing yet. Later calls of ``retire`` enforce ``idle_ms``, and later calls
+        of ``keep`` the other three."""
         self._per_proposer = per_proposer
         """How many of each proposer's last sequences are remembered."""
         self._spans_max = spans_max
@@ -155,8 +156,8 @@ class Tokens:
         if sequence >= known.highest:
             known.highest = sequence
         else:
-            # A proposal was lost, and applied after later ones when it was sent again. This is rare, so we can
-            # sort.
+            # A proposal was lost, and applied after later ones when it was sent again. This is rare, so the cost of
+            # sorting does not matter.
             known.window = dict(sorted(known.window.items()))
 
     def _make_room(self) -> None:

@@ -28,9 +28,11 @@ class Admit(msgspec.Struct, frozen=True, array_like=True, tag="AD"):
 
     SETTLED: the task is new or waits, and has a permit, now or from before. LIMITED: its value has none free, or
     the ledger's table for all values is full. MERGED: another task stands for it. Other tasks get their state, such
-    as HELD (it runs), SUSPECT (in doubt) or DEAD. If one of the last two must hold back its value's later tasks, it
-    also gets a permit. A dead letter, or a suspect that waits for a person, gets it even if none is free. Any other
-    suspect gets LIMITED then.
+    as HELD (it runs), SUSPECT (in doubt) or DEAD.
+
+    A suspect or dead letter also gets a permit if the rule says that its value's later tasks must wait for it. A
+    dead letter, or a suspect that waits for a person, gets that permit even if none is free. For any other suspect,
+    the answer is LIMITED if none is free.
 
     A debounced task may ask late, as after a delay, when a newer task of its value has overtaken it. It gets
     EXECUTED if the newer one has run. It gets HELD (ask again) if the newer one was cancelled while it ran, and
@@ -46,8 +48,8 @@ class Admit(msgspec.Struct, frozen=True, array_like=True, tag="AD"):
     partition: int
     offsets: tuple[int, ...]
     """With ``partition``: where each task stands in the task log. A recovery also asks for permits for tasks that
-    wait for a person, and so are stored outside of the partitions. It names the offset 0 for these, and
-    ``partition`` then only chooses the node that looks after their permits: the one that owns that partition."""
+    wait for a person, and so are stored outside of the partitions. It names the offset 0 for these. ``partition``
+    then only says that the node which owns this partition looks after their permits."""
     times_ms: tuple[int, ...] = ()
     """Only with debounce: when each task was submitted, or became ready if that was later, as after a delay or
     a wait for other tasks (wall clock). The debounce counts from this time."""
@@ -58,9 +60,9 @@ class Admit(msgspec.Struct, frozen=True, array_like=True, tag="AD"):
     queue: str = ""
     """The tasks' queue; "": the sender names none. It has two uses. From version 7 on, with ``unique="waiting"``:
     the tasks are not merged into one that waits in a paused queue, unless their own is paused, too. From version 8
-    on, with any rule: the ledger counts the permits under which no attempt has begun yet, by queue, and nodes bound
-    each count. With ``unique="unfinished"``, a value's tasks in the command may be of several queues. Only the
-    first takes a permit, so this is the queue of that one."""
+    on, with any rule: the ledger counts the permits under which no attempt has begun yet, by queue, and nodes ask
+    for no more while a queue's count is too high. With ``unique="unfinished"``, a value's tasks in the command may
+    be of several queues. This is then the queue of the first task, because only that one takes a permit."""
     submits: tuple[SubmitTimes, ...] = ()
     """For each task, when it was submitted and whether later submits may have overtaken it. By this the ledger
     tells which task of a value is newer, and when it expires. Empty unless the rule merges. Version 8."""
@@ -70,49 +72,52 @@ class Admit(msgspec.Struct, frozen=True, array_like=True, tag="AD"):
     one that has expired, or will expire before its retry. Version 8."""
     fingerprints: tuple[bytes, ...] | None = None
     """The task log may have several submits of one id, and only the first that asks may run. So this has a checksum
-    of each task, and the answer is STALE if the ledger has another one for that id. If the tuple or a task's
-    checksum is empty, the node has computed none: the answer is STALE if the ledger has any for the id. None:
-    nothing is compared, because the log has only one submit of each id, or a recovery asks. Version 8."""
+    of each task's handler, arguments and some options. The answer is STALE if the ledger has stored another
+    checksum for that id. If the tuple or a task's checksum is empty, the node has computed none: the answer is
+    STALE if the ledger has any for the id. None: nothing is compared, because the log has only one submit of each
+    id, or a recovery asks. Version 8."""
 
 
 class ChangeRule(msgspec.Struct, frozen=True, array_like=True, tag="CU"):
-    """After a deploy: the permits of these tasks get this rule, if the tasks do not run, and their rule agrees
-    with it in ``per``, ``ordered``, ``unique``, and in whether it debounces. If the new rule is ordered with
-    ``if_dead="run"``, a dead letter loses its permit, and so lets its value's later tasks run. Version 7."""
+    """After a deploy: gives the permits of these tasks the new ``rule``. A permit gets it only if its task does not
+    run, and the old and new rule agree in ``per``, ``ordered``, ``unique``, and in whether they debounce. If the
+    new rule is ordered with ``if_dead="run"``, a dead letter loses its permit, and so lets its value's later tasks
+    run. Version 7."""
 
     ids: Ids
     rule: ValueRule
 
 
 class NoteStrays(msgspec.Struct, frozen=True, array_like=True, tag="NS"):
-    """The ordered or debounced tasks of one value belong into one partition of the task log. A *stray* may stand in
-    any, because its submitter did not know the rule. This tells all nodes to search all partitions for strays of
-    this order, for at least the next ``ms`` of the ledger's clock. Nodes also search while an order has no such
-    report. So ``ms`` 0 reports a search that has found none. Version 8."""
+    """The ordered or debounced tasks of one value belong into one partition of the task log. A *stray* is such a
+    task that may stand in any partition, because its submitter did not know the rule. This tells all nodes to
+    search all partitions for strays of this order, for at least the next ``ms`` of the ledger's clock. Nodes also
+    search until the ledger has a first such report for the order. So a node whose search has found no stray reports
+    that, too, with ``ms`` 0. Version 8."""
 
     order: str
     """The name of the order (``ValueRule.ordered``); for a debounce without one, the handler's name."""
     ms: int
     rules: tuple[tuple[str, str], ...] = ()
-    """Each handler of this order in the sender's code, with a text of its ``per`` and ``ordered``
-    (``ValueRule.grouping``). Which tasks are strays depends on these, so nodes whose code has others must not rely
-    on this report. If a deploy has removed a handler's order, its text is "", ``order`` is the handler's name, and
-    ``ms`` is 0."""
+    """Pairs of (handler, text), for each handler of this order in the sender's code. The text has the handler's
+    ``per`` and ``ordered`` (``ValueRule.grouping``). Which tasks are strays depends on these options, so nodes
+    whose code sets them differently must not rely on this report. If a deploy has removed a handler's order, its
+    text is "", ``order`` is the handler's name, and ``ms`` is 0."""
 
 
 class NoteLostMerges(msgspec.Struct, frozen=True, array_like=True, tag="LM"):
     """A recovery may count a merged task as executed without knowing which task runs in its place. This command
-    names all that might, so that a task which waits for the merged one (``after``) waits for each of them, too
-    (raft/ledger/lost_leads.py). Version 8."""
+    names all tasks that might be that one, so that a task which waits for the merged one (``after``) waits for each
+    of them, too (raft/ledger/lost_leads.py). Version 8."""
 
     merges: tuple[LostMerge, ...]
     """Each has some tasks of one value, and the tasks into which they may have been merged."""
 
 
 class ForgetLeads(msgspec.Struct, frozen=True, array_like=True, tag="FL"):
-    """A task may wait for a merged one and for all that its handler submits. That handler ran only for the *lead*,
-    the task that stood for the merged one. So the ledger remembers the lead of each merged task that has ended.
-    With this command the cluster's leader removes that note for the merged tasks ``ids``, once it has copied the
-    note to the task log, or has found that the lead submitted no tasks. Version 6."""
+    """A task may wait for a merged task, and for all tasks that the merged one's handler submits. That handler ran
+    only for the *lead*, the task that stood for the merged one. So the ledger remembers the lead of each merged
+    task that has ended. With this command the cluster's leader removes that note for the merged tasks ``ids``, once
+    it has copied the note to the task log, or has found that the lead submitted no tasks. Version 6."""
 
     ids: Ids

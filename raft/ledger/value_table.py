@@ -9,11 +9,13 @@ until no newer one of its value has come for ``debounce_ms``, but at most until 
 
 The ledger keeps no list of the tasks that wait for a permit: the nodes do. A *lead* is a task that runs in place of
 others, which were *merged* into it (``unique``: the first of them runs; ``debounce``: the last). It *stands for*
-them. It normally takes in new tasks until its first claim, or with ``unique="unfinished"`` until it has ended. Each
-merged task has a state in the ledger, but no permit. That state names the lead by a number, which the lead's permit
-has as ``Permit.merge`` (0: none was merged into it). A value's *key* is a hash of the value and of its handler's or
-order's name. *Ledger time* is the ledger's own clock. A *recovery* rebuilds the ledger after its last changes were
-lost. *The log* is the task log, not Raft's.
+them. New tasks are normally merged into it until its first claim, or with ``unique="unfinished"`` until it has
+ended. Each merged task has a state in the ledger, but no permit. That state names the lead by a number, which the
+lead's permit has as ``Permit.merge`` (0: none was merged into it).
+
+A value's *key* is a hash of the value and of its handler's name, or of the name in ``ordered`` if the rule has one.
+*Ledger time* is the ledger's own clock. A *recovery* rebuilds the ledger after its last changes were lost. *The
+log* is the task log, not Raft's.
 
     the rule has       the task keeps its permit until
     only limits        its attempt has ended or is in doubt; a retry needs a new permit
@@ -25,8 +27,8 @@ A task has *ended* when it is executed, cancelled, or a *dead letter*: it has fa
 retry it. The rule's ``if_dead`` says whether the later tasks of its value wait for that person. A task is *in
 doubt* (a ``Suspect``) while nobody knows whether its attempt took effect.
 
-Under every rule, a task keeps its permit if its claim is given back unstarted ("released"), or if it is rescheduled
-before its first claim ("held").
+Under every rule, a task keeps its permit if its claim is given back unstarted, or if it gets a new start time
+before its first claim. It then waits, and ``Waiting.how`` is "released" or "held".
 """
 
 from __future__ import annotations
@@ -70,7 +72,7 @@ STARTS_MAX = 8_388_608
 permit, with the same exception as for PERMITS_MAX."""
 RUNNING_LOOK_MS = 50
 """A task with a permit may still have to wait, because too many tasks of its value run, or it is not the first in
-turn. Its node should then check again after this time."""
+turn. Its node should then check again after this time whether the task may be claimed."""
 RATE_LOOK_MS_MAX = 600_000
 """If the value's rate is used up, a node checks again after a tenth of ``window_ms / starts``, but after
 RUNNING_LOOK_MS at the earliest, and after this time at the latest. A node also checks less often the longer a task
@@ -136,10 +138,11 @@ class ValueTable:
         self.leads: dict[int, Permit] = {}
         """The permits into whose tasks others were merged, by ``Permit.merge``."""
         self.queues: dict[TaskId, str] = {}
-        """With ``unique="waiting"``, new tasks are merged into their value's *open* task, the one that still takes
-        them in. But if its queue is paused and theirs is not, they must run themselves. So raft/ledger/values.py
-        notes here the queue of each open task, by id. Without an entry, the queues count as equal. From version 7
-        on. Neither ``ValuesRow`` nor ``AddedRow`` has this table: raft/ledger/snapshot.py saves and restores it."""
+        """With ``unique="waiting"``, new tasks are merged into their value's *open* task, a task that has not been
+        claimed yet. But if the open task's queue is paused and theirs is not, they must run themselves. So
+        raft/ledger/values.py notes here the queue of each open task, by id. Without an entry, the queues count as
+        equal. From version 7 on. Neither ``ValuesRow`` nor ``AddedRow`` has this table: raft/ledger/snapshot.py
+        saves and restores it."""
         self.submits = dict(added.submits)
         """When each task with a permit was submitted and from when its expiry counts, if its rule merges. A permit
         from before version 8, or from a recovery, may have no entry."""
@@ -162,19 +165,20 @@ class ValueTable:
         self.noted_rules = dict(added.noted_rules)
         """By handler: a text of its ``per`` and ``ordered`` in the code of the node that last reported on strays;
         "" if a deploy has removed its order. Which tasks are strays depends on these options. So a node whose code
-        has others cannot rely on that report, and must search."""
+        sets them differently cannot rely on that report, and must search."""
         self.merges_given = row.merges_given
         """The highest ``Permit.merge`` so far; 0: none. The next task that becomes a lead gets the number after
         it."""
         self.spared = Counter(dict(row.spared))
         """How many merged tasks count as executed without having run. People want to know how many tasks have
-        really run, so views subtract this. The set of executed ids forgets idempotency keys in groups
-        (*generations*), and this count must shrink with it. So such tasks are counted under the start of their
-        generation (ledger time), and range ids under FOR_EVER."""
+        really run, so displays subtract this from the number of executed tasks. The ledger forgets executed ids
+        that are not numbers in groups (*generations*), and this count must shrink with them. So the key of each
+        count is the start of the tasks' generation (ledger time), or FOR_EVER for range ids."""
         self.ended: RunMap[TaskId] = RunMap()
-        """The lead's id for each merged task that has ended in any way. A task may wait for a merged one and for
-        all that its handler submits, and that handler ran only for the lead. An entry stays until the cluster's
-        leader has copied it to the task log, or has found that the lead has submitted no task."""
+        """The lead's id for each merged task that has ended in any way. A task may wait for a merged task, and for
+        all tasks that the merged one's handler submits. But that handler ran only for the lead. An entry stays
+        until the cluster's leader has copied it to the task log, or has found that the lead has submitted no
+        task."""
         for ids, lead in row.ended:
             self.ended.set(ids, lead)
         self.starts = RecentStarts(row.starts)
@@ -207,12 +211,12 @@ class ValueTable:
         return () if value is None else value.permits.values()
 
     def unclaimed_in(self, partition: int, handler: str, queue: str) -> int:
-        """Returns how many permits wait for their first claim, of tasks that may be in this queue."""
+        """Returns the count in ``unclaimed`` for this queue, plus that of the permits whose queue is not known."""
         return sum([self.unclaimed.get((partition, handler, each), 0) for each in (queue, "")])
 
     def is_in_use(self, key: bytes) -> bool:
-        """Whether the value has a permit or a recent start. If so, ``freed`` will name the value when that ends,
-        and a node can wait for this event."""
+        """Whether the value has a permit or a recent start. If so, ``freed`` will name the value when that permit
+        is removed or that start no longer counts, and a node can wait for this event."""
         return key in self._values or self.starts.of(key) > 0
 
     def open_permit(self, key: bytes) -> Permit | None:
@@ -234,10 +238,10 @@ class ValueTable:
         return permit is not None and bool(permit.merge) and self.expires_from_ms(task_id) >= since_ms
 
     def free(self, key: bytes, rule: ValueRule, ending: int = 0) -> int:
-        """Returns how many more tasks of the value may get a permit, once ``ending`` of its running ones have given
-        theirs up. With a rule that merges, the answer is 1 unless PERMITS_MAX or STARTS_MAX forbids it, and the
-        limits are checked only at the claim. Otherwise a value at its limit would have no waiting task with a
-        permit, into which new ones can be merged."""
+        """Returns how many more tasks of the value may get a permit, counting ``ending`` of its running tasks as if
+        they had given up their permits already. With a rule that merges, the answer is 1 unless PERMITS_MAX or
+        STARTS_MAX forbids it, and the limits are checked only at the claim. Otherwise a value at its limit would
+        have no waiting task with a permit, into which new ones can be merged."""
         if len(self.permits) >= PERMITS_MAX or (rule.starts and self.starts.total >= STARTS_MAX):
             return 0
         if rule.merges:
@@ -306,9 +310,9 @@ class ValueTable:
         they have such a permit).
 
         The exception is a recovery, which gives permits to tasks that wait for a person without checking ``after``.
-        These permits have the offset 0. A recovery gives one only if the task's message has a rule, because its
-        submitter knew one (``carries_rule``). So for such a message, a permit with the offset 0 proves nothing. For
-        other messages, 0 is a real offset."""
+        These permits have the offset 0. ``carries_rule``: the submitter knew the rule, and wrote it into these
+        tasks' messages. A recovery gives permits only to such tasks. So for them, a permit with the offset 0 proves
+        nothing. For other tasks, 0 is a real offset."""
         if not self.permits:
             return [(len(ids), False)]
         first = 1 if carries_rule else 0
@@ -466,7 +470,8 @@ class ValueTable:
             else:
                 # A person may retry this task after a newer one has run. It must then count as executed without
                 # running, because its arguments are older. That needs the value's last run. So move the value to a
-                # separate, larger list in ``last_runs``, from which the runs of other values do not push it out.
+                # separate, larger list in ``last_runs``, where the ordinary runs of other values do not push it
+                # out.
                 self.last_runs.expect(permit.key)
 
     def _claim(self, permits: list[Permit]) -> None:

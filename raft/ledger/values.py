@@ -28,11 +28,11 @@ log. An ordered task keeps its permit until it has ended, so the next one cannot
 keeps it, too, if the rule has ``if_dead="wait"``. After a recovery from a backup, suspects and dead letters may
 lack their permits. Nodes ask for these, too, so that the later tasks wait again.
 
-**No submit is swallowed.** A new task is merged only into the *open* task of its value, the one that still takes
-such tasks (for a late debounced task, see below). A task stops being open with its first claim, so its run begins
-after all submits that it stands for. ``unique="unfinished"`` is the exception that a user asks for: such a task is
-open until it has ended, or is cancelled while it runs. Under any rule, a task also stops being open if it cannot
-stand for the next task, as when its own handler has submitted that one (``_must_run_itself``).
+**A lead starts after the submits that it stands for.** A value has at most one *open* task, and a new task is
+merged only into that one (for a late debounced task, see below). A task stops being open with its first claim, so
+its run begins after all submits that it stands for. ``unique="unfinished"`` is the exception that a user asks for:
+such a task is open until it has ended, or is cancelled while it runs. Under any rule, a task also stops being open
+if it cannot stand for the next task, as when its own handler has submitted that one (``_must_run_itself``).
 
 **No submit expires early.** A task *expires*, and is cancelled, if it still waits, even for a retry, after its
 handler's ``expires``. A task that stands for others expires only when the last of them would. With ``unique``, an
@@ -44,10 +44,10 @@ one of its value, even if that one has started or was executed. It remembers the
 limited number of values (raft/ledger/last_runs.py).
 
 A merged task does not run. It counts as executed when its lead is executed, and is cancelled if the lead dies or is
-cancelled; a person can then retry it. Another task may wait for the merged one and for all tasks that its handler
-submits. That handler ran only for the lead, so the wait must be for what the lead has submitted. So the ledger
-remembers the lead of an ended task (``state.values.ended``), until the leader of the cluster has copied it to the
-task log (node/leader/merge_lister.py).
+cancelled; a person can then retry it. Another task may wait for the merged one, and for all tasks that the merged
+one's handler submits. That handler ran only for the lead, so the wait must be for what the lead has submitted. So
+the ledger remembers the lead of an ended task (``state.values.ended``), until the leader of the cluster has copied
+it to the task log (node/leader/merge_lister.py).
 """
 
 from __future__ import annotations
@@ -146,8 +146,9 @@ def forget_leads(state: LedgerState, command: ForgetLeads) -> Done:
 def expire(state: LedgerState, command: Expire) -> Done:
     """Cancels those of ``command.ids`` that still wait. The sender has found them expired: they were submitted and
     due before ``command.before_ms`` (wall clock). The ledger trusts that, except for two kinds of tasks of which it
-    may know more than the sender. It keeps a task if its reschedule was made at ``before_ms`` or later, or names
-    such a time. And it keeps a lead if that, or a task that it stands for, has not expired."""
+    may know more than the sender. It does not cancel a rescheduled task if the new due time, or the time of the
+    reschedule itself, is ``before_ms`` or later. Nor does it cancel a lead if the lead, or a task that it stands
+    for, has not expired."""
     state.check_ids("ids", command.ids)
     values = state.values
     fresh = {
@@ -185,8 +186,8 @@ def note_strays(state: LedgerState, command: NoteStrays) -> Done:
     in the rule's ``ordered``, or else the handler's. The search lasts for at least ``command.ms`` from now on; 0
     only records that a search has found none. Until an order has such a record, nodes must search.
 
-    ``command.rules``: each handler's ``per`` and ``ordered`` in the sender's code. A node whose code has other ones
-    cannot rely on the record, and searches itself."""
+    ``command.rules``: each handler's ``per`` and ``ordered`` in the sender's code. A node whose code sets these
+    options differently cannot rely on the record, and searches itself."""
     check_text("order", command.order)
     check_number("ms", command.ms, 0, state.settings.retry_delay_ms_max)
     until_ms = state.values.strays_until_ms
@@ -242,8 +243,8 @@ def _bound_standings(state: LedgerState, command: Admit) -> Iterator[tuple[Ids, 
 
 def _standings(state: LedgerState, ids: Ids) -> Iterator[tuple[Ids, int, Outcome, int, int]]:
     """Yields the ids in parts that are in one state: (ids, count, outcome, fence, detail). NEW: the task is new or
-    waits. ``fence`` is the number of a suspect's lost claim, and ``detail`` the number of the node's or remote
-    worker's registration that holds an open claim; otherwise they are 0."""
+    waits. For a suspect, ``fence`` is the number of its lost claim. For a claimed task, ``detail`` is the number
+    under which its node or remote worker is registered. Otherwise both are 0."""
     for part, count, task_state in state.parts(ids):
         if task_state is None:
             yield from ((some, number, outcome, 0, 0) for some, number, outcome in state.unknown(part))
@@ -270,9 +271,9 @@ def _give_permits(state: LedgerState, command: Admit, ids: Ids, at: int) -> list
 
 
 def _queue_of(state: LedgerState, command: Admit) -> str:
-    """Returns the queue under which the command's permits are counted. Nodes bound each queue's unclaimed permits,
-    so that a paused queue does not use up the room of another. "": the queue is not known, as always before
-    SUBMITS_SINCE. Such permits count against every queue of their handler."""
+    """Returns the queue under which the command's permits are counted. Nodes limit the number of unclaimed permits
+    for each queue separately, so that a paused queue does not use up the room of another. "": the queue is not
+    known, as always before SUBMITS_SINCE. Such permits count against every queue of their handler."""
     return command.queue if state.version >= SUBMITS_SINCE else ""
 
 
@@ -323,9 +324,9 @@ def _admit_one(state: LedgerState, command: Admit, task_id: TaskId, at: int) -> 
             permit.is_open = True
         elif state.entries + values.ended.runs < state.settings.entries_max // 2:
             # The ledger may store only ``entries_max`` task states. A merged task takes one, and after its end an
-            # entry in ``values.ended``, of which there are ``runs``. Merging stops when both together reach half of
-            # the limit, so that there is room for claims. Then the task gets a permit of its own below, and runs
-            # itself.
+            # entry in ``values.ended`` (``ended.runs`` counts these entries). Merging stops when both counts
+            # together reach half of the limit, so that there is room for claims. Then the task gets a permit of its
+            # own below, and runs itself.
             return _merge(state, permit, submit, other, _queue_of(state, command))
     values.add([permit], _queue_of(state, command))
     if submit is not None:
@@ -367,8 +368,8 @@ def _merge_into_newer(state: LedgerState, late: Permit, submit: SubmitTimes) -> 
     order = order_of(late, submit)
     last = values.last_runs.of(late.key)
     if last is not None and _is_outdated_by(order, last):
-        # The newer task has ended, and has no permit. Make up one with its id, merge the late task into that, and
-        # end the merge at once.
+        # The newer task has ended, and has no permit. Make a temporary permit with its id, merge the late task into
+        # that, and at once count the late task as executed.
         lead = replace(late, id=last.id)
         _merge_into(state, late.id, lead)
         del values.leads[lead.merge]
@@ -445,7 +446,7 @@ def _is_paused(state: LedgerState, queue: str) -> bool:
 
 def _is_untouched(state: LedgerState, task_id: TaskId) -> bool:
     """Whether the task has neither been claimed, nor retried by a person. Such a task has no state in the ledger,
-    unless a reschedule has delayed it ("held")."""
+    unless it got a new start time. Then it waits with ``how`` "held", which is not ``Outcome.HELD``."""
     task_state = state.states.get(task_id)
     return task_state is None or (isinstance(task_state, Waiting) and task_state.how == "held")
 
@@ -459,8 +460,8 @@ def _merge(state: LedgerState, new: Permit, submit: SubmitTimes | None, old: Per
         is_newer = new.offset > old.offset
     elif submit is not None and (own := values.submits.get(old.id)) is not None:
         # Offsets of different partitions tell no order, so compare the submit times. ``last_ms``, from which the
-        # debounce counts, is only the fallback: it may be when a delay ended, or belong to a task that ``old`` has
-        # replaced.
+        # debounce counts, is only the fallback: it may be the end of a delay, or the time of a task that ``old``
+        # has replaced.
         is_newer = submit.at_ms >= own.at_ms
     else:
         is_newer = new.last_ms >= old.last_ms

@@ -4,8 +4,8 @@ The *ledger* is the cluster's replicated state machine. A program *speaks* the v
 All replicas must give the same answer to every command, but a cluster is upgraded node by node. So the rules depend
 on the version that is part of the ledger's state, never on the release of the program. A new ledger has version 1.
 The leader proposes the next version when every node has reported that its program knows it
-(node/leader/version_raiser.py). If no node has joined the ledger yet, a starting node raises it at once to the
-newest version that it speaks. With the setting ``ledger_version_max``, a program acts as if it knew no later
+(node/leader/version_raiser.py). If no node has joined the ledger yet, a starting node raises the version at once to
+the newest version that it speaks. With the setting ``ledger_version_max``, a program acts as if it knew no later
 version than that. This keeps a way back to the former release.
 
 With Kafka, the leader also puts off version 8 while a remote worker of release 0.3 or older is registered. From
@@ -107,8 +107,8 @@ the former members (raft/messages.py, MEMBERS). The later versions add:
    The nodes choose for how long idempotency keys are remembered (raft/ledger/key_keeping.py).
    If a node or remote worker goes silent, its tasks get time to finish before they are in doubt
    (raft/ledger/absences.py).
-   A leader that fires a schedule must name the due time that it follows. So a leader that was frozen cannot count
-   times as missed which its successor has fired (raft/ledger/schedules.py).
+   A leader that fires a schedule must name the time up to which it believes the schedule has come. So a leader that
+   was frozen cannot count times as missed which its successor has fired (raft/ledger/schedules.py).
    With ``ordered`` or ``unique="unfinished"``, several tasks of a customer may have permits, as after a recovery.
    Only the one that got its permit first may run, as was already so with ``debounce`` (``IN_TURNS_SINCE``).
    No task is merged into one that was cancelled while it ran, or whose handler has submitted the new one.
@@ -123,10 +123,10 @@ the former members (raft/messages.py, MEMBERS). The later versions add:
    does not use up the room of another (``ValueTable.unclaimed``).
    A recovery from a backup can tell the ledger which tasks may run in place of a merged one. Tasks that wait for
    the merged one then wait for these, too (raft/ledger/lost_leads.py).
-   After a recovery, nodes can put the steps of older workflow runs in doubt, one by one, because the backup may
-   lack steps that have run (raft/ledger/run_doubts.py).
-   The ledger notes until when a rule that orders tasks may have some in the wrong partition, as when a client did
-   not know the rule. Until then nodes search all partitions for them (node/coordinator/waiting/stray_notes.py).
+   After a recovery, nodes can put the tasks of older workflow runs in doubt, one by one, because the backup may
+   lack tasks that have run (raft/ledger/run_doubts.py).
+   A client that does not know that tasks are ordered may put them into a wrong partition of the task log. The
+   ledger notes until when nodes must search all partitions for them (node/coordinator/waiting/stray_notes.py).
    A person's retry that arrives late does not even undo a cancel within the same step of the ledger's clock, which
    version 7 could not tell from an earlier one (raft/ledger/steering.py).
    A rescheduled task does not start before its new time, even if the task log gets a copy with the old one.
@@ -142,14 +142,13 @@ the former members (raft/messages.py, MEMBERS). The later versions add:
    The ledger remembers a task's first lost attempt, so that ``on_dead``, the application's hook for dead letters,
    is told once (raft/ledger/lost_fences.py).
    A remote worker may name 1,024 queues instead of 64 (``MANY_QUEUES_SINCE``).
-   Under a limit of starts per period, a claim names how soon its node will start the tasks, and they count for
-   that much longer. The claims of one entry of Raft's log share one record, which now keeps the longest such time,
-   and not that of the last claim (``LONGEST_START_SINCE``).
-   Even at its size limit, the ledger lets the leader keep it from forgetting ended tasks that others wait for
-   (raft/ledger/renewal.py).
+   A claim names the time within which its node will start the tasks, and they count against a rate limit for that
+   much longer. The claims of one Raft entry share one such time. It is the longest of theirs; earlier versions keep
+   that of the last claim (``LONGEST_START_SINCE``).
+   The leader asks the ledger to go on remembering ended tasks that others wait for. The ledger accepts that even at
+   its size limit (raft/ledger/renewal.py).
    A cancel can forbid further attempts without interrupting the present one (``Cancel.after_attempt``).
-   A workflow closes the dead letter of a failed *step* (one of its tasks). A retry of the whole workflow can
-   reopen that letter."""
+   A retry of a whole workflow can reopen a dead letter that the workflow had closed when that task failed."""
 
 NEW_COMMANDS: Final[Mapping[type, int]] = {
     StartIds: 2,
@@ -182,10 +181,10 @@ _NEW_FACTS: Final[Mapping[Fact, tuple[int, Fact]]] = {
     Fact.UNKNOWN: (PASTS_SINCE, Fact.STARTED),
     Fact.RAN_ON: (OVERRULED_SINCE, Fact.STARTED),
 }
-"""A *fact* is what a node reports about an attempt that is in doubt. For those that version 1 does not have: the
-version that introduced each, and the fact that nodes report in its place until then. GAVE_UP: the attempt failed,
-and a retry is useless. UNKNOWN: the node cannot tell whether it started. RAN_ON: it went on after it should have
-been killed."""
+"""A *fact* is what a node reports about an attempt that is in doubt. For each fact that version 1 does not have,
+this has (the version that introduced it, the fact that nodes report in its place until then). GAVE_UP: the attempt
+failed, and a retry is useless. UNKNOWN: the node cannot tell whether it started. RAN_ON: it went on after it should
+have been killed."""
 
 NEW_SETTINGS: Final[Mapping[int, Mapping[str, Any]]] = {}
 """The fields of LedgerSettings that get a new value when the ledger is raised to a version, by version."""
@@ -233,10 +232,11 @@ def raise_version(state: LedgerState, command: RaiseVersion) -> Done:
         raise NewerLedger(command.version, state.speaks)
     state.version = command.version
     if command.version == FIRSTS_SINCE:
-        # From this version on, the ledger may keep a checksum of a task's first submit. If a node reads a task that
-        # needs one, but its id was claimed without one, it concludes that another task had the id first. That does
-        # not hold for claims from before this version. So note the boundary: as the Raft index, by which claims are
-        # numbered, and by the wall clock for executed tasks, whose claims are not kept.
+        # From this version on, the ledger may keep a checksum of a task's first submit. A node may read a task that
+        # needs such a checksum, and find that its id was claimed without one. The node concludes that another task
+        # had the id first. That would be wrong for claims from before this version. So note the boundary: as the
+        # Raft index, by which claims are numbered, and by the wall clock for executed tasks, whose claims are not
+        # kept.
         state.firsts.note_unknown(state.index, state.wall_ms)
     changed = NEW_SETTINGS.get(command.version)
     if changed:
