@@ -51,10 +51,13 @@ EXPIRED_MAX = 256
 """About how many tasks one proposal cancels because they have waited longer than their handler's ``expires``. A
 whole backlog at once would stall every node. Pieces are taken whole, so each lane may add one beyond this."""
 _Claims = dict[tuple[int, Scopes, bool, int, int | None, int, bool, bool], Claiming]
-"""The claims of one proposal, by all that their tasks must have in common: the lane's number (0 without scopes),
-the scopes, whether the ids have 16 bytes, the lease (0: this node's own workers), the window of their value's rate
-(0: no rate; None: no ``per``), ``grace_ms``, ``is_compared`` and ``has_fingerprints`` (``_add_to`` explains the
-last three)."""
+"""The claims of one proposal. The key is what the tasks of one claim must have in common, in this order:
+
+- the lane's number (0 without scopes), and the scopes;
+- whether the ids have 16 bytes, rather than being numbers;
+- the remote worker's lease (0: this node's own workers);
+- the time window of their value's rate limit, in ms (0: no rate; None: no ``per``);
+- ``grace_ms``, ``is_compared`` and ``has_fingerprints``, which ``_add_to`` explains."""
 
 
 class Claimer:
@@ -85,20 +88,22 @@ class Claimer:
         """What each proposal without an answer has asked for, by its number. Numbers grow from one proposal to the
         next."""
         self._learned: list[PutClass] = []
-        """What this node has found out about handlers: whether their tasks are short or long, and whether they
-        compute rather than wait for I/O. The next proposal tells the ledger, once this node may claim. All nodes
-        follow the ledger's classes: they keep some slots for short tasks, and run computing ones in processes."""
+        """The *classes* that this node has measured for handlers: whether their tasks are short or long, and
+        whether they compute rather than wait for I/O. The next proposal tells the ledger, once this node may claim.
+        All nodes follow the ledger's classes: they keep some slots for short tasks, and run computing ones in
+        processes."""
         self._stuck_look_ms = 0
-        """When to look again for handlers with *stuck* tasks (monotonic clock). These have been at the workers for
-        STUCK_MS, and later tasks of the same handler have overtaken them, or none of its tasks has come back in
-        that time. Such a handler's tasks are claimed only for free slots, as long tasks are, and not ahead."""
+        """When to look again for handlers with *stuck* tasks (monotonic clock). A task is stuck if it has been at a
+        worker for STUCK_MS, and either later tasks of its handler have come back, or none has in that time. Short
+        tasks are usually claimed in advance, and queue at the workers. But if a handler has stuck tasks, its tasks
+        are claimed only for free slots, like long tasks."""
         self.may_delay_settlements = False
         """Each proposal costs all nodes a write to the disk. So a settlement may wait a moment, and go with the
         next claim. That is allowed only while proposals come steadily, and nobody waits for a task's end. The Raft
         replica decides this, and the event ``EconomyChanged`` sets this field."""
         self._next_claim_ms = 0
         """Until when settlements wait for the next claim at most (monotonic clock). The wait counts from the last
-        proposal with a claim, and not from the end of their tasks."""
+        proposal with a claim, and not from the end of the settled tasks."""
 
     def pieces(self) -> Iterator[TaskSlice]:
         return (piece for ticket in self.tickets.values() for piece in ticket.pieces())
@@ -112,7 +117,8 @@ class Claimer:
         ):
             # ``fleet.look_ms`` is set while this node lacks room at the remote workers. The other nodes are told
             # so, and leave it a share of these workers. But this node has nothing to claim, or must not claim. So
-            # it gives up that share, by asking for nothing between ``begin`` and ``end``.
+            # it gives up that share. ``begin`` and ``end`` enclose one search for room, and an empty search records
+            # that this node needs no further room.
             fleet.begin(self._state.now_ms)
             fleet.end()
 
@@ -275,7 +281,8 @@ class Claimer:
         return replace(admit, fingerprints=self._state.later_submits.fingerprints(admitting.pieces))
 
     def _gather_claims(self) -> tuple[list[Claiming], list[list[TaskSlice]]]:
-        """Takes from the lanes what may be claimed now, and what has expired: a list of pieces for each command.
+        """Takes tasks from the lanes. Returns the claims to propose now, and the expired pieces, in one list for
+        each command that cancels them.
 
         A task's id is a number (a *range id*), or 16 bytes, such as the hash of its idempotency key. The two kinds
         are in separate claims. ``Ids`` puts all range ids first, so in a mixed claim the answers would not be in
@@ -306,9 +313,9 @@ class Claimer:
         urgent than this node's own. Then come its own tasks, and last any other offered ones. For offered tasks,
         this sends a request (a *wish*), and yields nothing yet.
 
-        The caller adds a handler to ``enough`` when the proposal has its fill of expired tasks. After a piece of
-        such a handler, its whole lane yields no more, not even tasks of other handlers. And once ``enough`` has any
-        handler, the last step (the other offered tasks) is left out."""
+        The caller adds a handler to ``enough`` when the proposal has reached EXPIRED_MAX expired tasks. After a
+        piece of such a handler, its whole lane yields no more, not even tasks of other handlers. And once
+        ``enough`` has any handler, the last step (the other offered tasks) is left out."""
         state = self._state
         borrower = self._borrower
         yield from borrower.guests(state.paused, state.now_ms)
@@ -321,8 +328,8 @@ class Claimer:
     def _claims_at_once(self, admits: list[Admitting]) -> list[Claiming]:
         """Claims tasks in the proposal that asks for their permits, which saves an entry of the ledger. This node's
         own workers must be free for them, and no other task may wait in their lane. There must be no remote workers
-        and no slots reserved for a queue, because only the way through the lanes takes these into account. Tasks
-        that may be merged, or may have to wait for more than their permit, are claimed later."""
+        and no slots reserved for a queue, because only ``_gather_claims`` takes these into account. Tasks that may
+        be merged, or may have to wait for more than their permit, are claimed later."""
         claims: _Claims = {}
         for admitting in admits:
             pieces = admitting.pieces
@@ -338,10 +345,11 @@ class Claimer:
         return list(claims.values())
 
     def _claims_of_next(self) -> list[Claiming]:
-        """Claims a task that waits for others (``after``) in the proposal that settles those, so that a step of a
-        chain needs only one entry of the ledger. It must be the only piece that waits for them: several must queue,
-        so that their priorities decide. It must wait for nothing else, not even for one of this node's own workers.
-        As in ``_claims_at_once``, there must be no remote workers and no slots reserved for a queue."""
+        """Claims a task that waits for others (``after``) in the proposal that settles those as executed, so that
+        each step of a chain needs only one entry of the ledger. No other piece may wait for them: several pieces
+        must go through a lane, so that their priorities decide. The task must wait for nothing else, not even for a
+        free worker of this node. As in ``_claims_at_once``, there must be no remote workers and no slots reserved
+        for a queue."""
         if not self._dependents.tasks or self._ledger.version < AFTER_SINCE:
             return []
         claims: _Claims = {}
@@ -354,6 +362,8 @@ class Claimer:
         return list(claims.values())
 
     def _add_to(self, claims: _Claims, piece: TaskSlice) -> None:
+        """Adds the tasks to the fitting claim, and counts them against their workers and limits. Tasks whose ids
+        are in ``_claimed_ids`` already wait instead; HELD means "claimed"."""
         scopes = self._gate.scopes(piece.batch.queue, piece.batch.handler)
         lane = self._lanes.of(piece).number if scopes else 0
         lease = piece.seat.lease if piece.seat is not None else 0
@@ -370,12 +380,12 @@ class Claimer:
             part.enter(SliceState.CLAIMING)
             self._lanes.claimed(part)
             self._gate.claimed(lane, scopes, part.count)
-            # Any log may have several submits of one range id, and Kafka of any id (``is_compared``). Then the
-            # claim names a checksum (*fingerprint*) of each task. The ledger keeps the first one that it gets, and
-            # refuses any other. But tasks that Oncekeeper has numbered itself need none (``has_fingerprints`` is
-            # False), unless the ledger has ever had one for their number, as when another producer has used it.
+            # ``is_compared``: the log may have several submits of these ids. Any log may for range ids, and Kafka
+            # for all ids. Then the claim names a checksum (*fingerprint*) of each task. The ledger keeps the first
+            # one that it gets for an id, and refuses any other. Without ``is_compared`` the claim has None, and
+            # nothing is compared.  ``has_fingerprints`` is False for tasks that Oncekeeper has numbered itself,
+            # unless the ledger has ever had a fingerprint for their number, as when another producer has used it.
             # Their claim has an empty tuple, so the ledger only checks that it knows no fingerprint for their ids.
-            # Without ``is_compared`` it has None, and nothing is compared.
             is_compared = later_submits.is_compared(part)
             has_fingerprints = is_compared and later_submits.needs_fingerprints(part)
             alike = lane, scopes, is_keyed(part), lease, window_ms, grace_ms, is_compared, has_fingerprints

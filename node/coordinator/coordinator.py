@@ -14,17 +14,18 @@ The *log* has the submitted tasks, and the *store* beside it those that wait on 
 the offset at which its next owner would begin to read. The *ledger* (the cluster's replicated record of tasks)
 grants the *claim* to run a task, under a number, the *fence*. To *settle* is to tell the ledger how the attempt has
 ended. From that end until the ledger answers, the task is *closing*. A task is *deferred* while it is written to
-the store. A *piece* or *slice* is a part of one batch of tasks, or single tasks that the node has joined. A
-*session* is this node's registration in the ledger. A *ticket* is the number by which an answer names its request,
-such as a *proposal*: the commands that go to the ledger together.
+the store. A *piece* or *slice* is a part of one batch of tasks, or single tasks that the node has joined.
+
+A *session* is this node's registration in the ledger. A *ticket* is the number by which an answer names its
+request, such as a *proposal*: the commands that go to the ledger together.
 
 A *suspect* is a task that may or may not have taken effect. A *ruling* decides that, by the lost node's record of
 what it ran (*testimony*), or by the handler's ``on_doubt`` (*policy*), which may call the user's *check*. A task
 that needs a person is *parked*: stored outside of the partitions.
 
 ``on(event)`` returns effects. The node performs them (node/effects/performer.py) and passes their outcomes back as
-events. This class passes each event on to the part that it concerns, and then lets five duties do what has become
-possible. They share a ``CoordinatorState``:
+events. This class passes each event on to the part that it concerns, and then lets five parts, the *duties*, do
+what has become possible. They share a ``CoordinatorState``:
 
 - ``Reading`` reads the log and the store;
 - ``Intake`` decides where each task waits, and its ``LineUp`` queues those that are due;
@@ -73,9 +74,9 @@ from oncekeeper.node.coordinator.waiting.value_line import ValueLine
 from oncekeeper.raft.ledger.commands import Result
 
 _ROUTINE = frozenset({m.WasRead, m.Answers, m.Reported})
-"""The events that come all the time while tasks flow. To keep them cheap, ``_poll`` skips some timers after
-them. It checks those after the next event of another kind, such as a Tick. At the latest, that is the
-``MoreToRead`` for all partitions, which comes every second."""
+"""The events that come all the time while tasks flow. To keep them cheap, ``_poll`` skips some timers after them.
+It checks those timers after the next event of another kind, such as a Tick (time has passed, or the ledger has
+changed). At the latest, that event is the ``MoreToRead`` for all partitions, which comes every second."""
 
 
 class Coordinator:
@@ -91,10 +92,10 @@ class Coordinator:
         self._lender = Lender(self._state, self._intake)
         state = self._state
         self._queued: tuple[TaskHolder, ...] = state.lanes, state.forwarding, state.dependents, state.copies
-        """The parts whose tasks people see as "waiting": in a pool's queue, on their way to another node, behind
-        other tasks, or in the check for a repeated submit (``copies``). A log such as Kafka stores every submit of
-        an idempotency key. So the node looks for an earlier copy that still waits, and then does not run the new
-        one, which could otherwise start the task before it is due."""
+        """The parts whose tasks people see as "waiting": in a pool's queue, on their way to another node, waiting
+        for other tasks (``after``), or in the check for a repeated submit (``copies``). A log such as Kafka stores
+        every submit of an idempotency key. So the node looks for an earlier copy that still waits, and then does
+        not run the new one, which could otherwise start the task before it is due."""
         waiting = state.partitions, *self._queued, state.suspects, state.delays, self._lender
         # The running slices come last. Such a slice still lists its finished tasks until all have ended, and
         # ``where`` must find their later state first.
@@ -167,9 +168,9 @@ class Coordinator:
             case m.SessionBegan(session):
                 state.session = session
                 state.leased_at = state.ledger.applied_index
-                # ``strays`` keeps an order among tasks that stand in several partitions, also those of other nodes,
-                # and remembers their due times for that. Without a session, this node was not told if somebody
-                # changed these times.
+                # ``strays`` keeps ordered tasks in order when they stand in several partitions, also those of other
+                # nodes, and remembers their due times for that. Without a session, this node was not told if
+                # somebody changed these times, so they count as changed.
                 state.strays.rescheduled()
                 intake.session_opened()
             case m.SessionLost():
@@ -275,7 +276,8 @@ class Coordinator:
             state.effects.append(m.TellLoad())
 
     def take_load(self) -> NodeLoad:
-        """Returns what this node uses of the remote workers. The next change causes another ``TellLoad``."""
+        """Returns how many slots of the remote workers this node uses, and for which queues it finds no room there.
+        The next change causes another ``TellLoad``."""
         self._tells_load = self._state.fleet.has_news = False
         return self._state.fleet.load()
 
@@ -329,8 +331,8 @@ class Coordinator:
         return self._state.partitions.moved()
 
     def delayed_drops(self) -> list[LogPosition]:
-        """Returns the places in the log of the tasks whose rows the store may delete, as found since the last
-        call."""
+        """Returns the tasks whose rows the store may delete, each named by its place in the log. Each call returns
+        only those found since the last one."""
         return self._state.delays.drops()
 
     # --- what other parts of the node ask -----------------------------------------------------------------------
@@ -396,8 +398,8 @@ class Coordinator:
 
     @property
     def unserved_queues(self) -> frozenset[str]:
-        """The queues of tasks that this node has read, and that neither it nor the owner of any partition
-        serves."""
+        """The queues of tasks that this node has read, and that neither it nor the owner of any partition *serves*
+        (is set up to run)."""
         return self._state.forwarding.unserved
 
     def has_busy_worker(self, queue: str, handler: str) -> bool:
@@ -406,8 +408,8 @@ class Coordinator:
         return self._state.fleet.is_at_work(queue, handler)
 
     def where(self, task_id: TaskId) -> str:
-        """Returns what this node does with an unfinished task now, as the end of a sentence; "" if it does not have
-        the task in memory.
+        """Returns what this node does with an unfinished task now, as the end of the sentence "The node ..."; "" if
+        it does not have the task in memory.
 
         This goes through all slices in memory, so it is slow.
         """
@@ -444,14 +446,14 @@ class Coordinator:
         return self._state.lines.all()
 
     def awaits_search(self, line: ValueLine) -> bool:
-        """Whether the line waits until all partitions were searched for earlier tasks of its value. A submitter
-        that did not know the handler's ``per`` may have put such tasks into any partition."""
+        """Whether the line waits until this node has searched all partitions for earlier tasks of its value. A
+        submitter that did not know the handler's ``per`` may have put such tasks into any partition."""
         return line.key in self._state.strays.awaiting_search(line.partition)
 
     def awaits_former_turn(self, key: bytes) -> bool:
-        """A deploy that changes a handler's ``per``, or the name of its order, gives each value a new key (hash).
-        To keep the order, a line then waits while an earlier task has a permit under the old key. Returns whether a
-        line waits for a permit with this old ``key``."""
+        """A deploy that changes a handler's ``per``, or the name in ``ordered="name"``, gives each value a new key
+        (hash). To keep the order, a line then waits while an earlier task has a permit under the old key. Returns
+        whether a line waits for a permit with this old ``key``."""
         return key in self._state.lines.former.held
 
     def absent_from_lines(self) -> Iterator[tuple[int, int]]:
@@ -472,10 +474,12 @@ class Coordinator:
         ``doubted`` as suspect. ``kept`` counts as delayed: tasks that are being stored with a due time, or looked
         up in the store. ``views`` adds the tasks that wait in ``partitions``, and counts the rest as running.
 
-        Unlike in ``in_hand()``, *in hand* here means the tasks of the store that this node has taken up because
-        their wait there may be over, fetched or not. That is no further state: each also counts in one of the four,
-        as waiting until it is fetched. The view gives their number so that they are not counted again with the
-        store's rows. *Untimed* tasks wait in the store for something other than a time, such as a paused queue."""
+        The variable ``in_hand`` is unrelated to the method ``in_hand()``. It counts the tasks of the store whose
+        wait there may be over, and which this node has fetched or is going to fetch. Each of them also counts as
+        waiting, delayed, suspect or running; before the fetch, as waiting. The view gives their number, so that the
+        caller does not count them again with the store's rows.
+
+        *Untimed* tasks wait in the store for something other than a time, such as a paused queue."""
         ready = [piece for holder in self._queued for piece in holder.pieces()]
         for ticket in self._claimer.tickets.values():
             ready += [piece for admitting in ticket.admits for piece in admitting.unclaimed()]

@@ -3,18 +3,21 @@
 To *park* a task is to store its message outside of the log's partitions, so it holds up no other task. That is done
 with *dead letters*, which have failed for good, and with *suspects* (tasks in doubt) that are *held* for a person's
 decision. Log entries that cannot be decoded are parked here, too, and so are tasks that were refused because of
-their ids. A *notice* is a task that tells the application of a parked one. A *piece* is a part of one batch of
-tasks, or single tasks that the node has joined. A task that has failed is parked while the node still has its
-*claim*, the grant of the *ledger* (the cluster's replicated record of tasks) to run it; a ``Closing`` is such a
-claim. A *fence* is a claim's number. An application gets notices only if it has the handler for them: ON_DEAD for
-dead letters, ON_HELD for suspects.
+their ids. A *notice* is a task that tells the application of a parked one. An application gets notices only if it
+has the handler for them: ON_DEAD for dead letters, ON_HELD for suspects.
 
-A dead letter's notice is stored before the ledger hears of the failure, so that no crash can lose it. But after
-such a crash the task may still end well. So the notice waits for the task's end (``after``), and its handler is not
-called if the task was executed or cancelled. The handler is called anyway if the ledger's version is too old
-(``may_wait``), or if the handler has ``unique`` or ``debounce``, by which one task runs in place of several. In
-both cases, not calling it could hide a real dead letter. It is also called if a person has closed the letter, and
-at each attempt of the notice after the first, so that a handler that has begun can finish its work.
+A *piece* is a part of one batch of tasks, or single tasks that the node has joined. A task that has failed is
+parked while the node still has its *claim*, the grant of the *ledger* (the cluster's replicated record of tasks) to
+run it; a ``Closing`` is such a claim. A *fence* is a claim's number.
+
+A dead letter's notice is stored before the ledger hears of the failure, so that no crash can lose it. But if the
+node crashes in between, the task may be claimed again, and succeed. So the notice waits for the task's end
+(``after``), and its handler is not called if the task was executed or cancelled.
+
+The notice's handler is called anyway if the ledger's version is too old (``may_wait``), or if that handler has
+``unique`` or ``debounce``, by which one task runs in place of several. In both cases, not calling it could hide a
+real dead letter. It is also called if a person has *closed* the letter (given it up for good), and at each attempt
+of the notice after the first, so that a handler that has begun can finish its work.
 """
 
 from __future__ import annotations
@@ -94,9 +97,9 @@ def _message(piece: TaskSlice, at: int) -> bytes:
     if isinstance(piece.batch, UndecodableBatch):
         return piece.batch.raw
     batch = piece.part(at, 1).own_batch
-    # A delayed task that gets here was due, or may have started before a recovery. If a person lets it run again,
-    # it must not wait a second time, so ``enqueued`` marks its due time as over. That time may still lie ahead,
-    # because a reschedule to an earlier time does not change the message.
+    # A delayed task that gets here was due, or may have started before a recovery from a backup. If a person lets
+    # it run again, it must not wait a second time, so ``enqueued`` marks its due time as over. That time may still
+    # lie ahead, because a reschedule to an earlier time does not change the message.
     return encode_task(enqueued(batch) if batch.due_ms else batch)
 
 
@@ -123,16 +126,19 @@ def refused(task: TaskSlice, why: str) -> TaskSlice:
 
 
 def occasions_of(put: Closing | TaskSlice, fence: int, ledger: m.LedgerReads) -> list[str]:
-    """Returns for each task a text that names this occasion of parking it. The text becomes a part of the notice's
-    idempotency key, so a task that is parked twice on one occasion causes only one notice.
+    """Returns for each task its *occasion*: a text that tells this failure or doubt from the task's other ones. It
+    becomes a part of the notice's idempotency key. So a task that is parked twice for one failure causes only one
+    notice, and a new failure causes a new one.
 
-    For a suspect (``put`` is a piece), the occasion is the claim that was lost, whose number is ``fence``.
+    For a suspect (``put`` is a piece), the occasion is ``fence``, the number of the claim that was *lost*: it has
+    ended without a known result.
 
-    For a dead letter (a ``Closing``), a new occasion begins when a person or a recovery retries it, or after the
-    ledger has forgotten it. A node may also park it and then lose its claim before the ledger knows, so that the
-    next node parks it again. So the occasion is the first claim since the submit or that retry which was lost or
-    given back, or else the present one (raft/ledger/lost_fences.py). Older ledgers do not remember that, so there
-    the task's place in the log counts.
+    For a dead letter (a ``Closing``), a failure is new if a person or a recovery has retried the task, or the
+    ledger has forgotten it. But a node may park a task, and lose its claim before the ledger hears of the failure.
+    The next node then parks it again, and must use the same text. So the occasion is the fence of the first claim
+    that was lost or given back since the submit or that retry (raft/ledger/lost_fences.py). If there is none, it is
+    the present fence. Older ledger versions do not remember such claims, so with them it is the task's place in the
+    log.
     """
     if not isinstance(put, Closing):
         return [str(fence)] * put.count
@@ -146,8 +152,8 @@ def occasions_of(put: Closing | TaskSlice, fence: int, ledger: m.LedgerReads) ->
 
 def may_wait(kind: str, ledger: m.LedgerReads) -> bool:
     """Whether notices of this ``kind`` wait for the end of their tasks. Those of dead letters do, except with older
-    ledgers, where a retry may be no new occasion (``occasions_of``). A notice whose handler was not called would
-    then have used up the key of a later, real one."""
+    ledger versions. With these, a failure after a retry may get the same notice key as the first
+    (``occasions_of``). A skipped notice would then use up the key of a later, real one."""
     return kind == "dead" and ledger.version >= LOST_FENCES_SINCE
 
 

@@ -5,14 +5,15 @@ A *claim* is the ledger's grant to run a task, and its *fence* is the claim's nu
 ledger how the attempt has ended; RELEASED means that it never started. A ``Closing`` is a granted claim that is
 about to go to a worker, or is being settled. Settlements wait for the next *proposal*, the commands that go to the
 ledger together (node/coordinator/claimer.py). A task that has failed for good (a *dead letter*) is *parked* before
-that: its message is stored for a person.
+it is settled: its message is stored for a person.
 
 A *piece* is a part of one batch of tasks, or tasks that were submitted singly, and that the node treats as one to
 save time. A *Work* is the tasks that a worker gets in one message. ``piece.seat`` names the *remote worker* that
 gets them, a process on another machine that holds its claims itself; it is None for this node's own workers. A
-*slot* is a worker's room for one running task. A *suspect* is a task *in doubt*: it may or may not have taken
-effect. A *pulled* task is fetched over HTTP and run by a program outside of the cluster, while the node holds its
-claim.
+*slot* is a worker's room for one running task.
+
+A *suspect* is a task *in doubt*: it may or may not have taken effect. A *pulled* task is fetched over HTTP and run
+by a program outside of the cluster, while the node holds its claim.
 """
 
 from __future__ import annotations
@@ -106,8 +107,8 @@ class Dispatcher:
             and self._other_apps.wait_ms(piece.batch.handler, self._state.now_ms)
         ):
             # This node lacks the handler, and another may have it. Give the claim back, so that the tasks wait for
-            # that node. They were claimed only because things were different when we asked: our application still
-            # had the handler, or the other nodes' answer that they lack it was still valid.
+            # that node. When we asked for the claim, our application still had the handler, or the other nodes'
+            # answer that they lack it was still valid.
             self._closings.append(closing.ended(Result.RELEASED))
         elif piece.seat is None and piece.batch.handler in self._lanes.remote:
             # Since we asked for the claim, it has turned out that only remote workers have the handler.
@@ -119,9 +120,9 @@ class Dispatcher:
                 reason = f"handler={piece.batch.handler!r} is not registered by the application"
             self._dead(closing, reason)
         elif span.detail == 1 and is_false_alarm(piece.batch, self._ledger):
-            # This task is to tell the application of a dead letter (see ``park``), but that was executed or
-            # cancelled after all. Skip it, and count it as executed. Do so only at the first attempt, because a
-            # handler that has begun may finish its work.
+            # This task is a *notice*: it tells the application that another task is a dead letter (see ``park``).
+            # But that other task was executed or cancelled after all. Skip the notice, and count it as executed. Do
+            # so only at the first attempt, because a handler that has begun may finish its work.
             self._closings.append(closing.ended(Result.DONE))
         elif reason := end_before_start(span.detail, past, info, self._settings.lost_attempts_max):
             # The task has no attempt left: its last one has failed, or too many were lost.
@@ -174,9 +175,12 @@ class Dispatcher:
                 self._dispatch(part, info, asked_ms)
 
     def _may_start(self, session: int, fence: int) -> bool:
-        """Whether tasks may start under this claim. The node has been sure without a break that its session is live
-        since the entry ``leased_at``. The ledger may have put an earlier claim in doubt meanwhile. A fence is the
-        index of the ledger's entry that granted it, so it shows whether the claim is that old."""
+        """Whether tasks may start under this claim. They may not if the node is stopping (``draining``), or
+        ``session`` is not its present one.
+
+        Nor may they if the claim is too old. ``leased_at`` is the index of the ledger's entry since which the node
+        has been sure, without a break, that its session is live. While it was unsure, the ledger may have put its
+        claims in doubt. A fence is the index of the entry that granted the claim, so it must be higher."""
         return session == self._state.session and fence > self._state.leased_at and not self._state.draining
 
     def _dispatch(self, claim: Closing, info: HandlerInfo, asked_ms: int = 0) -> None:
@@ -194,10 +198,11 @@ class Dispatcher:
             # needs its own Work.
             chunk = 1
         elif piece.seat is not None and piece.seat.parts == SLOT:
-            # Each task needs all the ``parts`` of a slot of a remote worker, which can only take or refuse a whole
-            # Work.
+            # ``parts``: how much of a slot each task takes. SLOT is a whole slot, as for long tasks. Send these
+            # singly, because a remote worker can only take or refuse a whole Work.
             chunk = 1
         elif info.kind == "isolated":
+            # With ``isolate=True``, a process runs only one task at a time. So only quick tasks share a Work.
             chunk = lane.isolated_chunk(info)
         elif info.kind == "pulled":
             chunk = s.work_tasks_max  # programs fetch any number of them, also single ones
@@ -208,7 +213,9 @@ class Dispatcher:
             grace_ms=claim.grace_ms,
             claimed_ms=asked_ms,
             weight=self._gate.weight(piece.batch.queue),
+            # With ``if_fails="run"``: which of the tasks that these have waited for (``after``) took no effect.
             failed=failed_before(self._ledger, piece.batch),
+            # True for an I/O handler that was found to keep the CPU busy. Such handlers have separate processes.
             computes=self._lanes.computes(info.name),
             runs_apart=runs_apart,
         )
@@ -221,8 +228,9 @@ class Dispatcher:
     def adopt_orphans(self) -> None:
         """An *orphan* is a task of our partitions whose claim a remote worker holds, and for whose report this node
         does not wait. The node that made the claim may be gone, or may have given up waiting, and then nobody would
-        settle it. So this node asks the worker for the report. If it cannot, the tasks wait for ``held_look_ms``
-        and are looked at again; HELD means here that somebody holds their claim."""
+        settle it. So this node asks the worker for the report; that does not run the task again. If it cannot ask,
+        it looks the tasks up in the ledger again after ``held_look_ms``. In that name and in ``Outcome.HELD``,
+        "held" means "claimed"."""
         state = self._state
         for orphan in state.orphans.take():
             for piece, claim in divided(orphan, self._ledger.claims(orphan.ids)):
@@ -232,6 +240,7 @@ class Dispatcher:
                 if not (claim and worker and info and may_ask):
                     self._intake.wait(piece, self._settings.held_look_ms, Outcome.HELD)
                     continue
+                # ``followed``: the parts whose ids are in ``_claimed_ids`` already, so this node deals with them.
                 free, followed = self._claimed_ids.take(piece)
                 for part in followed:
                     self._intake.wait(part, self._settings.held_look_ms, Outcome.HELD)
@@ -244,8 +253,8 @@ class Dispatcher:
                     )
 
     def unfollowed(self, event: m.Unfollowed) -> None:
-        """This node will get no report on these tasks from their remote worker. So it looks them up in the ledger
-        again later."""
+        """Stops waiting for (*following*) tasks whose remote worker will send this node no report, for example
+        because it reports to another node. This node looks them up in the ledger again later."""
         for piece in self._working.unfollow(event):
             self._claimed_ids.leave(piece)
             self._lanes.left(piece)
@@ -270,15 +279,15 @@ class Dispatcher:
         # Free the slots now, before the settlement: the ledger may be slow, and the workers can take more tasks.
         self._lanes.left(closing.piece)
         if is_unfit(closing, ended, info) and (
-            # During a deploy, other code may accept the arguments. Then give the claim back, which uses up no
-            # retry.
+            # The worker has refused the arguments (``is_unfit``), but during a deploy other code may accept them.
+            # Then give the claim back, which uses up no retry.
             self._fits_others(closing.piece) or self._leaves(closing.piece)
         ):
             self._closings.append(closing.ended(Result.RELEASED))
             return
         self._state.fleet.forget(closing.piece.ids)  # drops what ``_fits_others`` has noted about the tasks
         past = past_of(self._ledger, closing.piece) if self._ledger.version >= PASTS_SINCE else None
-        # ``ran_on``: the tasks ran on after they should have been killed. An older ledger cannot record that.
+        # ``ran_on``: the tasks ran on after they should have been killed. Older ledger versions cannot record that.
         closing.ran_on &= self._ledger.version >= OVERRULED_SINCE
         for each in closings_of(closing, ended, info, past):
             if each.result is Result.DEAD:
@@ -290,19 +299,20 @@ class Dispatcher:
         """The worker has refused the tasks' arguments. Returns whether the tasks wait for a node with other code;
         if not, they become dead letters."""
         # GUEST: the owner of the task's partition has lent it to this node to run. Such a task waits at its owner,
-        # which may lend it again. So do not record its id as refused, as ``leaves`` would, to keep it from this
-        # node's workers. Only ask whether another node may have the handler with other parameters: if none has,
+        # which may lend it again. ``leaves`` would record its id as refused, which keeps a task from this node's
+        # workers. So only ask whether another node may have the handler with other parameters: if none has,
         # ``wait_ms`` is 0.
         if piece.epoch == GUEST:
             return self._other_apps.wait_ms(piece.batch.handler, self._state.now_ms) > 0
         return self._other_apps.leaves(piece.ids)
 
     def _fits_others(self, piece: TaskSlice) -> bool:
-        """Whether tasks whose arguments were refused may fit the code of another worker that this node reaches."""
+        """Returns whether tasks whose arguments were refused may fit the code of another worker that this node
+        reaches. If so, it also records the refusal in ``fleet``, so that the tasks go only to workers with other
+        parameter types. If their remote worker is out of reach now, it returns True and records nothing."""
         fleet = self._state.fleet
         # ``takes`` is a digest of a handler's parameter types. ``own`` is "" if this node's own workers cannot run
-        # the tasks. ``refused`` notes that code with these types has refused the tasks, and returns whether some
-        # worker has types that were not tried yet.
+        # the tasks. ``refused`` gets the types of the worker that has refused, and then ``own``.
         own = self._state.slot_finder.own_takes(piece)
         if piece.seat is None:
             return fleet.refused(piece, own, own)
@@ -311,6 +321,8 @@ class Dispatcher:
 
     def _not_started(self, closing: Closing) -> None:
         info = self._lanes.info(closing.piece)
+        # *Held up*: the worker gave the tasks back because they were queued behind slow ones. Then its pool gets no
+        # further tasks for a while. A remote worker gets such a pause (``rest``) whatever the reason was.
         is_held_up = closing.error == BEHIND_SLOW
         if closing.piece.seat is not None:
             self._state.fleet.rest(closing.piece.seat, self._state.now_ms, is_held_up)
@@ -349,16 +361,16 @@ class Dispatcher:
         submits a task for that handler, a *notice* (see ``notices``).
 
         ``kind``: "dead" or "suspect". ``put``: the closing of the dead letters, or the suspects' piece. ``fence``:
-        for suspects, the claim that was lost."""
+        for suspects, that of the claim whose result is unknown."""
         piece = put.piece if isinstance(put, Closing) else put
         # The notice must be stored in any case, and its queue may refuse a large one. So it gets only a size that
-        # every queue takes. ``occasions`` go into the notices' keys, so that a task that is parked twice for one
-        # failure causes one notice.
+        # every queue takes. ``occasions`` has a text for each task that identifies this failure of it. That text
+        # goes into the notice's idempotency key, so a task that is parked twice for one failure causes one notice.
         bytes_max = self._partitions.costs.sure_body_bytes
         occasions = occasions_of(put, fence, self._ledger)
         # The notice of a dead letter waits until the ledger shows how that task has ended, unless the ledger's
-        # version is too old. If this node crashes before it has settled the task as dead, the task may still end
-        # well.
+        # version is too old. The reason: if this node crashes before it has settled the task as dead, the task may
+        # still succeed.
         waits = may_wait(kind, self._ledger)
         told = notices(
             kind, piece, occasions, reason, self._lanes.handlers, self._state.wall_ms, bytes_max, waits
@@ -377,9 +389,10 @@ class Dispatcher:
     def park_held(self) -> None:
         """Parks the suspects that need a person.
 
-        Those that the ledger already shows as *held* for a person were parked before. Their messages are safe
-        outside of the partition, so the node may forget them, and the partition's next owner need not read them.
-        But the person may have decided since, so the node first makes sure that its replica is up to date."""
+        ``_suspects.held`` has those that the ledger already shows as waiting for a person ("held" does not mean
+        "claimed" here). These were parked before. Their messages are safe outside of the partition, so the node may
+        forget them, and the partition's next owner need not read them. But the person may have decided since, so
+        the node first makes sure that its replica is up to date."""
         for piece, reason, fence in self._suspects.to_park.take():
             self.park("suspect", piece, reason, fence)
         for piece in self._suspects.held.take():
@@ -393,10 +406,11 @@ class Dispatcher:
         for closing in closings:
             parts = reader.take(closing.piece)
             self._claimed_ids.leave(closing.piece)
-            if closing.number:  # that of their Work, which the worker's journal may now forget
+            if closing.number:  # the number of the tasks' Work; the worker's journal may now forget them
                 self._state.effects.append(m.Release(closing.number, closing.number_at, closing.piece.count))
-            else:  # no worker has run it, so ``_ended`` has not freed its slots
+            else:  # no worker has started the tasks, so ``_ended`` has not freed their slots
                 self._lanes.left(closing.piece)
+            # ``late``: the ledger has not accepted the whole settlement, as when the claim had ended by then.
             late = any(span.outcome is not Outcome.SETTLED for _, span in parts)
             if closing.result is not Result.RELEASED:
                 seat = closing.piece.seat

@@ -43,9 +43,9 @@ def has_expired(state: CoordinatorState, piece: TaskSlice) -> bool:
 
 def _overdue(state: CoordinatorState, piece: TaskSlice, before_ms: int) -> list[Ids]:
     """Returns the expired tasks of the piece: those whose wait began before ``before_ms`` (wall clock). The wait
-    begins at the submit or the due time, whichever is later. A person may have moved the due time of some tasks, so
-    these may not have expired yet. A retry does not restart the wait, except in the case below. A task whose
-    message has neither a submit time nor a due time never expires."""
+    begins at the submit or the due time, whichever is later. A person may have changed the due times of single
+    tasks, so only a part of the piece may have expired. A retry does not restart the wait, except in the case that
+    the comment below describes. A task whose message has neither a submit time nor a due time never expires."""
     parts = state.ledger.expires_from(piece.ids)
     overdue = [ids for ids, rescheduled_ms in parts if 0 < expires_from_ms(piece, rescheduled_ms) < before_ms]
     if not piece.batch.due_ms or (piece.row is not None and piece.row.reason is WaitsFor.TIME):
@@ -61,9 +61,9 @@ def _overdue(state: CoordinatorState, piece: TaskSlice, before_ms: int) -> list[
 def expiry_command(state: CoordinatorState, pieces: list[TaskSlice]) -> Expire | Cancel:
     """Returns the command that cancels the expired tasks of these pieces, which must all have the same ``expires``.
 
-    Unlike ``Cancel``, ``Expire`` lets the ledger spare a task that stands for a newer one. It is used for all
-    tasks, if the ledger's version has it, because this node cannot rule out a merge: its replica of the ledger may
-    lag, and a deploy may have removed ``unique`` or ``debounce`` since the merge."""
+    Unlike ``Cancel``, ``Expire`` lets the ledger spare a task into which a newer one was merged. The node uses it
+    for all tasks, if the ledger's version has it, because this node cannot rule out a merge: its replica of the
+    ledger may lag, and a deploy may have removed ``unique`` or ``debounce`` since the merge."""
     if state.ledger.version < SUBMITS_SINCE:
         return Cancel(gather_ids(pieces), EXPIRED)
     before_ms = state.wall_ms - expires_ms_of(state, pieces[0])

@@ -35,7 +35,8 @@ def grace_ms_of(state: CoordinatorState, piece: TaskSlice, scopes: Scopes, rule:
     # time limit (``ttr_ms``), kept between ``grace_ms`` and ``grace_ms_max``. A task without a time limit gets
     # ``grace_ms_max``. But under a limit of concurrency (the rule's, or a scope's ``running``) it gets the usual
     # grace, or a dead node's task would keep others from starting for that long. ``ordered`` and ``debounce`` do
-    # not count as such a limit: with them, a task holds the later ones back even when it is in doubt.
+    # not count as such a limit: with them, a task holds the later ones back even when it is in doubt, so a shorter
+    # grace would not help those.
     if info.on_doubt != "hold" or (rule is not None and rule.concurrency):
         return settings.grace_ms
     if scopes and any(ledger.limits.by_scope[scope].running for scope in scopes):

@@ -71,7 +71,7 @@ class Claiming(msgspec.Struct):
 
     scopes: Scopes
     """The names of the limits of rate or concurrency that hold for the tasks, such as "queue:mail". Their queue may
-    have one, and so may their handler. Empty: neither has a limit, which the next fields call "without limits"."""
+    have one, and so may their handler. Empty: neither has a limit."""
     asked_ms: int
     """When the claim was proposed (monotonic clock)."""
     start_within_ms: int
@@ -80,10 +80,11 @@ class Claiming(msgspec.Struct):
     if ``scopes`` is empty. 0: no rate holds, and it may start at any time."""
     lane: int = 0
     """The number of the pool of workers for which the tasks are claimed. If a limit refuses the claim, the ledger
-    queues this pool up for that limit. It is 0 and unused without limits."""
+    queues this pool up for that limit. It is 0 and unused if ``scopes`` is empty."""
     sort_key: tuple[int, int] = (0, 0)
-    """How urgent the first task is: since when it is ready (wall clock, made earlier by a priority), and a number
-    that breaks ties. The lowest is first among those that wait for the limit. It is unused without limits."""
+    """How urgent the first task is: since when it is ready (ms, wall clock; moved far back for a higher priority),
+    and a number that breaks ties. Of the pools that wait for a limit, the one with the lowest key is first. It is
+    unused if ``scopes`` is empty."""
     lease: int = 0
     """The ledger's number for the remote worker that shall hold the claim; 0: this node holds it."""
     needs_permit: bool = False
@@ -94,8 +95,8 @@ class Claiming(msgspec.Struct):
     (node/coordinator/graces.py). 0: no extra time."""
     is_at_once: bool = False
     """Whether the same proposal asks for the permits of the tasks. If the ledger refuses such a claim, it may have
-    refused the permits, too. So the tasks go back to wait for a permit at once, without the usual pause, because
-    the later tasks of their value cannot go on without them."""
+    refused the permits, too. So the tasks skip the short pause that usually follows a refusal, and wait for a
+    permit again at once, because the later tasks of their value cannot go on without them."""
     after: Ids | None = None
     """The claimed tasks may wait for other tasks, whose success the same proposal reports. Then these are the ids
     of all tasks that they wait for, and the ledger rejects the claim unless those are executed. None: the claim has
@@ -110,10 +111,11 @@ class Claiming(msgspec.Struct):
 
 
 class Ticket(msgspec.Struct):
-    """What one proposal asked of the ledger, in the order of its commands: settlements, rulings, some permits,
-    claims, other permits, declared limits. Further commands may follow, whose answers do not matter.
+    """What one proposal asked of the ledger, in the order of its commands: settlements, rulings, some *admits*
+    (requests for permits), claims, the other admits, declared limits. Further commands may follow, whose answers do
+    not matter.
 
-    Permits stand before the claims if the proposal also claims their tasks. So do those of tasks with ``unique``:
+    Admits stand before the claims if the proposal also claims their tasks. So do those of tasks with ``unique``:
     the ledger *merges* such a task into an earlier one of its value, which then runs for both, and with
     ``unique="waiting"`` it does that only until the earlier one is claimed."""
 

@@ -10,11 +10,13 @@ that another node has lent) is forgotten instead, because its owner has it, too.
 A *piece* is a part of one batch of tasks, or single tasks that the node has joined. The *store* is a table beside
 the log, in which waiting tasks have *rows*; ``piece.row`` is set for tasks that came from there. A partition's
 *position* is the offset at which its next owner would begin to read, so it passes only tasks that have ended, are
-skipped as repeated submits, or are on disk elsewhere. A *lane* has the tasks that wait for one pool of workers. A
-*dependent* waits for other tasks (``after``). With ``per``, a task needs a *permit* for its *value*, such as one
+skipped as repeated submits, or are on disk elsewhere. A *lane* has the tasks that wait for one pool of workers.
+
+A *dependent* waits for other tasks (``after``). With ``per``, a task needs a *permit* for its *value*, such as one
 customer, and waits for it in the value's *line*. The *rule* of ``per`` may keep the *order* of each value's tasks.
-To *reschedule* a task is to change its due time, which writes a row and leaves its message in the log as it is. A
-*suspect* is a task in doubt: it may or may not have taken effect. A *Confirm* waits until our replica is up to
+To *reschedule* a task is to change its due time, which writes a row and leaves its message in the log as it is.
+
+A *suspect* is a task in doubt: it may or may not have taken effect. A *Confirm* waits until our replica is up to
 date; ``piece.is_sure`` is set after it. A *ticket* is the number by which an answer names its request.
 """
 
@@ -101,8 +103,8 @@ class Intake:
         for piece in self._backlog.take_old(now_ms, self._state.wall_ms):
             self.line_up.add(piece)
         self._look_at_dependents()
-        # A submitter that lacked the rule may have put a value's tasks into several partitions. ``strays`` searches
-        # the log for those, to keep their order. But the node skips most work for ``per``, including these
+        # A submitter that did not know the rule may have put a value's tasks into several partitions. ``strays``
+        # searches the log for those, to keep their order. But the node skips most work for ``per``, including these
         # searches, until ``has_met_rules`` is set. So set it if a search is wanted.
         self._state.strays.poll(now_ms, self._state.wall_ms, self._lines.wake_value)
         self._lines.has_met_rules |= self._state.strays.wants_search
@@ -167,11 +169,11 @@ class Intake:
 
     def look_at_pauses(self) -> None:
         """Notices which queues were paused or resumed. A queue also counts as paused if this node has read tasks of
-        it, and neither this node nor any owner of a partition serves it.
+        it, and neither this node nor any owner of a partition *serves* it (is set up to run its tasks).
 
         The waiting tasks of a paused queue go to the store. In memory they would take the room of other queues'
-        tasks, and the position could not pass them. But if each queue has partitions of its own, as on Kafka, these
-        are just not read, and the tasks in the lanes stay there.
+        tasks, and the position could not pass them. But if each queue has partitions of its own, as on Kafka, the
+        node only stops reading those partitions, and the tasks in the lanes stay there.
         """
         paused = self._ledger.paused_queues() | self._forwarding.unserved
         stores = self._ledger.version >= STORES_PAUSED
@@ -209,9 +211,10 @@ class Intake:
                 self.route(part, span)
 
     def route(self, piece: TaskSlice, span: Span) -> None:
-        """Sends the piece to where it waits. ``span``: what the ledger says of all its tasks. NEW: they may
-        be claimed, for a first or a later attempt. EARLY: only after ``span.detail`` milliseconds. SUSPECT: they
-        are in doubt, and ``span.fence`` is the number of the claim under which they may have run."""
+        """Sends the piece to where it waits. ``span``: what the ledger says of all its tasks. NEW: they may be
+        claimed, for a first or a later attempt. EARLY: only after ``span.detail`` milliseconds. SUSPECT: they are
+        in doubt, and ``span.fence`` is the number of the claim under which they may have run. HELD: a node or
+        remote worker has their claim. A guest is dropped."""
         if piece.epoch != GUEST:
             for part in self._of_first_submits(piece, span):
                 self._route_first(part, span)
@@ -313,8 +316,9 @@ class Intake:
     def _next_look_ms(self, piece: TaskSlice, early_ms: int) -> int:
         """Returns after how many milliseconds to look again at tasks that the ledger grants only after
         ``early_ms``, as for a retry. The look comes sooner if that wait is over a minute, or the tasks were
-        rescheduled, because a reschedule may end the wait early. Also, the wait may only be a *hold*: a reschedule
-        has the ledger refuse its tasks while it works, which usually takes only milliseconds."""
+        rescheduled, because a reschedule may end the wait early. Also, the wait may only be a *hold*: while a
+        reschedule is under way, the ledger refuses its tasks as EARLY. That usually takes only milliseconds, and is
+        unrelated to the outcome HELD."""
         if is_far_retry(early_ms):
             return DUE_LOOK_MS
         if self._ledger.has_reschedules(piece.ids):
@@ -336,8 +340,10 @@ class Intake:
         for some in itertools.chain.from_iterable(map(self._dependents.alike, piece.unjoined())):
             # A dependent first waits for other tasks, unless it has a permit already.
             if some.batch.after and not any(self._ledger.values.of(some.ids)):
+                # True: ``_dependents`` keeps the piece until it has found out for which tasks the piece waits.
                 if self._dependents.holds(some, self._state.now_ms):
                     continue
+                # ``awaited``: a task for which it still waits. ``failed``: a dead or cancelled one. None: none.
                 before = self._dependents.before(some)
                 if before.awaited is not None:
                     self._store_writer.until_executed(some, before, self._partitions.may_have_run(some))
@@ -359,11 +365,12 @@ class Intake:
     def _is_held(self, piece: TaskSlice) -> bool:
         """Whether the ledger refuses the tasks only because of a *hold*, which a reschedule sets while it works.
         Unlike a retry's delay, a hold is no reason to go to the store, however long it is. The reschedule takes a
-        row as proof that a task is still delayed. If a task that is in its queue already got a row, the reschedule
-        would wrongly delay it."""
+        row as proof that a task is still delayed. So if a task whose delay is over got a row, the reschedule would
+        wrongly delay it again."""
         if not piece.is_delayed and all(map(self._is_rescheduled_far, piece.ids)):
-            # The task has joined its queue, but the ledger has a much later time for it, as after two reschedules
-            # that overlapped. So it is delayed again, and needs a row by which people can see and move it.
+            # Neither a row nor its message delays the task (``is_delayed``). But the ledger has a due time for it
+            # that is over a minute away, as after two reschedules that overlapped. So it is delayed again, and
+            # needs a row by which people can see and move it.
             return False
         return all(self._ledger.describe(each).why == "held" for each in piece.ids)
 
@@ -371,6 +378,8 @@ class Intake:
         return is_far_retry(self._ledger.rescheduled_to_ms(task_id) - self._state.wall_ms)
 
     def _is_for_store(self, piece: TaskSlice, span: Span) -> bool:
+        """Whether the tasks go to the store now. ``always_goes_to_store``: they were submitted with a delay of over
+        two seconds, or with a delay and an order."""
         if span.outcome is Outcome.EARLY and is_far_retry(span.detail) and not self._is_held(piece):
             # The ledger wants a wait of over a minute, for a retry or after a reschedule. So the tasks go to the
             # store, unless they are ordered and have no permit (``values.of``). Such a task has not run, so its
@@ -388,12 +397,14 @@ class Intake:
         return due_by_message(piece) > self._state.wall_ms or not self._partitions.may_have_run(piece)
 
     def _changes_place(self, piece: TaskSlice) -> bool:
-        """Whether the tasks must keep an order, and are appended to the log again when they are due (ENQUEUE).
+        """Whether the tasks must keep an order, and are delayed with ENQUEUE: when they are due, a copy of them is
+        appended to the log, and so they go to the end of their queue.
 
-        Only the store appends that copy, so they go there even if their delay is short. If their submitter lacked
-        the rule, their value may have tasks in several partitions. The nodes then search all partitions to find the
-        order, and that search lists the copy, but not the first message (node/coordinator/waiting/strays.py). A
-        task that ran without the copy could overtake an earlier one of its value."""
+        Only the store appends that copy, so they go there even if their delay is short. The copy is needed if a
+        submitter did not know the rule, so that the value has tasks in several partitions. The nodes then search
+        all partitions to find the order, and that search lists the copy, but not the first message
+        (node/coordinator/waiting/strays.py). A task that ran without the copy could overtake an earlier one of its
+        value."""
         rule = self._lanes.rule_of(piece) if piece.batch.then == ENQUEUE else None
         return rule is not None and rule.keeps_order
 
@@ -483,8 +494,9 @@ class Intake:
     def confirmed(self, ticket: int) -> None:
         """Sorts pieces after a Confirm: our replica now has all that the ledger decided before we read them."""
         pieces = self._confirmations.answered(ticket)
-        # Pieces that were just written to the store wait for a Confirm, too. The store's writer takes those back
-        # (True) and lets the position pass them, so they are not sorted.
+        # Pieces that were just written to the store wait for a Confirm, too, in case they were cancelled meanwhile.
+        # For these, ``_store_writer.confirmed`` returns True and lets the position pass them, so they are not
+        # sorted.
         pieces = [piece for piece in pieces if not self._store_writer.confirmed(piece)]
         for piece in [rest for each in pieces for rest in self._going_on(self._copies.confirmed(each))]:
             piece.enter(SliceState.SORTING)

@@ -5,7 +5,7 @@ with its own options (its *header*). Entries of one read may be joined if they d
 arguments (*body*), trace (``traceparent``), and in when and by whom they were submitted. A task's id is a number,
 or 16 bytes: the hash of its key, or random. The *ledger* (the cluster's replicated record of tasks) needs more room
 for a slice that has more ranges of consecutive numbers. So a joined slice has its tasks in the order of their
-numbers, which each program counts up. Tasks with other ids stay in the order of the log.
+numbers, which each submitting program counts up. Tasks with other ids stay in the order of the log.
 
 The *store* is a table of waiting tasks beside the log; ``piece.row`` is set for tasks that came from there. Rows of
 one fetch are joined in the same way, if they have only waited for a paused queue or for room in memory.
@@ -34,8 +34,8 @@ from oncekeeper.message.firings import scheduled_ms
 from oncekeeper.node.coordinator.base.slices import JoinedSlice, TaskSlice
 
 WINDOW_MS = 50
-"""A task joins a slice if it was *stored* (appended to the log) within this time of the slice's first task. For
-tasks from the store, the time of the submit counts instead."""
+"""A task joins a slice if it was appended to the log (at ``stored_ms``) within this time of the slice's first task.
+For tasks from the store, the time of the submit counts instead."""
 AGE_PART = 8
 """Widens WINDOW_MS for an old backlog: the window is the age of the slice's first task divided by this, if that is
 longer. So a task that has waited for 8 s is joined with those of the next second."""
@@ -65,11 +65,12 @@ class _Group(msgspec.Struct):
     members: dict[TaskId, TaskSlice]
     """Each task as a piece of its own, by id."""
     from_ms: int
-    """With ``until_ms``: a further task may join if it was stored between these times (wall clock).
-    ``join_admitted`` uses neither."""
+    """With ``until_ms``: a further task may join if its ``stored_ms`` (see WINDOW_MS) is between these times (wall
+    clock). ``join_admitted`` uses neither."""
     until_ms: int
     weight: int = 0
-    """The bytes of those members' bodies that have over 1 KiB (*heavy* ones). A smaller task's ``weight`` is 0."""
+    """The sum of the members' ``piece.weight``: the bytes of a body that has over 1 KiB (a *heavy* one), and 0 for
+    a smaller one."""
 
 
 def join(
@@ -77,9 +78,9 @@ def join(
 ) -> Iterator[TaskSlice]:
     """Yields the pieces of one read or fetch, joined where possible. A slice stands where its first task stood.
 
-    ``may_join`` says no if a task's own times or exact order matter, as with an expiry, a limit, or a handler
-    whose tasks run for long. It is asked only about the first task of each slice, so its yes must hold for all
-    later tasks that could join it.
+    ``may_join`` says no if a task's own times or exact order matter, as with an expiry, a limit of rate or
+    concurrency, or a handler whose tasks run for long. It is asked only about the first task of each slice, so its
+    yes must hold for all later tasks that could join it.
     """
     if len(pieces) < 2:
         yield from pieces
@@ -131,7 +132,8 @@ def join(
                 found.append(piece)
                 continue
             window_ms = max(WINDOW_MS, (wall_ms - stored_ms) // AGE_PART)
-            # A writer reads the clock before it may write, so the times in a partition may go back a little.
+            # A writer of the log reads the clock first, and may then have to wait for its turn. So a later entry
+            # may have a slightly earlier time.
             group = groups[alike] = _Group({}, stored_ms - WINDOW_MS, stored_ms + window_ms)
             found.append(group)
         group.members[task_id] = piece

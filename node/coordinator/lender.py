@@ -1,14 +1,14 @@
-"""Lends ready tasks to a node that wishes for them, and follows them until they are back (no I/O).
+"""Lends ready tasks to a node that asks for them, and watches them until they end or come back (no I/O).
 
 A loan promises nothing: the task stays this node's, and stays in its memory. The node only leaves it alone for a
 moment, and then reads in the *ledger* (the cluster's replicated record of tasks) what has become of it. Nobody
 reports back. A loan cannot make a task run twice, because either node must first *claim* it in the ledger, which
 grants only one claim at a time.
 
-A *wish* asks for tasks of one queue and handler. A *piece* is a part of one batch of tasks, or single tasks that
-the node has joined. The outcome HELD means that a node or remote worker has claimed them. NEW means that they may
-be claimed, for a first or a later attempt. UNALLOCATED means that our replica does not know their ids as given out,
-perhaps because it lags.
+A *wish* is another node's request for tasks of one queue and handler. A *piece* is a part of one batch of tasks, or
+single tasks that the node has joined. The outcome HELD means that a node or remote worker has claimed them. NEW
+means that they may be claimed, for a first or a later attempt. UNALLOCATED means that our replica does not know
+their ids as given out, perhaps because it lags.
 """
 
 from __future__ import annotations
@@ -107,7 +107,7 @@ class Lender:
             taken = lane.waiting.give_away(stream, _fitting(stream.pieces[0], count, room))
             for piece, span in share_out((taken,), self._ledger.classify(taken.ids)):
                 if span.outcome not in (Outcome.NEW, Outcome.UNALLOCATED):
-                    gone.append(piece)  # an earlier loan was claimed late, or somebody has cancelled it
+                    gone.append(piece)  # as when an earlier borrower has claimed it late, or it was cancelled
                 elif span.outcome is Outcome.NEW and self._may_lend(piece):
                     count -= piece.count
                     room -= sum(map(len, piece.bodies)) + len(order_of(piece.batch.after))
@@ -151,8 +151,8 @@ class Lender:
         # back.
         is_early = state.now_ms < lent.ms + LOAN_MS + ANSWER_TIME_FACTOR * state.gate.answer_ms
         # With HELD, ``span.detail`` names the node or remote worker that has the claim. If that is a remote worker
-        # that this node reaches, the last branch gives the task to the intake. The intake then has this node ask
-        # that worker for its report, because the borrower may be gone.
+        # that this node reaches, the ``else`` branch takes the task back. This node then asks that worker for its
+        # report, because the borrower may be gone.
         if span.outcome is Outcome.HELD and span.detail not in state.fleet.workers:
             piece.enter(SliceState.HELD)
             self._follow(piece, lent)
@@ -172,7 +172,8 @@ class Lender:
 
     def _take_back(self, piece: TaskSlice, lent: _LentAt) -> None:
         """Tasks that have failed at the borrower wait for their retry by this node's clock, as if they had failed
-        here. By the ledger's coarse clock alone, they could start early. A reschedule overrides that delay."""
+        here. The ledger's clock moves in steps, so by that alone they could start early. If a person has changed
+        their due time (a *reschedule*), that time counts instead."""
         for part, wait_ms in divided(piece, self._ledger.retry_waits(piece.ids, lent.applied_index)):
             if wait_ms and not self._ledger.has_reschedules(part.ids):
                 part.enter(SliceState.SORTING)

@@ -1,4 +1,4 @@
-"""Queues tasks that are due for a *claim*, the ledger's grant to run them, unless something holds them (no I/O).
+"""Queues tasks that are due for a *claim*, the ledger's grant to run them, unless they must wait first (no I/O).
 
 The *ledger* is the cluster's replicated record of tasks. ``add`` takes a *piece* (a part of one batch of tasks, or
 single tasks that the node has joined) through these steps, and the piece waits at the first one that it cannot
@@ -14,10 +14,12 @@ pass:
 Long waits are spent in the *store*, a table of waiting tasks beside the log; ``piece.row`` is set for tasks that
 came from there. A *Confirm* waits until our replica of the ledger is up to date; ``piece.is_sure`` is set after it.
 After a wait, node/coordinator/intake.py looks the piece up in the ledger anew. But one that has just got its permit
-goes straight to step 3 (``add_free``), unless it has ``unique`` or ``debounce``, or ``may_have_run``. ``add`` drops
-a *guest* (a task that another node has lent), because its owner has it, too. A node that does not serve a task's
-queue *forwards* it: it appends a copy to a partition whose owner does. A *proposal* is the commands that a node
-sends to the ledger together.
+goes straight to step 3 (``add_free``), unless it has ``unique`` or ``debounce``, or ``may_have_run`` is true (see
+below).
+
+``add`` drops a *guest* (a task that another node has lent), because its owner has it, too. A node that does not
+serve a task's queue *forwards* it: it appends a copy to a partition whose owner does. A *proposal* is the commands
+that a node sends to the ledger together.
 
 ``may_have_run`` says that tasks are so old that the ledger may have forgotten their run. It forgets a run only if
 the task has an idempotency key or a random id.
@@ -53,8 +55,8 @@ def _make_ready(piece: TaskSlice) -> None:
     """Prepares a claim for this node's own workers, of tasks that have not waited in a lane."""
     piece.enter(SliceState.SORTING)
     piece.enter(SliceState.READY)
-    piece.seat = None
-    piece.is_apart = False
+    piece.seat = None  # no remote worker gets them
+    piece.is_apart = False  # they need no process of their own
 
 
 class LineUp:
@@ -90,7 +92,7 @@ class LineUp:
         # A dependent gets its permit only after the tasks that it awaits have ended. So one with a permit does not
         # wait for them again, even if a person has retried one of them since. The retried task may need that very
         # permit, and each would wait for the other. But a recovery from a backup gives out permits without looking
-        # at ``after``, so ``have_lined_up`` does not count those.
+        # at ``after``, so ``have_lined_up`` (which of the tasks have a permit) does not count those permits.
         lined_up = self._ledger.values.have_lined_up(piece.ids, bool(piece.batch.per))
         for part, has_permit in divided(piece, lined_up):
             for some in self._dependents.alike(part):
@@ -117,9 +119,9 @@ class LineUp:
 
         A node forwards a task as soon as the task has its permit, so the copy may arrive here before our replica
         shows that permit. Usually all tasks of a value are in one partition, and no harm is done. But if submitters
-        lacked the rule, other tasks of the value may wait in a line here. The copy would queue up behind them,
-        while they wait for the permit that it holds. node/coordinator/waiting/value_holders.py would free it only
-        many seconds later."""
+        did not know the rule, other tasks of the value may wait in a line here. The copy would queue up behind
+        them, while they wait for the permit that it holds. node/coordinator/waiting/value_holders.py would free it
+        only many seconds later."""
         batch = piece.batch
         if not self._forwarding.may_receive(batch.queue) or not self._partitions.is_ours(piece):
             return False
@@ -177,9 +179,10 @@ class LineUp:
                 # after the first submit. By the present time, each replacement would begin at the end of the lane.
                 # With steady submits and busy workers, none would ever run.
                 piece.ready_ms = due_ms
-                # A task that others overtake earns credit (``overtaking``) towards a higher urgency (``lift``). If
-                # the piece has no ``sort_key``, as after an attempt, both are left over from an earlier wait. Clear
-                # them, or they would count again with the new key.
+                # So that no task starves, the lane records for how long other tasks have overtaken it
+                # (``overtaking``), and in the end raises its urgency (``lift``). If the piece has no ``sort_key``,
+                # as after an attempt, both fields are left over from an earlier wait. Clear them, or they would
+                # count again with the new key.
                 if piece.sort_key is None:
                     piece.lift = None
                     piece.overtaking = None
@@ -237,6 +240,8 @@ class LineUp:
     def _waits_for_tasks(self, piece: TaskSlice) -> bool:
         """Returns False if ``after`` lets the piece go on. True: this method has taken it over. It now waits for
         other tasks or for a Confirm, or is cancelled because one of those tasks has failed."""
+        # ``holds`` keeps the piece if the node must first find out for which tasks it waits. ``before.awaited``: a
+        # task for which it still waits. ``before.failed``: a dead or cancelled one. None: there is no such task.
         if self._dependents.holds(piece, self._state.now_ms):
             return True
         before = self._dependents.before(piece)
@@ -292,7 +297,8 @@ class LineUp:
 
     def ready_at_once(self, pieces: list[TaskSlice]) -> list[TaskSlice]:
         """These tasks of one partition and handler are asking for permits. Prepares them for a claim in the same
-        proposal, and returns them. Returns none of them if one may have to wait for more than its permit."""
+        proposal, and returns them. Returns an empty list if any of them may have to wait for more than its
+        permit."""
         if any(self._other_apps.is_unfit(each.ids) or self._partitions.may_have_run(each) for each in pieces):
             return []
         joined = join_admitted(pieces, self.may_join)
@@ -321,8 +327,8 @@ class LineUp:
 
     def _is_plain(self, piece: TaskSlice) -> bool:
         """Whether the tasks may be claimed without being queued first. Not if they have a due time, are paused, are
-        for another node, or need a process of their own. Nor if ``may_join`` refuses them, as it does those of a
-        long or limited handler, although they could start."""
+        for another node, or need a process of their own. Nor if ``may_join`` is False, as for slow tasks or under a
+        limit of rate or concurrency, even if they could start now."""
         batch = piece.batch
         if batch.due_ms or batch.queue in self._state.paused or self._is_for_others(piece):
             return False

@@ -2,9 +2,9 @@
 
 A task's id is the hash of its queue and its key. So after a deploy has moved a handler to another queue, a repeated
 submit gets a new id. The *ledger* (the cluster's replicated record of tasks) remembers which queues the code has
-declared for each handler (raft/ledger/handler_queues.py). A task's *twins* are the ids of its key in the others of
-these queues. A task has none if its handler has never moved, or if its submitter chose a queue that was never
-declared for the handler.
+declared for each handler (raft/ledger/handler_queues.py). A task's *twins* are the ids that its key has in the
+handler's other declared queues. A task has none if its handler has never moved, or if its submitter chose a queue
+that was never declared for the handler.
 
 A node looks at the twins when it has got the *claim* (the ledger's grant) for a task's first attempt. Its replica
 then has all earlier claims, so of two twins that race, the later one always sees the earlier. A claim's *fence* is
@@ -17,8 +17,9 @@ already), and is *held*: it waits for a person. It is not dropped, because a pro
 on purpose. The handler's ``on_doubt`` does not decide either: it may call the user's *check*, which may look for
 the effect by the task's id, which is not the twin's.
 
-The options ``unique`` and ``debounce`` *merge* tasks: one runs in place of several. Such a task is never held,
-because new tasks may be merged into it. They would be lost if a person resolved the repeat as executed.
+The options ``unique`` and ``debounce`` *merge* tasks: one runs in place of several. Such a task is never held for
+its twins, because new tasks may be merged into it. They would be lost if a person decided that it counts as
+executed.
 
 A *piece* is a part of one batch of tasks, or single tasks that the node has joined.
 """
@@ -127,11 +128,12 @@ class MovedKeys:
                 yield Twin(twin, queue)  # if one entry has granted both, the lower id counts as the earlier
 
     def _queues_beside(self, handler: str, own: str) -> set[str]:
-        """Returns the queues that the handler uses on purpose at the same time as the queue ``own``. It has not
-        moved from these, so twins there are ignored.
+        """Returns the queues that the handler uses on purpose at the same time as the queue ``own``. The handler
+        has not moved from these, so twins there are ignored.
 
         An application may take the queue from its environment, as with one queue for each region. That is assumed
-        if each of the two queues is declared by a live node or remote worker that does not serve the other one."""
+        if each of the two queues is declared by a live node or remote worker that does not *serve* the other queue
+        (is not set up to run its tasks)."""
         homes = list(self._homes(handler))
         served_with_own = [served for queue, served in homes if queue == own]
         return {

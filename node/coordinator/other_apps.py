@@ -1,14 +1,14 @@
-"""Whether another node has a handler that this node's application lacks, or has with other arguments (no I/O).
+"""Whether another node has a handler that this node's application lacks, or has with other parameters (no I/O).
 
 In a rolling deploy some nodes run the new application already, and others still the old one. A task of a new
 handler waits on an old node until that node has the handler, or another one gets its partition. It also waits if
-code that is about to be deployed has the handler, or a later remote worker or node may bring it. If the cluster
-uses remote workers, or its nodes have no disk, any unknown handler may still come in that way. All these count as
-"another node" here. If no other node has the handler, the task becomes a dead letter.
+code that is about to be deployed has the handler. And if the cluster uses remote workers, or its nodes have no
+disk, a worker or node that starts later may bring any unknown handler. All these count as "another node" here. If
+no other node has the handler, the task becomes a dead letter.
 
 The same holds for a task whose arguments a worker here has refused, as long as another node has the handler with
-other arguments. "Here" includes a remote worker that got the task from this node. Such a task has not started, so
-it uses up no retry. Such tasks are *unfit*. Times are by the monotonic clock.
+other parameters. "Here" includes a remote worker that got the task from this node. Such a task is *unfit*. It has
+not started, so it uses up no retry. Times are by the monotonic clock.
 """
 
 from __future__ import annotations
@@ -39,8 +39,8 @@ class _Answer:
     """What the other nodes have said about one handler."""
 
     known: bool | None
-    """Whether one of them has it (with other arguments, if this node has it, too). None: none that answered has it,
-    and some did not answer."""
+    """Whether one of them has it (with other parameters, if this node has it, too). None: none that answered has
+    it, and some did not answer."""
     trusted_until_ms: int
     """From this time on, they must be asked again."""
     unsure_since_ms: int
@@ -68,7 +68,8 @@ class OtherApps:
 
     def leaves(self, ids: Ids) -> bool:
         """Call it when a worker has refused the arguments of these tasks. Returns whether they are left to other
-        nodes for now. If not, they are dead letters."""
+        nodes for now. If so, it sets them to True in ``unfit``. If all were False there, it removes them and
+        returns False: they become dead letters."""
         if all(waits is False for _, waits in self.unfit.spans(ids)):
             self.unfit.remove(ids)
             return False
@@ -96,7 +97,7 @@ class OtherApps:
         self.unfit = RunMap()
 
     def code_changed(self) -> None:
-        """Forgets the refusals and the answers, because both compare arguments with those of the former code."""
+        """Forgets the refusals and the answers, because both refer to the parameters of the former code."""
         self.forget_unfit()
         self._answers = {}
         self._is_outdated = bool(self._asking)
@@ -121,7 +122,7 @@ class OtherApps:
         return look_us // 1000 - now_ms
 
     def to_ask(self) -> frozenset[str]:
-        """The handlers about which the other nodes must be asked now.
+        """Returns the handlers about which to ask the other nodes now, and counts that question as under way.
 
         There is one question at a time, for all handlers together. A question for each of some thousand handlers
         would keep the nodes so busy that they miss their heartbeats.

@@ -3,8 +3,9 @@
 
 Tasks come from the *log*, to which they were submitted, and from the *store*, a table beside it in which waiting
 tasks have *rows*. A *piece* is a part of one batch of tasks, or single tasks that the node has joined. A *second
-read* gets back the tasks of one stream (queue, handler and priority) that were left in the log for lack of room. A
-*line* has the tasks of one value of ``per``, such as one customer, that wait for a *permit* to run from the
+read* gets back the tasks of one stream (queue, handler and priority) that were left in the log for lack of room.
+
+A *line* has the tasks of one value of ``per``, such as one customer, that wait for a *permit* to run from the
 *ledger* (the cluster's replicated record of tasks). An *ordered* task must not be overtaken by later tasks of its
 value. A *Confirm* waits until this node's replica of the ledger is up to date. A *ticket* is the number by which an
 answer names its request."""
@@ -53,9 +54,10 @@ class Reading:
         the requests of ``_store_writer`` and ``_look_ups``."""
         self._partitions = state.partitions  # the partitions that this node owns, and how far each is read
         self.unconfirmed: dict[int, m.LinesLoaded] = {}
-        """Answers of the store with tasks for lines, which are put aside until a Confirm; by its ticket. Each
-        answer has an ordered task that waits for other tasks (``after``). Later tasks of its line may overtake that
-        task only if it still waits, and a lagging replica cannot tell."""
+        """By the ticket of a Confirm: an answer of the store, with tasks for lines, that waits for that Confirm.
+        Each answer has an ordered task that waits for other tasks (``after``). As an exception to the order, later
+        tasks of its line may overtake that task, but only while it still waits for those. A lagging replica cannot
+        tell whether it does."""
 
     def was_read(self, event: m.WasRead) -> None:
         if not self._partitions.was_read(event):
@@ -101,6 +103,7 @@ class Reading:
             admitted = self._backlog.admit_again(stream, event.partition, pieces, event.next_offset)
         if self._partitions.costs.stores_every_submit:
             self._copies.note(event.partition, event.epoch, read)
+            # ``doubled``: tasks that may have been submitted twice. They go on when that is looked up (``stored``).
             if doubled := [*filter(may_have_copies, admitted)]:
                 self._state.effects.append(self._copies.look_up(doubled))
                 admitted = [piece for piece in admitted if not may_have_copies(piece)]
@@ -176,11 +179,11 @@ class Reading:
             for part in self._delays.take_in_hand(row):
                 piece = whole.part(part.offset - row.offset, part.count)
                 if row.reason is WaitsFor.TIME:
-                    # A line waits for this task, which has a permit, but was in the store. So the load has fetched
-                    # it by its id (``holders``). Its *debounce* (a wait in which a newer task may replace it), if
-                    # any, is over. Yet its row may have a time in the future, computed from an older ``per`` or a
-                    # wrong clock. Make the row due now, or the line would wait until then. This cuts no retry's
-                    # delay short, because the load leaves out such rows.
+                    # A line waits for this task, which has a permit, but was in the store. So the load of the line
+                    # has fetched it by its id; ``holders`` are such tasks. Its *debounce* (a wait in which a newer
+                    # task may replace it), if any, is over. Yet its row may have a time in the future, computed
+                    # from an older ``per`` or a wrong clock. Make the row due now, or the line would wait until
+                    # then. This cuts no retry's delay short, because the load leaves out such rows.
                     self._store_writer.hand_on(piece, min(row.due_ms, self._state.wall_ms))
                 else:
                     self._bodies.add(piece)
@@ -215,11 +218,14 @@ class Reading:
         """Asks for the next reads of the log, and the next reads and writes of the store. ``is_routine``: only
         events of steady work have come (submits, reads, the ledger's answers, workers' reports). To keep such calls
         cheap, they skip the store if ``per`` is not in use and the store is *idle*: no loaded row waits for its
-        time, and only time or an answer can bring it work. Its periodic reload then waits for a later call."""
+        time, and only time or an answer can bring it work. The periodic reload of its rows then waits for a later
+        call."""
         # ``has_met_rules``: this node has met a *rule* (a ``per`` option) in a task, the store or the ledger.
         skips_store = is_routine and not self._lines.has_met_rules and self._delays.is_idle
         if skips_store and self._partitions.are_read:
             return
+        # ``is_open``: the node may take in tasks. It is registered in the ledger (``session``), is not about to
+        # stop (``draining``), and knows handlers. ``room``: how many more tasks fit in memory.
         is_open = bool(self._state.session and not self._state.draining and self._lanes.handlers)
         room = self._backlog.free() - self._forwarding.tasks - self._copies.tasks
         room -= self._state.later_submits.tasks

@@ -4,9 +4,11 @@ session, and the places where tasks wait (no I/O).
 The *ledger* (the cluster's replicated record of tasks) grants the *claim* to run a task, and a *settlement* tells
 it how the attempt has ended. The *session* is this node's registration in the ledger. The node has a *lease* while
 it is sure that this session is live. It loses the lease if the ledger confirms no heartbeat for too long, and may
-get a new one for the same session. The *store* is a table of waiting tasks beside the log. With the option ``per``,
-a task needs the ledger's *permit* for its *value*, such as one customer, and waits for it in the value's *line*. A
-*slice* is a part of one batch of tasks, or single tasks that the node has joined.
+get a new one for the same session.
+
+The *store* is a table of waiting tasks beside the log. With the option ``per``, a task needs the ledger's *permit*
+for its *value*, such as one customer, and waits for it in the value's *line*. A *slice* is a part of one batch of
+tasks, or single tasks that the node has joined.
 """
 
 from __future__ import annotations
@@ -71,8 +73,8 @@ class CoordinatorState:
         self.ledger = ledger
         """This node's replica of the ledger. It may lag behind the others."""
         self.settings = settings
-        """This node's name, the queues that it serves, and its limits and intervals: how much it reads, keeps in
-        memory and claims, and how long it waits. They are this node's own, not the ledger's."""
+        """This node's name, the queues that it *serves* (is set up to run), and its limits and intervals: how much
+        it reads, keeps in memory and claims, and how long it waits. They are this node's own, not the ledger's."""
         self.now_ms = 0
         """The machine's monotonic clock at the present event."""
         self.wall_ms = 0
@@ -107,11 +109,13 @@ class CoordinatorState:
         self.gate = LimitGate(ledger)
         """How much the limits of rate and concurrency, of queues and handlers, let this node claim."""
         self.bodies = BodyRoom(settings.bodies_bytes_max)
-        """Bounds the memory that batches with large arguments take (over 1 KiB per task on average). When there is
-        no room, further such tasks stay on disk, and are read again later. But delayed tasks, and those whose
-        message has ``per``, go from the log into memory even beyond the bound, and may move to the store later. In
-        the log, their due time would go unnoticed, or one value's backlog would hide all other values. Once the
-        bound is reached, all reading of the log pauses, even for small tasks."""
+        """Bounds the memory that batches with large arguments take (over 1 KiB per task on average). When the tasks
+        of one queue and handler have used up their share, further large ones stay on disk, and are read again
+        later. Once the whole bound is reached, all reading of the log pauses, even for small tasks.
+
+        Delayed tasks, and those whose message has ``per``, are kept once they are read from the log, even beyond
+        the bound. They may move to the store later. If they were left in the log, their due time would go
+        unnoticed, or one value's backlog would hide all other values."""
         self.copies = SecondCopies(ledger, self.partitions, self.numbers)
         """Some logs (Kafka) store every submit of an idempotency key. This finds the later submits of a task that
         still waits for its first claim, so that one without a delay, for example, does not start the task early."""
@@ -120,11 +124,11 @@ class CoordinatorState:
         )
         """Decides which waiting tasks stay in memory."""
         self.later_submits = LaterSubmits(ledger)
-        """Does the job of ``copies`` from the first claim on: keeps a later submit of an id from running in place
-        of the first. For example, while the first waits for a retry, a later one with other arguments could take
-        that attempt. This is needed even in a log that refuses a second submit of a key, because a task without a
-        key may have a number as its id, and a producer other than Oncekeeper's client may choose a number that
-        another task has."""
+        """Keeps a later submit of an id from running in place of the first, once the id has been claimed (until
+        then, ``copies`` does that). For example, while the first waits for a retry, a later one with other
+        arguments could take that attempt. This is needed even in a log that refuses a second submit of a key,
+        because a task without a key may have a number as its id, and a producer other than Oncekeeper's client may
+        choose a number that another task has."""
         self.confirmations = Confirmations(self.numbers)
         """Our replica may lag, and show a task as dead although a person has retried it. So before the node acts on
         such a state, for example by skipping the task, the task waits here until the replica has all that the
@@ -140,11 +144,14 @@ class CoordinatorState:
         self.delays = Delays(self.partitions, due, self.dependents, self.store_writer, self.look_ups)
         """Gets tasks back from the store when they are due."""
         self.strays = Strays(ledger, self.partitions, self.numbers, self.dependents.flows)
-        """If a value's tasks must start in order, submitters put them all into one partition. But one that lacks
-        the handler's present ``per``, such as older code, may use any. Its tasks are *strays*. This keeps the order
-        across partitions: of the first tasks of a value's lines, the one that was submitted earliest goes first.
-        An earlier task may be overtaken while it waits for another task and all that this one submits, but not
-        afterwards. So the value's lines wait until ``dependents.flows`` has found out whether that wait is over."""
+        """If a value's tasks must start in order, submitters put them all into one partition. But a submitter that
+        does not know the handler's present ``per``, such as older code, may use any. Its tasks are *strays*. This
+        part keeps the order across partitions: of the first tasks of a value's lines, the one that was submitted
+        earliest goes first.
+
+        A task may wait for a *flow*: another task with all that it submits. Later tasks may overtake it during that
+        wait, but not afterwards. So the value's lines wait until ``dependents.flows`` has found out whether that
+        wait is over."""
         self.lines = ValueLines(
             settings.values,
             ledger,
@@ -164,7 +171,7 @@ class CoordinatorState:
         to the store, which frees memory and lets the partition's committed offset pass them."""
         self.line_cache = ValueCache(settings.values, ledger, self.bodies, self.lines)
         """Decides which lines stay in memory, and which move to the store. For a line in memory, it decides whether
-        that can ask for a permit now, or must first load its next tasks from the store."""
+        the line can ask for a permit now, or must first load its next tasks from the store."""
         self.line_loads = ValueLoads(
             settings.values, self.partitions, self.delays, self.lines, self.line_cache
         )
@@ -206,7 +213,7 @@ class CoordinatorState:
         ``working``. If it cannot ask, as when the worker is out of reach, they wait in ``partitions`` and are
         looked at again later."""
         self.stops = Stops(ledger)
-        """Claimed tasks that must not start any more, because somebody has cancelled them or their further
+        """Claimed tasks that must not start any more, because somebody has cancelled them, or forbidden further
         attempts."""
         self.closings = Closings()
         """The settlements that were not sent to the ledger yet."""
@@ -214,7 +221,8 @@ class CoordinatorState:
         """A deploy may move a handler to another queue, where an idempotency key gets another id. This finds the
         tasks whose key the handler may have used before in the other queue. They are neither run as new nor dropped
         as duplicates: they are put in doubt, and wait for a person. But a task with ``unique`` or ``debounce``
-        runs, because new tasks may be merged into it, which a resolution as executed would lose."""
+        runs, because it may have to run in place of newer tasks. These would be lost if a person decided that it
+        counts as executed."""
         self.suspects = Suspects(ledger, settings, self.numbers, self.other_apps, self.moved_keys)
         """The tasks *in doubt*, which may or may not have taken effect."""
         self.parking = Parking(self.numbers)
