@@ -6,9 +6,9 @@ asymptotically as good as k independent hashes, and needs only one. Each cluster
 that a stranger cannot prepare keys that collide.
 
 Sizing: with n keys in m bits the error rate is p = (1 - e^(-k*n/m))^k, so m = -k*n / ln(1 - p^(1/k)). The filter is
-smallest at k = log2(1/p). But near there its size hardly depends on k, while the time of a query is linear in k. So
-we take the smallest k that makes the filter at most 15 % larger than the smallest one. For p = 1 % that is 4 probes
-and 10.5 bits a key, instead of 7 probes and 9.6 bits.
+smallest at k = log2(1/p). But near that minimum its size hardly depends on k, while the time of a query is linear
+in k. So we take the smallest k that makes the filter at most 15 % larger than the smallest one. For p = 1 % that is
+4 probes and 10.5 bits a key, instead of 7 probes and 9.6 bits.
 
 Keys come in batches, because C code is much faster than Python loops: one ``struct.unpack`` splits all hashes, and
 a bitarray reads and writes a whole list of positions at once. A query makes the first probe for all keys, the
@@ -89,7 +89,7 @@ class BloomFilter:
         """The filter's m bits."""
         self._views: Views[FilterView] = Views()
         """The views from which snapshots are still being written. Each must be told before a bit is set, so that it
-        can leave that bit out."""
+        can still show that bit as 0."""
         self.capacity = capacity
         self.added = 0
         """How many keys were added; a key that was added twice counts twice. Snapshots store this number, but
@@ -118,8 +118,9 @@ class BloomFilter:
     def query(self, hashes: Hashes, gain_min: float = 0.0) -> bitarray:
         """Returns one bit for each key: 0 = surely not added, 1 = perhaps added.
 
-        Stops after a probe that rules out less than the share ``gain_min`` of the keys that were still possible. A
-        caller that looks up the remaining keys exactly saves the probes that would mostly confirm them.
+        Stops after a probe that rules out less than the share ``gain_min`` of the keys that were still possible.
+        More keys may then get a 1. That suits a caller that looks these keys up in an exact table anyway: further
+        probes would cost more time than they save. With 0, it never stops for this reason.
         """
         size = len(self._bits)
         bits = self._bits
@@ -155,8 +156,8 @@ class BloomFilter:
 
     @classmethod
     def restore(cls, data: ByteReader, length: int) -> BloomFilter:
-        """Reads the filter whose view had the next ``length`` bytes. Raises ValueError if the header is impossible
-        or does not fit that length. Damage to the bits is not noticed here."""
+        """Reads a filter from the next ``length`` bytes, which ``FilterView.pieces`` has made. Raises ValueError if
+        the header is impossible or does not fit that length. Damage to the bits is not noticed here."""
         if not _SNAPSHOT.size <= length <= len(data):
             raise ValueError(f"a Bloom filter of {length} bytes is shorter than its header, or ends early")
         size, capacity, probes, added = data.unpack(_SNAPSHOT)
@@ -189,8 +190,8 @@ class FilterView:
         self._bits = None if grows else bits
         """The bits as they were at that moment; None: not copied yet."""
         self._set_since: list[list[int]] = []
-        """The positions of the bits that the filter has set since that moment, a list for each call. They are
-        collected until ``pieces`` has made ``_bits``."""
+        """The positions of the bits that the filter has set since that moment, a list for each call of
+        ``about_to_set``. They are collected until ``pieces`` has made ``_bits``."""
 
     def about_to_set(self, bit_indices: list[int]) -> None:
         """The filter calls this before it changes these bits from 0 to 1."""

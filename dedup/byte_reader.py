@@ -12,10 +12,11 @@ from oncekeeper.dedup.views import PIECE_BYTES
 
 
 class ByteReader:
-    """Reads ``size`` bytes, which ``read(offset, size)`` fetches. Its length is the number of bytes not taken yet.
+    """Reads ``size`` bytes, which ``read(offset, size)`` fetches. ``len(reader)`` is the number of bytes not taken
+    yet.
 
-    ``passed`` is called with an offset below which nothing will be read again, so that the source can free these
-    bytes."""
+    After each ``take``, the reader calls ``passed`` with the offset below which nothing will be read again, so that
+    the source can free these bytes."""
 
     def __init__(
         self, read: Callable[[int, int], bytes], size: int, passed: Callable[[int], None] | None = None

@@ -6,15 +6,16 @@ consecutive numbers, and then keys. States are frozen and compared by content, s
 entry of the map. A *claim* is the right to run a task. Its *holder* is a node's *session* or a remote worker's
 *lease* (their registrations). To *settle* is to close a claim with a result.
 
-A claim's *fence* is the index of the Raft entry that granted it, so it grows with each claim of a task. The fence
-of a state is that of the last claim (0: the ledger knows of none). So the ledger can tell whether a settlement
-repeats the last one, or is about an older claim, and whether the Raft entry that it is applying has granted the id
-already.
+A claim's *fence* is the index of the Raft entry that granted it, so it grows with each claim of a task. Each state
+keeps the fence of the task's last claim (0: the ledger knows of none). By it the ledger can tell whether a
+settlement repeats the last one, or is about an older claim. It can also tell whether the Raft entry that it is
+applying has granted a claim on this task already.
 
 ``attempt`` counts a task's attempts from 1, and from 1 again after a person's retry. ``at_ms`` is when the task got
 its state, but it can move later in ``Dead``, ``Cancelled`` and ``Closed``. Times are *ledger time*, the clock that
 all replicas share. A *suspect* is a task in doubt: it may or may not have taken effect (dedup/suspects.py). A *dead
-letter* has failed for good. ``closed_retention_ms`` is a setting of the ledger.
+letter* has failed for good. The ledger's setting ``closed_retention_ms`` (weeks) says how long it remembers dead
+and cancelled tasks.
 
 ``IdIndex`` finds the ids under a fence without a walk over the whole map. So closing a session takes time for its
 own claims only, not for those of the whole cluster. The index may also list ids that have another fence or state by
@@ -39,8 +40,8 @@ class OpenClaim(msgspec.Struct, frozen=True, array_like=True, tag="o", gc=False)
     attempt: int
     grace_ms: int = 0
     """If the holder goes silent: how long the task may still run after that session or lease has expired; 0: not at
-    all. The task is in doubt after this time and a margin for clock drift, or as soon as the holder is known to
-    have ended. Snapshots have this field from version 7 of the ledger on."""
+    all. The ledger puts the task in doubt after this time plus a margin for clock drift, or as soon as the holder
+    is known to have ended. Snapshots have this field from version 7 of the ledger on."""
 
 
 class Waiting(msgspec.Struct, frozen=True, array_like=True, tag="w", gc=False):
@@ -50,19 +51,25 @@ class Waiting(msgspec.Struct, frozen=True, array_like=True, tag="w", gc=False):
     fence: int
     attempt: int
     due_ms: int
-    """No claim is granted before this time. A reschedule moves this time ahead, so that the task cannot start while
-    its new start time is being stored, and then back to the present. If the task still waits
-    ``closed_retention_ms`` (weeks) later, the ledger sets this to the present time, and so keeps the state. Only a
-    task that was never claimed, and has no permit to start under a limit for each customer or the like (its
-    handler's option ``per``), is forgotten instead (raft/ledger/retention.py)."""
+    """No claim is granted before this time. A reschedule first moves it into the future, so that the task cannot
+    start while its new start time is being stored. Then the reschedule moves it back to the present.
+
+    If the task still waits ``closed_retention_ms`` after this time, the ledger checks whether to keep the state. It
+    does so, and sets this field to the present, if the task was ever claimed or has a *permit* (its turn under the
+    handler's option ``per``, such as a limit for each customer). Otherwise it forgets the state: the task counts as
+    new, and still runs (raft/ledger/retention.py)."""
     how: str
-    """How it came to wait. "retry": an attempt has failed. "released": its holder gave the claim back unstarted.
-    "testimony": it was in doubt, and its holder has reported that it never started, or failed. "ruled": it was in
-    doubt, and its handler's check (a function that looks for the effect) or policy for doubts, a person, or the
-    outside program that ran it has said "not executed". "revived": it was dead or cancelled, and a person's retry
-    (also of its workflow) or a recovery from a backup lets it run again. "held": it was new, and a reschedule
-    blocked its claims for the moment that it took to store the new time. A reschedule of a task that waits already
-    leaves the word as it is, and "held" stays when the block ends.
+    """How the task came to wait:
+
+    - "retry": an attempt has failed.
+    - "released": its holder gave the claim back without starting it.
+    - "testimony": it was in doubt, and its holder has reported that it never started, or that it failed.
+    - "ruled": it was in doubt, and was declared "not executed": by its handler's check (a function that looks for
+      the effect) or policy for doubts, by a person, or by the outside program that ran it.
+    - "revived": it was dead or cancelled, and may run again after a person's retry (of the task or its workflow),
+      or after a recovery from a backup.
+    - "held": it was new, and a reschedule has blocked its claims for a moment (see ``due_ms``). The word stays when
+      that block ends, and has nothing to do with a holder. Rescheduling a task that waits already keeps its word.
 
     Decisions depend on this word: for example whether a settlement is a repeat, and whether the task may still be
     merged into another (``MergedTask``)."""
@@ -75,10 +82,10 @@ class Dead(msgspec.Struct, frozen=True, array_like=True, tag="d", gc=False):
     fence: int
     attempt: int
     at_ms: int
-    """When it was given up, at first. The ledger forgets a dead letter ``closed_retention_ms`` (weeks) after this
-    time. Its id then counts as new. The ledger puts that off, by setting this to the present time, if another task
-    still waits for the dead one, or if a message of the dead one is still unread and would start it again
-    (raft/ledger/renewal.py). It also does so if the letter holds back later tasks that must run in order
+    """When the task was given up. The ledger forgets it ``closed_retention_ms`` after this time, and its id then
+    counts as new. To remember it for longer, the ledger sets this field to the present time. It does so if another
+    task still waits for this one, or if the task log has an unread submit of this task, which would start it again
+    (raft/ledger/renewal.py). It also does so if this task holds back later tasks that must run in order
     (raft/ledger/retention.py)."""
 
 
@@ -93,16 +100,16 @@ class Cancelled(msgspec.Struct, frozen=True, array_like=True, tag="x", gc=False)
     expiry, and LEAD_FAILED for the failure of a task that it was merged into, or that it waited for
     (raft/ledger/cancel_causes.py)."""
     at_ms: int
-    """When it was cancelled, at first. The ledger forgets the task ``closed_retention_ms`` after this time, and its
-    id then counts as new. While another task waits for it, or its message is still unread (as in a paused queue),
-    the ledger keeps moving this to the present time. A person's retry that began before this time is refused, so
-    that a late or repeated request cannot undo a newer cancel."""
+    """When the task was cancelled. The ledger forgets the task ``closed_retention_ms`` after this time, and its id
+    then counts as new. While another task waits for it, or the task log has an unread submit of it (as in a paused
+    queue), the ledger keeps moving this field to the present time. A person's retry that began before this time is
+    refused, so that a late or repeated request cannot undo a newer cancel."""
 
 
 class Closed(Cancelled, frozen=True, array_like=True, tag="z", gc=False):
     """The task was a dead letter, and was given up for good: by a person, by the workflow whose step it is, or by a
     recovery from a backup. It counts as cancelled, and cannot be retried, except that the retry of a workflow
-    reopens its steps. ``by`` and ``at_ms`` are about the close."""
+    reopens its steps. ``by`` and ``at_ms`` say who has closed it, and when."""
 
     reason: str
     """Why it was closed."""
@@ -115,15 +122,16 @@ class MergedTask(msgspec.Struct, frozen=True, array_like=True, tag="m", gc=False
 
     fence: int
     merge: int
-    """The ledger finds the other task by this number. It is not that task's id, because with ``debounce`` a newer
-    task may take over, and then no merged task need be changed."""
+    """The number of a group of merged tasks. The ledger keeps a table from this number to the task that runs in
+    their place. With ``debounce`` a newer task may replace that one. Then only the table changes, and not each
+    merged task."""
 
 
 class _Listed(msgspec.Struct, eq=False):
     """The ids under one number of an ``IdIndex``.
 
-    ``count`` ids belong under the number now. ``parts`` lists them, and maybe also former ones, because
-    ``IdIndex.drop`` only lowers ``count``. ``listed`` is the number of all ids in ``parts``."""
+    ``count`` ids belong under the number now. ``parts`` lists them in batches, and maybe also ids that have left,
+    because ``IdIndex.drop`` only lowers ``count``. ``listed`` is the number of all ids in ``parts``."""
 
     count: int = 0
     listed: int = 0
@@ -134,8 +142,9 @@ class IdIndex:
     """An index that lists ids under a number.
 
     The ledger has one for the claims of each session or lease, and one for the suspects of each node or remote
-    worker, where the number is the fence; one for merged tasks, by ``MergedTask.merge``; and one for waiting ids,
-    where the number is the minute of ledger time after which the ledger checks whether it may forget them."""
+    worker. In both, the number is the fence. In its index of merged tasks, the number is ``MergedTask.merge``. In
+    its index of waiting tasks, it is the minute of ledger time after which the ledger checks whether it may forget
+    them."""
 
     __slots__ = ("_numbers", "count")
 

@@ -50,13 +50,13 @@ _VERSION = 1  # of this set's snapshot format, not of the ledger
 _HEADER = struct.Struct("<6sHQQdI")  # magic, version, seed, retention in ms, error rate, generation count
 _CHECKSUM = struct.Struct("<I")  # CRC-32 of all before it
 _FREE_PER_CALL = 2000
-"""How many hash buckets of removed generations one call of ``add`` or ``retire`` frees. Freeing all at once would
-stall the node."""
+"""A generation stores its keys in a hash table. One call of ``add`` or ``retire`` frees up to this many buckets of
+a removed generation. Freeing all at once would stall the node."""
 
 
 class ExecutedSet:
-    """An exact set of task ids. Its methods take batches. A recovery from a backup also uses it as a plain set, for
-    ids that are not executed."""
+    """An exact set of task ids. Its methods take batches. A recovery from a backup also uses this class for other
+    sets of ids, which have nothing to do with execution."""
 
     def __init__(
         self,
@@ -75,7 +75,7 @@ class ExecutedSet:
         self.keyed_retention_ms = keyed_retention_ms
         """The retention of keys. The ledger overwrites it when its setting changes."""
         self._error_rate = error_rate
-        """The share of new keys that a Bloom filter may take for known ones."""
+        """The Bloom filters' rate of false positives."""
         self._ranges = RangeSet()
         """The executed range ids."""
         self._generations: list[KeyGeneration] = []  # oldest first
@@ -143,10 +143,9 @@ class ExecutedSet:
     def fading(self, keys: Sequence[bytes], now_ms: int) -> list[bytes]:
         """Returns those of the keys that are in the set, and may be removed within half of the retention.
 
-        A task that was submitted with ``after`` waits for the tasks that it names. Meanwhile the caller should
-        ``renew`` their keys: a removed key looks like a task that has not run yet. The caller also renews the key
-        of an executed task that has a message still unread, as in a paused queue. Without the key, that message
-        would look like a new task."""
+        A removed key looks like a task that has not run yet. So the caller should ``renew`` the key of an executed
+        task in two cases: while another task waits for it (the option ``after``), and while the task log has an
+        unread submit of it, as in a paused queue."""
         keys = list(dict.fromkeys(keys))
         if not keys:
             return []
@@ -265,7 +264,8 @@ class ExecutedSet:
 
 
 class ExecutedView:
-    """A view of an executed set as it was at one moment (dedup/views.py)."""
+    """An executed set as it was at one moment. A thread writes a snapshot from it while the set goes on changing
+    (dedup/views.py)."""
 
     def __init__(self, header: bytes, ranges: RangeSet, generations: list[GenerationView]) -> None:
         self._header = header
@@ -276,7 +276,8 @@ class ExecutedView:
 
     @property
     def size(self) -> int:
-        """How many bytes all ``pieces`` have together. Takes time in proportion to the gaps between range ids."""
+        """How many bytes all ``pieces`` have together. Takes time in proportion to the number of gaps between range
+        ids."""
         ranges = sum(map(len, self._ranges.snapshot()))
         return len(self._header) + ranges + sum(view.size for view in self._generations) + _CHECKSUM.size
 

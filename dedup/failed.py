@@ -3,16 +3,18 @@ is a dead letter that a person, its workflow or a recovery from a backup has giv
 
 The ledger (the cluster's replicated state) remembers them for weeks, so there may be millions. This map from ids to
 states therefore keeps its entries as sorted bytes (dedup/sorted_records.py). An entry is a *key* (a 16-byte id: the
-hash of an idempotency key, or random), or a *run* of consecutive *range ids* (numbers) with an equal state. An
-entry's bytes are its *record*: first a *name* of 16 bytes, by which it is sorted, then ``at_ms``, then the rest of
-its state. ``at_ms`` is when the task ended, by the ledger's own clock, or a later time if the ledger has chosen to
-remember it for longer. The name of a key's record is the key, and that of a run's record is (end, start). So only
-the first run that ends after an id can hold this id. Runs that touch have unequal states, so equal content has
-exactly one representation.
+hash of an idempotency key, or random), or a *run* of consecutive *range ids* (numbers) with an equal state.
+
+An entry's bytes are its *record*: first a *name* of 16 bytes, by which it is sorted, then ``at_ms``, then the rest
+of its state. ``at_ms`` is when the task ended, by the ledger's own clock, or a later time if the ledger must
+remember it for longer, as while another task waits for it. The name of a key's record is the key, and that of a
+run's record is (end, start). Runs are thus sorted by their end, and to find an id we look only at the first run
+that ends after it. Adjacent runs with an equal state are joined, so equal content has exactly one representation.
 
 Most ids that are looked up are those of new tasks, and two shortcuts often save their search. A range id that lies
-above all entries is not here. For keys, a bitmap has one bit for each possible *prefix* (a key's first bits), and a
-key whose bit is 0 is not here. Unlike in a Bloom filter, a bit can be cleared again when its last key is removed.
+above all entries is not in the map. For keys, a bitmap has one bit for each possible *prefix* (a key's first bits),
+and a key whose bit is 0 is not in the map. Unlike in a Bloom filter, a bit can be cleared again when its last key
+is removed.
 """
 
 from __future__ import annotations
@@ -53,7 +55,7 @@ class FailedMap:
         """A record for each run of range ids."""
         self._keys = SortedRecords()
         """A record for each keyed id."""
-        self._end = 0  # no range id from here on has an entry; ``remove`` does not lower it
+        self._end = 0  # no range id from this number on has an entry; ``remove`` does not lower it
         self.entries = 0
         """How many records ``_runs`` and ``_keys`` have together."""
 
@@ -71,8 +73,8 @@ class FailedMap:
         return self.spans(ids_of((task_id,)))[0][1]
 
     def spans(self, ids: Ids) -> list[tuple[int, Failure | None]]:
-        """Returns the states of ``ids`` as (count, state), first of the runs, then of the keys. None: these ids are
-        not here. Neighbouring spans differ."""
+        """Returns the states of ``ids`` in their order (runs, then keys), as *spans*: (how many ids in a row, their
+        state). The state is None for ids that are not in the map. Neighbouring spans differ."""
         spans = self._read_runs(ids.runs) if ids.runs else []
         at = 0
         for position in (
@@ -125,7 +127,8 @@ class FailedMap:
 
     def older(self, before_ms: int, entries_max: int) -> list[tuple[Ids, Failure]]:
         """Returns up to ``entries_max`` entries whose ``at_ms`` is before this time, for the ledger to forget:
-        runs, then keys, both ascending, so that all replicas choose alike. Equal states come as one batch."""
+        runs, then keys, both ascending, so that all replicas choose alike. Entries with an equal state come as one
+        pair (ids, state)."""
         time = max(0, before_ms).to_bytes(TIME_BYTES)
         found: dict[bytes, tuple[list[tuple[int, int]], list[bytes]]] = {}
         runs = list(islice(self._runs.older(time), entries_max))
@@ -140,8 +143,10 @@ class FailedMap:
     def dead_after(
         self, after: TaskId | None, limit: int, entries_max: int
     ) -> tuple[list[TaskId], TaskId | None]:
-        """Returns up to ``limit`` dead letters after this id (None: from the first), numbers before keys, and the
-        id after which to go on (None: there are no more). It looks at no more than ``entries_max`` entries."""
+        """Returns one page of dead letters: up to ``limit`` ids that follow the id ``after`` (None: from the
+        first), numbers before keys. Also returns the ``after`` for the next page (None: there are no more). It
+        looks at no more than ``entries_max`` entries of any state, so a page may be short or empty although more
+        follow."""
         found: list[TaskId] = []
         for number, (ids, record) in enumerate(self._entries_after(after), 1):
             last = ids[-1]
@@ -166,7 +171,8 @@ class FailedMap:
         return FailedView(self._runs.view(), self._keys.view())
 
     def restore(self, data: ByteReader) -> Counter[type[Failure]]:
-        """Fills an empty map from the pieces of a view. Returns how many ids have each kind of state.
+        """Fills an empty map from the bytes that ``FailedView.pieces`` has made. Returns how many ids have each
+        kind of state.
 
         Raises ValueError or msgspec.DecodeError on damaged bytes."""
         numbers = Counter[type[Failure]]()

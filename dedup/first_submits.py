@@ -1,22 +1,25 @@
 """Fingerprints of first submits, for ids that several records may have. They exist from ledger version 8 on.
 
 The *ledger* is the replicated state that says who may run which task. A *record* is one submit in the task log. A
-task's id is a number (a *range id*), or 16 bytes (a *key*), such as the hash of an idempotency key. Some logs
-(Kafka) store every submit of a key. And in each log, *another producer* (a program that submits without
-Oncekeeper's client) may name a number that the cluster has not given to it. Then several records have one id, in
-any partitions, and they may differ. A *fingerprint* is a checksum of a record. A node that asks to run tasks sends
-the fingerprint of each that may have other records: a key in such a log, or a number that another producer may have
-named, or for which the ledger has had a fingerprint before. The ledger *binds* each id to the first fingerprint
-that it gets, and in a log that stores every submit, a person's retry binds it anew. It lets no record with another
-fingerprint run. So a later submit cannot change a bound task's arguments, or the options that the fingerprint
-covers.
+task's id is a number (a *range id*), or 16 bytes (a *key*), such as the hash of an idempotency key. Several records
+may have one id, in any partitions, and they may differ. That has two causes. Some logs (Kafka) store every submit
+of a key. And in any log, *another producer* (a program that submits without Oncekeeper's client) may choose as its
+task's id a number that the cluster has not given to it.
+
+A *fingerprint* is a checksum of a record. When a node asks to run a task whose id may have other records, it sends
+the fingerprint. Such ids are: a key in a log like Kafka, a number that another producer may have chosen, and a
+number for which the ledger has had a fingerprint before. The ledger *binds* each id to the first fingerprint that
+it gets, and lets no record with another fingerprint run. (In a log like Kafka, a person's retry binds the id anew.)
+So a later submit cannot change a bound task's arguments, or the options that the fingerprint covers.
 
 A fingerprint is two checksums: that of handler and arguments, and that of the options for time limit, priority, the
 tasks to wait for, and what to do if one of these fails (oncekeeper/log/fingerprints.py). It is kept until its task
-is executed or forgotten. For an executed task, the checksum of handler and arguments is kept for up to two days. By
-that checksum, a node drops a repeat of the task. A later submit that differs only in its options is dropped, too.
-One with another handler or other arguments becomes a dead letter (fails for good). But it is dropped if it has a
-key, and its submitter accepts a first submit with any arguments, or is the cluster itself or the Celery adapter.
+is executed or forgotten. For an executed task, the checksum of handler and arguments is kept for up to two days.
+
+A node drops a later submit if it has the same handler and arguments as the first, even with other options. A later
+submit with another handler or other arguments becomes a dead letter (fails for good). As an exception, the node
+drops it, too, if its id is a key and its submitter tolerates such a conflict: the submitter has said that the first
+submit may have any arguments, or it is the cluster itself or the Celery adapter.
 """
 
 from __future__ import annotations
@@ -37,10 +40,11 @@ FINGERPRINT_BYTES: Final = 8  # both parts together
 RECENT_MS: Final = 86_400_000
 RECENT_MAX: Final = 2_000_000
 """A period of ``RecentArguments`` ends after RECENT_MS, or after RECENT_MAX tasks, and two periods are kept. All
-replicas of the ledger must use the same two limits. RECENT_MS also decides about a record that a node cannot
-compare, because its range id was bound and executed, and the checksum is gone. If the record has been stored and
-due for at least RECENT_MS, it may be the first submit, read again, so the node drops it. A newer record is taken
-for a later submit, and becomes a dead letter."""
+replicas of the ledger must use the same two limits.
+
+RECENT_MS has a second use. A node may read a record whose range id was bound and executed, and whose checksum the
+ledger no longer has. If the record was stored and became due at least RECENT_MS ago, it may be the first submit,
+read a second time. So the node drops it. A newer record is taken for a later submit, and becomes a dead letter."""
 _NAME_BYTES: Final = 8  # of the hash that stands for an id in RecentArguments
 _BUCKETS: Final = 16_384  # of the hash table in RecentArguments
 
@@ -104,8 +108,9 @@ def _place(task_id: TaskId) -> tuple[int, bytes]:
 class FirstSubmitsRow(msgspec.Struct, frozen=True, array_like=True):
     """``FirstSubmits`` as it stands in a snapshot, with the same fields.
 
-    A snapshot keeps the order of the dictionaries. That order depends only on the commands. The fields are stored
-    by their position, so a further one would change the bytes of version 8."""
+    A snapshot keeps the order of the dictionaries. That order depends only on the ledger's commands, so all
+    replicas have the same. The fields are stored by their position, so adding a field would change the snapshot
+    format of version 8."""
 
     unknown_until: int = 0
     bound: dict[TaskId, bytes] = {}
@@ -118,14 +123,14 @@ class FirstSubmits:
     def __init__(self, row: FirstSubmitsRow | None = None) -> None:
         row = row or FirstSubmitsRow()
         self.unknown_until = row.unknown_until
-        """Some claims (grants to run a task) name no fingerprint even if the task needs one: those before version
+        """Some claims (grants to run a task) carry no fingerprint even if the task needs one: those before version
         8, and those of a recovery from a backup. This is the index of the last Raft entry that may have granted
-        such a claim; 0 before version 8. If a task's last claim has at most this index (its *fence*), the task may
-        have run although it has no fingerprint here. So a node must not conclude from the missing fingerprint that
-        the task's record is a later submit."""
+        such a claim; 0 before version 8. A claim's *fence* is the index of the entry that granted it. If the fence
+        of a task's last claim is not above this index, the task may have run although it has no fingerprint here.
+        So a node must not conclude from the missing fingerprint that the task's record is a later submit."""
         self.unknown_until_ms = row.unknown_until_ms
         """The same limit as a time (wall clock; 0 before version 8), because the ledger keeps no fences of executed
-        tasks. It matters when another producer's record names an executed number that never had a fingerprint. If
+        tasks. It matters when another producer's record has an executed number that never had a fingerprint. If
         that record was stored and due by this time, it may be the one that ran, and the node drops it as executed.
         Otherwise it is taken for a later submit, and the node searches the log for the first one, to compare their
         arguments."""
@@ -133,10 +138,11 @@ class FirstSubmits:
         """The fingerprint of each bound id, until its task is executed or *forgotten*: the ledger keeps a dead or
         cancelled task only for a time. raft/ledger/fingerprints.py also adds keys directly, without ``bind``."""
         self.numbers: RunMap[bool] = RunMap()
-        """All range ids that were ever bound; the value is always True. Nodes send fingerprints for these, so the
-        record for which the cluster gave out the number is compared, too, however late it comes. If another
-        producer names a used number that is not here, the node searches the log for the first submit, unless that
-        producer's record may itself be the first (see ``unknown_until`` and ``unknown_until_ms``)."""
+        """All range ids that were ever bound; the value is always True. Nodes send a fingerprint for each record
+        with such a number. So if another producer has used the number first, the record of its rightful owner is
+        compared, too, however late it comes. If another producer chooses a used number that is not here, the node
+        searches the log for the first submit, unless that producer's record may itself be the first (see
+        ``unknown_until`` and ``unknown_until_ms``)."""
         self._recent = list(row.recent)
         """The checksums of executed tasks' arguments, for at most two periods, the newest first. A period is
         dropped when a third begins, or twice RECENT_MS after its start."""
@@ -164,8 +170,8 @@ class FirstSubmits:
             self.numbers.set(ids_of([task_id]), True)
 
     def has_any(self, ids: Ids) -> bool:
-        """Whether one of the keyed ids is bound, or one of the numbers ever was. Nodes rely on the latter to notice
-        that a number was used before."""
+        """Whether one of the keys is bound now, or one of the numbers ever was. Nodes rely on the second part to
+        notice that a number was used before."""
         if ids.keys and not self.bound.keys().isdisjoint(ids.keys):
             return True
         return bool(ids.runs and self.numbers) and any(was for _, was in self.numbers.spans(ids))

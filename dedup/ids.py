@@ -33,9 +33,8 @@ SERIAL_BYTES = 4
 of such an id are a counter, which keeps the order of the client's submits."""
 _SHOWN_CHARS = 80  # how much of a wrong id an error shows; a longer text is not read as a number
 ORDERED_PARTS_MAX = 1000
-"""Up to this many runs and keys, ``in_order`` keeps the order in which they were named. A task's list of the tasks
-that it waits for (``after``) may have at most as many runs and keys (AFTER_MAX in
-oncekeeper/message/envelope.py)."""
+"""Up to this many runs and keys, ``in_order`` keeps the order in which the user has listed them. The same limit
+holds for ``after``, a task's list of the tasks that it waits for (AFTER_MAX in oncekeeper/message/envelope.py)."""
 
 TaskId = int | bytes
 Part = tuple[int, int] | bytes
@@ -76,7 +75,7 @@ class Ids(msgspec.Struct, frozen=True, array_like=True):
         return self.runs == other.runs and self.keys == other.keys
 
     def part(self, at: int, count: int) -> Ids:
-        """Returns the ids at positions ``at .. at + count - 1`` of this batch."""
+        """Returns the ids at positions ``at .. at + count - 1`` of this batch, counted from 0."""
         if at == 0 and count >= len(self):
             return self
         if len(self.runs) == 1 and 0 <= at < at + count <= self.runs[0][1]:  # the usual case
@@ -153,9 +152,9 @@ def _shown(text: str) -> str:
 
 
 class MixedIds(Ids, frozen=True):
-    """A batch that remembers in which order a user has named its runs and keys, if a key came before a run.
-    ``parts_of`` returns that order; iteration does not. A task that waits for others (``after``) gets their results
-    in that order."""
+    """A batch that remembers in which order a user has listed (*named*) its runs and keys. It is needed only if a
+    key came before a run. ``parts_of`` returns that order; iteration does not. A task that waits for others
+    (``after``) gets their results in that order."""
 
     key_places: tuple[int, ...] = ()
     """For each key, the number of runs before it. Empty: all keys follow the runs."""
@@ -200,13 +199,14 @@ def in_order(parts: Sequence[Part]) -> Ids:
 
 
 def sorted_parts(parts: Sequence[Part]) -> Ids:
-    """Returns these runs and keys as ``united`` does."""
+    """Returns these ids, each once: the range ids sorted and joined into runs, and then the keys in their order."""
     keys = tuple(each for each in parts if isinstance(each, bytes))
     return united(Ids(tuple(each for each in parts if not isinstance(each, bytes)), keys))
 
 
 def once_each(parts: Sequence[Part]) -> Sequence[Part]:
-    """Returns the same ids in the same order, each at its first place, and with successive runs joined."""
+    """Returns the same ids in the same order, without repeats: an id keeps its first place. A run is joined to the
+    one before it if it continues that run."""
     if len(parts) < 2:
         return parts
     found: list[Part] = []
@@ -226,7 +226,8 @@ def once_each(parts: Sequence[Part]) -> Sequence[Part]:
 
 
 class _Untaken:
-    """Gives out each id of some runs once. However the runs overlap, that takes little longer than sorting them."""
+    """Removes repeated ids from runs that may overlap: ``take`` gives out each id only once. All calls together
+    take little longer than sorting the runs."""
 
     def __init__(self, runs: Sequence[tuple[int, int]]) -> None:
         bounds = sorted({bound for start, count in runs for bound in (start, start + count)})
@@ -238,7 +239,8 @@ class _Untaken:
         on were given out. ``take`` jumps there, and so skips many pieces in one step."""
 
     def take(self, start: int, count: int) -> list[tuple[int, int]]:
-        """Returns the ids of one of the runs that were not taken before, as (start, end)."""
+        """Returns those ids of this run that no earlier call has returned, as pieces (start, exclusive end). The
+        run must be one of those that ``__init__`` got."""
         taken = []
         passed = []
         at = start

@@ -8,8 +8,8 @@ generation as it was at one moment, so that a thread can write a snapshot while 
 The table uses linear hashing (Litwin 1980): it grows by one bucket at a time. A bucket is a ``bytes`` object that
 holds its keys end to end, and ``bytes.find`` searches it in C. The low bits of a key's hash select its bucket. The
 hash is seeded, because a client may send any 16 bytes as a keyed id, and could otherwise fill one bucket on
-purpose. MurmurHash3 of one 16-byte block is a bijection, so no two keys have the same hash. When the buckets hold
-more than ``_FILL`` keys on average, the next bucket in turn splits in two. Hence:
+purpose. No two keys have the same 128-bit hash, because MurmurHash3 of one 16-byte block is a bijection. When the
+buckets hold more than ``_FILL`` keys on average, the next bucket in turn splits in two. Hence:
 
 - No add has to rebuild the whole table. Sorted arrays would have to be merged, and a plain hash table rehashed:
   each takes seconds at ten million keys, and the node could send no heartbeats meanwhile.
@@ -42,7 +42,7 @@ from oncekeeper.dedup.views import PIECE_BYTES, Views, untracked
 
 FILTER_KEYS_MIN = 4096
 """The capacity of a generation's first Bloom filter."""
-FILTER_ERROR_RATE = 0.01  # the share of new keys that a full Bloom filter takes for known ones
+FILTER_ERROR_RATE = 0.01  # the rate of false positives of a full Bloom filter
 
 _KEY_MASK = KEY_BYTES - 1  # ``offset & _KEY_MASK`` is 0 where a key begins in a bucket
 _FILL = 64  # mean number of keys in a bucket above which the next bucket splits
@@ -75,7 +75,7 @@ class KeyGeneration:
         self._seed = seed
         """The seed of the keys' hashes. All replicas of a cluster have the same one."""
         self._error_rate = error_rate
-        """The share of new keys that a Bloom filter may take for known ones."""
+        """The Bloom filters' rate of false positives."""
         self._buckets: list[bytes] = untracked([b""])
         """The table. Each bucket has its keys end to end. ``untracked`` hides it from the garbage collector."""
         self._views: Views[GenerationView] = Views()
@@ -111,8 +111,8 @@ class KeyGeneration:
         # makes ``itemgetter`` return a tuple even if there is only one number.)
         buckets = itemgetter(*numbers, 0)(self._buckets)
         offsets = list(map(bytes.find, buckets, looked_for, strict=False))
-        # A key that is here was found at a multiple of the key's size. Other places are -1 (not found), or a match
-        # across the border of two keys, behind which the key itself may still follow.
+        # An offset that is a multiple of the key's size is a true match. Any other offset is -1 (not found), or a
+        # chance match across the border of two keys. Then the key may still stand later in the bucket.
         doubtful = [at for at, offset in enumerate(offsets) if offset & _KEY_MASK]
         for at in doubtful:
             if not _holds(buckets[at], looked_for[at], offsets[at]):
@@ -194,7 +194,7 @@ class KeyGeneration:
         return not self._buckets
 
     def _numbers(self, a: Sequence[int]) -> list[int]:
-        """Returns the bucket of each hash: its low L + 1 bits, or its low L bits if there is no such bucket yet."""
+        """Returns the bucket number of each hash in ``a`` (see ``_mask``)."""
         mask = self._mask
         total = len(self._buckets)
         half = mask >> 1
@@ -215,8 +215,8 @@ class KeyGeneration:
             self._mask = 2 * self._mask + 1
 
     def _tend_filter(self, added: int) -> None:
-        """Copies some more keys into the next filter, in proportion to the ``added`` ones. Begins that filter when
-        the present one is nearly full, and changes to it when it is complete."""
+        """Copies some more keys into the next filter, in proportion to ``added``, the number of keys just added.
+        Begins that filter when the present one is three quarters full, and changes to it when it has all keys."""
         if self._next is None:
             if 4 * self.count < 3 * self._filter.capacity:
                 return
@@ -250,7 +250,7 @@ class GenerationView:
         self._is_read = False
         """Whether the reader has finished, so that no more old buckets need be kept."""
         self._filters = filters
-        """The view of each Bloom filter, and whether it is the one that is still being filled."""
+        """For each Bloom filter: (its view, whether it is the larger one that is being filled, ``_next``)."""
         self.size = len(header) + 4 * self._total + KEY_BYTES * count + _FILTER.size
         """How many bytes all ``pieces`` have together."""
         self.size += sum(_FILTER.size + view.size for view, _ in filters)

@@ -1,11 +1,11 @@
 """What the ledger remembers of claims that were resolved as "not executed" while their holder was silent.
 
-A *claim* is the right to run a task, and the *ledger* is the replicated record of claims. If a claim is lost, its
-task is in doubt (a ``Suspect``). The handler's check (a function that looks for the effect), its policy for doubts
-or a person may then say "not executed". The claim is *overruled* if its *holder*, the node or remote worker that
-had it, was *silent*: the claim was lost without the holder signing off or reporting the doubt itself. Such a holder
-may only have been frozen, and may still report that the task has finished (raft/ledger/late_reports.py). Without
-this memory, that report would look like the repetition of an old result.
+A *claim* is the right to run a task, and the *ledger* is the replicated record of claims. If a claim ends without a
+known result (is *lost*), its task is in doubt (a ``Suspect``). The handler's check (a function that looks for the
+effect), its policy for doubts or a person may then say "not executed". The claim is *overruled* if its *holder*,
+the node or remote worker that had it, was *silent*: the claim was lost without the holder signing off or reporting
+the doubt itself. Such a holder may only have been frozen, and may still report that the task has finished
+(raft/ledger/late_reports.py). Without this memory, that report would look like the repetition of an old result.
 """
 
 from __future__ import annotations
@@ -31,13 +31,14 @@ class Overruled(msgspec.Struct, frozen=True, array_like=True):
     at_ms: int  # when that was, in *ledger time*: by the ledger's own clock
     may_repeat: bool
     """Whether the resolution said that a second run does no harm. Then a late report makes no ``LateEffect``. A
-    node says so if the handler's policy is ``on_doubt="rerun"``, or if its way of checking for effects also rolls a
-    second effect back. After a person's decision it is always False."""
+    node says so if the handler's policy is ``on_doubt="rerun"``, or if the handler has a ready-made check, such as
+    ``checks.sql``, that rolls back the effect of a second attempt. After a person's decision it is always False."""
 
 
 class LateEffect(msgspec.Struct, frozen=True, array_like=True):
-    """An overruled attempt has gone on after all, so its task may have taken effect twice. The ledger notes no
-    effect if that attempt has succeeded while the task waits for its next one: the task just counts as executed."""
+    """An overruled attempt has gone on after all, so its task may have taken effect twice. There is one exception:
+    the attempt reports success while the task still waits for its next attempt. Then the task just counts as
+    executed, and the ledger makes no such note."""
 
     fence: int
     """The number of the overruled claim. Later claims of the task have higher numbers."""
@@ -55,10 +56,10 @@ class LateEffect(msgspec.Struct, frozen=True, array_like=True):
 
 
 class OverruledClaims:
-    """The overruled claims. Each is kept until its holder reports what became of the task. The report "unknown" is
-    ignored, and so is a settlement that says only "started", because "finished" may still follow. The ledger also
-    drops claims after its setting ``closed_retention_ms`` (weeks), or if there are more than ENTRIES_MAX
-    (raft/ledger/late_reports.py)."""
+    """The overruled claims. Each is kept until its holder reports what became of the task. Two reports are ignored,
+    because "finished" may still follow: "unknown", and a *settlement* (the holder's request to close its claim)
+    that says only "started". The ledger also drops claims after its setting ``closed_retention_ms`` (weeks), or if
+    there are more than ENTRIES_MAX (raft/ledger/late_reports.py)."""
 
     def __init__(self, rows: Iterable[tuple[Ids, Overruled]] = ()) -> None:
         self.by_holder: dict[int, RunMap[Overruled]] = {}
@@ -84,7 +85,8 @@ class OverruledClaims:
         return sorted(holder for holder, name in self._nodes.items() if name == node)
 
     def find(self, holder: int, fence: int, ids: Ids) -> list[tuple[Ids, Overruled]]:
-        """Returns those of the ids whose claim with this holder and number (``fence``) was overruled."""
+        """Returns (ids, their claim) for those of the ids whose claim with this holder and number (``fence``) was
+        overruled."""
         claims = self.by_holder.get(holder)
         parts = () if claims is None else cut(ids, claims.spans(ids))
         return [(part, claim) for part, _, claim in parts if claim and claim.suspect.fence == fence]
@@ -96,6 +98,6 @@ class OverruledClaims:
             del self.by_holder[holder], self._nodes[holder]
 
     def rows(self) -> Iterator[tuple[Ids, Overruled]]:
-        """Yields all claims, in an order that depends on them alone."""
+        """Yields all claims, sorted by holder and id, so that all replicas get the same order."""
         for holder in sorted(self.by_holder):
             yield from self.by_holder[holder].items()

@@ -1,10 +1,10 @@
 """What the ledger remembers of a task's earlier attempts, beyond their number.
 
-The *ledger* is the replicated record of tasks, and *ledger time* is its clock. Nearly all tasks lack such a
-memory, called a *past*. It is made only when a field below gets a value: after an attempt was *in doubt* (its
-result is unknown, as after the loss of its worker or node), or when a program outside of the cluster has fetched
-(*pulled*) the task and gets more time for it. It ends when the task is executed or forgotten. A person's retry
-clears all but ``runs_apart``.
+The *ledger* is the replicated record of tasks, and *ledger time* is its clock. What it remembers here is a task's
+*past*. Few tasks have one. A past is made only when a field below gets a value: after an attempt was *in doubt*
+(its result is unknown, as after the loss of its worker or node), or when a program outside of the cluster has
+fetched (*pulled*) the task and gets more time for it. The ledger drops the past when the task is executed, or when
+it forgets the task. A person's retry clears all fields but ``runs_apart``.
 """
 
 from __future__ import annotations
@@ -21,18 +21,20 @@ class Past(msgspec.Struct, frozen=True, array_like=True, gc=False):
     lost: int = 0
     """How many attempts were in doubt, and were then resolved as "not executed" without a failure of the handler:
     for example by a person, the handler's policy for doubts, or its *check*, a function that looks for the effect.
-    One that its node reports as never started does not count. Lost attempts use up no retry, but nodes bound the
-    number of all attempts, and make a dead letter of a task beyond that. From the second loss on (with
-    ``runs_apart``, from the first), a policy or check delays the next attempt like a retry."""
+    An attempt does not count if its node reports that it never started.
+
+    Lost attempts use up no retry. But nodes limit the number of all attempts, and beyond that limit the task fails
+    for good (becomes a *dead letter*). If a policy or check says "not executed", the next attempt is delayed like a
+    retry: from the second lost attempt on, or with ``runs_apart`` from the first."""
     runs_apart: bool = False
     """The task shared a process with others, and that process died. Or the task reached its time limit there, after
-    some task had blocked the event loop or held Python's interpreter lock. It may or may not have been the cause,
-    so from now on it gets a process of its own."""
+    some task had blocked the event loop or held Python's interpreter lock. Nobody knows whether this task was the
+    cause, so from now on it gets a process of its own."""
     failed: int = 0
-    """Set when a doubt ends with the news that the handler has failed: how often the task has failed in all, with
-    that failure. The ledger does not know how many retries the handler allows. So it lets the task wait, and the
-    next node to claim it decides by this number whether it is a dead letter. A failure without a doubt does not
-    change it, because its own node decides. 0: no doubt has ended so."""
+    """How often the task has failed in all. It is set only when an attempt in doubt turns out to have failed, and
+    includes that failure; 0: that has not happened. The ledger does not know how many retries the handler allows.
+    So it lets the task wait, and the next node to claim it decides by this number whether it is a dead letter. An
+    ordinary failure does not change this field, because then the node that ran the attempt decides at once."""
     gave_up: bool = False
     """At the last failure that ``failed`` counts, the handler said that another try would not help."""
     away_fence: int = 0
@@ -42,14 +44,16 @@ class Past(msgspec.Struct, frozen=True, array_like=True, gc=False):
     away_until_ms: int = 0
     """That program may still be running the task until then (ledger time); 0: none. It is set when the program gets
     more time, or when a node reports the attempt as in doubt while the program has time left. If that attempt is in
-    doubt, the handler's policy or check does not resolve it earlier."""
+    doubt, nodes wait until this time before they apply the handler's policy or check."""
 
     def failures(self, attempt: int) -> int:
-        """Returns how often the task has failed, if the attempt with this number (from 1) fails."""
+        """Returns how often the task will have failed in all if the attempt with this number (from 1) fails. Lost
+        attempts are no failures."""
         return max(1, attempt - self.lost)
 
     def is_given_up(self, retries: int) -> bool:
-        """Whether the failure that ``failed`` counts was the last that the handler allows."""
+        """Whether the task gets no retry after the last failure that ``failed`` counts. ``retries``: how many the
+        handler allows."""
         return self.gave_up or self.failed > retries
 
 

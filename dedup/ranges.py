@@ -11,14 +11,14 @@ answered in *spans*: (how many ids in a row, whether they are in the set). The i
   took a range of ids and executed one of them costs some hundred bytes, and not 8 KB;
 - many runs: a bitmap of 8 KB.
 
-Adding or reading a run (start, count) works on the bounds of runs, or on many bits at once in C. So no Python
-loop goes through a run id by id. The limits for going from an array to a bitmap and back (RUNS_MAX) are far apart,
-so a container that has become an array again needs hundreds of adds to become a bitmap. The bytes in a snapshot
-depend on a container's ids alone, not on how it is stored, so equal sets give equal bytes.
+Adding or reading a run (start, count) works on the bounds of runs, or on many bits at once in C. So no Python loop
+goes through a run id by id. The limits for going from an array to a bitmap and back (RUNS_MAX) are far apart, so
+that a container does not keep changing its form. The bytes in a snapshot depend on a container's ids alone, not on
+how it is stored, so equal sets give equal bytes.
 
 A task that is never executed leaves a gap for ever, so an old cluster has many containers. A copy of the set shares
-them, and the set replaces a shared container before it changes it. So another thread can write a snapshot from the
-copy, while ids are added to the set.
+them. Before the set changes a shared container, it duplicates that container (copy on write). So another thread can
+write a snapshot from the copied set, while ids are added to the original.
 """
 
 from __future__ import annotations
@@ -54,7 +54,8 @@ _BITMAP = 2
 
 
 class Container:
-    """65,536 ids, of which at least one is in the set and one is not. ``FULL`` stands for every full container.
+    """A block of 65,536 consecutive ids, of which at least one is in the set and one is not. ``FULL`` stands for
+    every full container.
 
     The arguments ``low`` and ``high`` count from the container's first id."""
 
@@ -170,8 +171,8 @@ class Container:
             return 1
         new = high - low - bits.count(1, low, high)
         if new:
-            # Count runs by their starts. All runs that start in [low, high] become one. If the set has low - 1,
-            # that one continues the run of low - 1, and adds none.
+            # Count runs by their starts. The runs that start in [low, high] are joined with the new ids, so their
+            # starts go. ``low`` becomes a start, unless the set has low - 1.
             self.run_count += (0 if low and bits[low - 1] else 1) - self._starts_in(bits, low, high)
             bits[low:high] = 1
         return new

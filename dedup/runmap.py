@@ -6,9 +6,9 @@ id. A *keyed id* (or *key*) is 16 bytes: the hash of an idempotency key, or rand
 an entry of its own. ``Ids`` is a batch of both kinds: runs as (start, count), and then keys. A *span* is (how many
 ids in a row, their common value).
 
-Range ids are stored in three parallel lists, ascending: the start of each run, its end (exclusive), its value.
-Runs never overlap, none is empty, and two runs that touch have unequal values. So equal content has exactly one
-representation, whatever the order of operations, and ``items`` may feed a digest that replicas compare.
+Range ids are stored in three parallel lists, ascending: the start of each run, its end (exclusive), its value. Runs
+never overlap, none is empty, and two runs that touch have unequal values. So equal content has exactly one
+representation, whatever the order of operations. Replicas can thus compare their maps by a hash of ``items``.
 
 A *splice*, which inserts or deletes items in the middle, moves all later items of the three lists. That takes about
 14 us at 100,000 runs. It takes widely scattered ids to produce so many runs, so the lists are not divided
@@ -29,8 +29,9 @@ from oncekeeper.dedup.ids import Ids, TaskId
 Runs = tuple[tuple[int, int], ...]
 MANY_RUNS = 16
 """If ``set`` or ``remove`` gets at least this many runs, it copies the stored entries from the lowest to the
-highest of these runs, changes the copy, and splices it in once. The number has a second use: if there are more than
-this many such entries per given run, copying would cost more than it saves, so the lists are changed in place."""
+highest of these runs, changes the copy, and splices it in once. The number has a second use: if that copy would
+have more than MANY_RUNS entries for each run of the call, it would cost more than it saves. Then the lists are
+changed in place."""
 _SORTED_AT_ONCE = 8192
 """How many keys one call of ``sorted`` gets in ``each_key``."""
 
@@ -134,9 +135,9 @@ class RunMap[V]:
 
     @contextmanager
     def _section(self, runs: Runs) -> Iterator[RunMap[V]]:
-        """Yields a small map with the entries that lie among these runs. The caller changes that map, and its
-        entries then replace the original ones. So the later entries move only once. If too many entries lie among
-        the runs, yields this map itself."""
+        """Yields a small map with the stored entries from the lowest to the highest of these runs. The caller
+        changes that map, and its entries then replace the original ones. So the later entries move only once. If
+        there are too many such entries, yields this map itself."""
         low = bisect_left(self._ends, min(runs)[0])
         high = bisect_right(self._starts, max(map(sum, runs)))
         if high - low > MANY_RUNS * len(runs):  # the copies would cost more than they save
@@ -146,7 +147,7 @@ class RunMap[V]:
         section._splice(0, 0, self._starts[low:high], self._ends[low:high], self._values[low:high])
         yield section
         self._splice(low, high, section._starts, section._ends, section._values)
-        self._range_ids += section._range_ids  # the section's count began at 0, so it is the difference
+        self._range_ids += section._range_ids  # the section's count began at 0: it is the net change
 
     def _read_runs(self, runs: Runs) -> list[tuple[int, V | None]]:
         spans: list[tuple[int, V | None]] = []
@@ -254,7 +255,7 @@ class RunMap[V]:
 def batches[W](
     runs: Iterable[tuple[tuple[int, int], W]], keys: Iterable[tuple[bytes, W]]
 ) -> Iterator[tuple[Ids, W]]:
-    """Yields each run as a batch, and then each stretch of keys with an equal value."""
+    """Yields (ids, value) for each run, and then for each group of successive keys with an equal value."""
     for run, value in runs:
         yield Ids((run,)), value
     for value, same in groupby(keys, itemgetter(1)):

@@ -10,9 +10,9 @@ for the records before a time. A page is a MessagePack array of some dozen recor
 - A *view*, from which a snapshot is written, shares all pages. So it is made quickly, and another thread may read
   it while the original changes.
 
-Where one page ends and the next begins may differ between the nodes' copies of the *ledger*, the cluster's
-replicated state. Only ``size`` depends on that. All copies must decide alike, so no rule of the ledger may use
-``size``.
+The *ledger*, the cluster's replicated state, keeps its failed tasks in such records. Where one page ends and the
+next begins may differ between the nodes' copies of the ledger. Only ``size`` depends on that. All copies must
+decide alike, so no rule of the ledger may use ``size``.
 """
 
 from __future__ import annotations
@@ -56,7 +56,8 @@ class SortedRecords:
         """``_bounds[n]`` is the lowest name that belongs into page n + 1."""
         self._oldest = untracked([_NEVER])  # the earliest time in each page
         self._none_before = _NEVER
-        """No record is from before this time. So ``older`` can often answer without looking at each page."""
+        """A lower bound on the times of all records. So ``older`` can often answer without looking at each page.
+        ``remove`` does not raise it, but a complete pass of ``older`` does."""
 
     @property
     def size(self) -> int:
@@ -114,8 +115,8 @@ class SortedRecords:
         return RecordsView(untracked(self._pages.copy()))
 
     def restore(self, data: ByteReader) -> Iterator[list[bytes]]:
-        """Fills an empty table from the pieces of a view, and yields the records that it has read. The table is
-        complete only when the caller has taken all of them.
+        """Fills an empty table from the bytes that ``RecordsView.pieces`` has made, and yields the records of each
+        block. The table is complete only when the caller has taken all blocks.
 
         Raises ValueError or msgspec.DecodeError on damaged bytes."""
         last = b""
@@ -134,7 +135,7 @@ class SortedRecords:
 
     def _by_page(self, items: Iterable[bytes]) -> Iterator[tuple[int, list[bytes]]]:
         """Groups names or records by their page's number. The last page comes first, so the caller may divide or
-        delete each page without changing the numbers that follow."""
+        delete each page without changing the numbers that are still to be yielded."""
         ordered = sorted(items, reverse=True)
         at = 0
         for number, same in groupby(list(map(bisect_right, repeat(self._bounds), ordered))):

@@ -13,25 +13,27 @@ from oncekeeper.dedup.ids import TaskId
 
 
 class SubmitTimes(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The times are by the wall clock. If the task's message lacks one, or it lies in the future, it is replaced by
-    the time at which a node asked the ledger to let the task run."""
+    """The times are by the wall clock. If the task's message lacks a time, or the time lies in the future, the node
+    puts in the time at which it asks the ledger to let the task run."""
 
     at_ms: int
     """When the task was submitted."""
     expires_from_ms: int
-    """A task is cancelled if it still waits, even for a retry, after the handler's ``expires``. That counts from
-    this time: its submit, or its due time if later. If the task stands for others, it is the latest of them all."""
+    """The handler's option ``expires`` is a duration, which counts from this time: the task's submit, or its due
+    time if that is later. A task that still waits at the end of it, even for a retry, is cancelled. If the task
+    stands for others, this is the latest such time among it and them."""
     has_waited: bool = False
     """Whether the task had a delay or waited for other tasks (``after``), so that later submits may have overtaken
     it. With ``debounce``, this flag or ``has_moved`` makes the ledger look for a newer task that can stand for this
     one, so that old arguments do not run after newer ones."""
     has_moved: bool = False
-    """Whether the task was appended to the task log again: by a person's retry, or because it was delayed, and a
-    node has copied it there when it was due. Then its offset does not tell when it was submitted."""
+    """Whether the task was appended to the task log again: by a person's retry, or by a node when the task's delay
+    was over. Then its offset does not tell when it was submitted."""
     passes: bool = False
     """Whether this task may be overtaking an earlier one of its value, which still waits for its time or for other
     tasks. With ``debounce`` the ledger remembers for a while which task of a value was executed last, so that an
-    earlier one does not run after it. This flag makes it remember that for longer (raft/ledger/last_runs.py)."""
+    earlier one does not run after it. This flag makes the ledger remember that for longer
+    (raft/ledger/last_runs.py)."""
 
 
 class SubmitOrder(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -47,8 +49,8 @@ class SubmitOrder(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     def is_before(self, other: SubmitOrder) -> bool:
         """Whether this task was submitted first. Offsets decide if both tasks have one in the same partition,
-        because the clocks of two submitters may differ. Otherwise the times do, and if these are equal, the ids, if
-        both are numbers."""
+        because the clocks of two submitters may differ. Otherwise the times decide. If the times are equal, and
+        both ids are numbers, the lower id is first."""
         if self.partition == other.partition and self.offset is not None and other.offset is not None:
             return self.offset < other.offset
         if self.at_ms == other.at_ms and isinstance(self.id, int) and isinstance(other.id, int):

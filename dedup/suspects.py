@@ -2,16 +2,19 @@
 
 The *ledger* is the replicated record of tasks, and *ledger time* the clock that its replicas share. A *claim* is
 the right to run a task, and its *fence* is a number that grows with each claim of the task. Its *holder* is the
-node or remote worker that had it, and an *incarnation* is a number that grows when that program joins again after
-it has lost its registration, and for a node also with each start. A *range id* is a task's number; a *run* is
-consecutive ones. Other tasks have 16 bytes as their id (a *key*), such as the hash of an idempotency key.
+node or remote worker that had the claim. Holders register in the ledger. The holder's *incarnation* is a number
+that grows when it registers again after it has lost its registration. A node's incarnation also grows with each
+start. A *range id* is a task's number; a *run* is consecutive ones. Other tasks have 16 bytes as their id (a
+*key*), such as the hash of an idempotency key.
 
 A suspect stays until evidence closes it: *testimony* (the holder's report from its own records), the handler's
-check (a user's function that looks for the effect) or its policy for doubts, or a person's decision. The
-testimonies "started", "unknown" and "ran on" (after its silent holder should have killed it) close nothing, and the
-suspect only records which incarnation gave them. "Finished" and "failed" close it, and so does "never started" if
-no testimony was recorded before. Once an incarnation is in ``Suspect.testified``, its later testimonies do not
-change the suspect. A suspect that is left to a person is *held*.
+check (a user's function that looks for the effect) or its policy for doubts, or a person's decision. A suspect that
+waits for a person's decision is *held*; that has nothing to do with its holder.
+
+Three testimonies close nothing: "started", "unknown", and "ran on" (the task still ran when its silent holder
+should have killed it). The suspect only records which incarnation gave them. "Finished" and "failed" close it, and
+so does "never started" if no testimony was recorded before. Once an incarnation is in ``Suspect.testified``, its
+later testimonies do not change the suspect.
 """
 
 from __future__ import annotations
@@ -30,8 +33,9 @@ from oncekeeper.dedup.ids import Ids, TaskId
 TESTIMONIES_MAX = 8
 HELD_WITHOUT_MESSAGE = "restore:missing"
 """``Suspect.held_by`` if a recovery from a backup holds a task without parking its message (see ``is_parked``).
-Either the task log lacks that message, or the task was dead and still waits in the log, but its dead letter is
-gone. If a node reads the message later, it holds the task in the usual way, which replaces this word."""
+That happens if the task log lacks the message. It also happens if the restored ledger has the task as failed for
+good, and the task still waits in the log, but its *dead letter* (the copy that is kept for a retry) is gone. If a
+node reads the message later, it parks the message and holds the task in the usual way, which replaces this text."""
 WAS_MISSING = "it had started, but the task log lacked it when the cluster was recovered"
 """``Suspect.held_reason`` of a task in doubt that is held as HELD_WITHOUT_MESSAGE because the task log lacks it.
 The recovery has other texts for a task whose dead letter is gone, and for one that a running handler had submitted,
@@ -58,24 +62,30 @@ class Suspect(msgspec.Struct, frozen=True, array_like=True, tag="s"):
     incarnation: int  # of the holder, when it had the claim
     attempt: int  # which attempt of the task the claim was for, from 1
     why: str
-    """How the claim was lost. "lapsed": the holder went silent. "replaced": a later incarnation of it has joined
-    (but a remote worker that was known to be silent before counts as "lapsed"). "left": it has signed off. A
-    recovery from a backup signs off all holders in the backup, and itself after its own claims. "doubt": the holder
-    itself has reported that it does not know the result, as when a worker process dies or is killed at the time
-    limit. Or it has not started the task, because that may have run before: so long ago that it is forgotten, in
-    another queue of its handler, or as a workflow's step before a restore."""
+    """How the claim was lost:
+
+    - "lapsed": the holder went silent. The word is also used if a remote worker registers again after the ledger
+      has noticed its silence.
+    - "replaced": a later incarnation of the holder has registered.
+    - "left": the holder has signed off. A recovery from a backup signs off all holders that the backup has. The
+      recovery also claims tasks itself, and then signs off, which puts these in doubt.
+    - "doubt": the holder itself has reported that it does not know the result, as when a worker process dies or is
+      killed at the time limit. The holder also reports this instead of starting a task that may have run before: so
+      long ago that the ledger has forgotten it, in another queue of its handler, or as a workflow's step before a
+      restore."""
     since_ms: int
-    """When the claim became a suspect. Two waits count from here: for a check that cannot tell yet, and for an
-    outside program that may have fetched the task from a lost node."""
+    """When the claim became a suspect. Nodes count two waits from here. One is how long they repeat a check that
+    cannot tell yet. The other is for a program outside of the cluster, which may have fetched the task from the
+    lost holder, and may still run it."""
     testified: tuple[int, ...] = ()
     """The incarnations of ``node`` whose testimony has closed nothing, in the order in which they gave it; at most
     TESTIMONIES_MAX. If ``why`` is "doubt", the holder's report of that doubt is the first. While this is empty, a
     node waits for a testimony (at most for its setting ``testimony_wait_ms``) before it applies the policy or
     check."""
     held_by: str = ""
-    """Who has left this suspect to a person; empty if nobody has. "policy:hold": a node, for any reason, such as
-    the handler's policy or a check that cannot tell. "restore" or HELD_WITHOUT_MESSAGE: a recovery from a backup.
-    Testimony can still close a held suspect."""
+    """Who has left this suspect to a person; empty if nobody has. "policy:hold": a node. Despite the word, the
+    reason may be any, such as the handler's policy or a check that cannot tell. "restore" or HELD_WITHOUT_MESSAGE:
+    a recovery from a backup. Testimony can still close a held suspect."""
     held_reason: str = ""
     """Why a person must decide, in words for people; empty while the suspect is not held."""
 

@@ -3,12 +3,14 @@
 A task is *new* if it has no state here and is not executed. A submit gives it no state. It gets one when it is
 first claimed, rescheduled, cancelled, or replaced by another task.
 
-The kind of its state decides which of two maps has an id. The states of tasks that have not ended are usually few,
-and change often: ``unended`` keeps them as objects. The options ``unique`` and ``debounce`` let one task run in
-place of its duplicates. Those stay in ``unended`` until it ends, and then count as executed if it is, and else as
-cancelled. *Dead letters* (tasks that have failed, and run again only if a person says so) and cancelled tasks,
-such as those that did not start before their deadline, may be millions, and hardly ever change: ``failed`` keeps
-their states as bytes.
+Each id is in at most one of two maps, by the kind of its state. The states of tasks that have not ended are usually
+few, and change often: ``unended`` keeps them as objects. The options ``unique`` and ``debounce`` let one task run
+in place of its duplicates. The duplicates stay in ``unended`` until that task ends. They then count as executed if
+that task was executed, and else as cancelled.
+
+*Dead letters* (tasks that have failed, and run again only if a person says so) and cancelled tasks, such as those
+that did not start before their deadline, may be millions, and hardly ever change: ``failed`` keeps their states as
+bytes.
 """
 
 from __future__ import annotations
@@ -24,7 +26,7 @@ from oncekeeper.dedup.suspects import Suspect
 TaskValue = OpenClaim | Suspect | Waiting | Dead | Cancelled | Closed | MergedTask
 """A task's state, in this order: claimed (a node or remote worker may run it), in doubt (it may or may not have
 taken effect), waiting for an attempt, a dead letter, cancelled, closed (a dead letter that was given up for good,
-so that it cannot be retried by itself), or replaced by another task."""
+so that only a retry of its whole workflow can reopen it), or replaced by another task."""
 FAILURES = (Dead, Cancelled)  # Closed is a kind of Cancelled
 
 

@@ -1,10 +1,10 @@
 """``ValueRule``: what a handler declares for each value of its arguments, such as each customer.
 
-A handler's option ``per`` names some of its arguments, such as ``account_id``. What a task's arguments (its *body*)
-have there is the task's *value*. The task may start only with a *permit* for that value, which the *ledger* (the
-replicated record of tasks) gives as the rule allows. A task may still wait after it has got its permit, for example
-for a worker or a debounce. Workers, task messages and the ledger all use this one definition of a rule. In messages
-it is a text:
+A handler's option ``per`` names some of its arguments, such as ``account_id``. What a task passes for these
+arguments is the task's *value*. (All its arguments together are its *body*.) The task may start only with a
+*permit* for its value, which the *ledger* (the replicated record of tasks) gives as the rule allows. A task may
+still wait after it has got its permit, for example for a worker or a debounce. Workers, task messages and the
+ledger all use this one definition of a rule. In messages it is a text:
 
     account_id concurrency=2 starts=10 window_ms=60000
 """
@@ -46,24 +46,24 @@ class ValueRule(msgspec.Struct, frozen=True, array_like=True, cache_hash=True, d
     unique: Literal["", "waiting", "unfinished"] = ""
     """A new task is *merged* into an earlier one of its value: only the earlier one runs, for both. That happens
     while no node has claimed the earlier one for a run ("waiting"), or while it has not ended ("unfinished"). If
-    the earlier one fails for good or is cancelled, the merged ones are cancelled. In some cases the new task runs
-    itself, as when the earlier one has submitted it, or when the ledger has half of the task states that it may
-    store, and must keep the remaining room for claims (raft/ledger/values.py)."""
+    the earlier one fails for good or is cancelled, the merged ones are cancelled. In some cases the new task is not
+    merged, and runs: for example if the earlier one has submitted it, or if the ledger's table of task states is
+    half full, so that the remaining room must be kept for claims (raft/ledger/values.py)."""
     debounce_ms: _Time = 0
-    """A task waits this long after its submit, or after it became ready if that was later, as with a delay. A newer
-    task of its value replaces it until a node has claimed it."""
+    """A task waits this long after its submit, or after it became ready if that was later, as at the end of a
+    delay. Until a node has claimed it for a run, a newer task of its value replaces it."""
     debounce_max_ms: _Time = 0
     """Each newer task begins that wait anew. But the wait ends at the latest this long after the first task began
     to wait. This must be at least ``debounce_ms``, so a debounce always has such a bound."""
     defaults: str = ""
-    """The function's default arguments, as a JSON object without spaces: what counts for a name in ``per`` if the
-    body lacks it. With ALL_ARGUMENTS it has only digests of the defaults, because these may be long or secret. It
-    then also says which arguments are sets, times or decimals, whose JSON may differ although they are equal
-    (oncekeeper/message/value_forms.py)."""
+    """The handler's default arguments, as a JSON object without spaces. If a body lacks a field that ``per`` names,
+    the default goes into the value instead. With ALL_ARGUMENTS the object has only digests of the defaults, because
+    these may be long or secret. It may then also say which arguments are sets, times or decimals. Two equal ones
+    may differ in their JSON, and must still give the same value (oncekeeper/message/value_forms.py)."""
     call: str = ""
     """Set if the body has the arguments in ``args`` and ``kwargs``, as with Celery's and Django's tasks
     (oncekeeper/message/calls.py). "a,b;c" says that the function takes a and b by position or name, and c only by
-    name. Names that ``per`` does not need are left out: ",b;" says that b is the second parameter."""
+    name. Names that ``per`` does not need are left empty: ",b;" says that b is the second parameter."""
 
     @cached_property
     def merges(self) -> bool:
@@ -82,24 +82,25 @@ class ValueRule(msgspec.Struct, frozen=True, array_like=True, cache_hash=True, d
 
     @cached_property
     def at_once(self) -> int:
-        """How many tasks of one value may run at the same time; 0: no limit. With ``unique="unfinished"`` only one
-        runs, whatever this says (``takes_turns``)."""
+        """How many tasks of one value may run at the same time; 0: no limit. With ``unique="unfinished"``,
+        ``takes_turns`` lets only one run, even if this is 0 or above 1."""
         return 1 if self.keeps_order else self.concurrency
 
     def is_like(self, other: ValueRule) -> bool:
         """Whether the rules agree in ``per``, ``ordered`` and ``unique``, and both or neither have a debounce.
-        ``defaults`` and ``call`` are not compared, although they may give a task another value.
+        ``defaults`` and ``call`` are not compared, although a change of them may change a task's value.
 
-        A permit records the rule under which it was given. After a deploy, it gets the new rule only if the two are
-        alike and its task is not running. Otherwise it keeps the old one."""
+        A permit records the rule under which it was given. After a deploy, the permit gets the new rule only if the
+        two are alike and its task is not running. Otherwise it keeps the old one."""
         kinds = [(rule.per, rule.ordered, rule.unique, bool(rule.debounce_ms)) for rule in (self, other)]
         return kinds[0] == kinds[1]
 
     @property
     def grouping(self) -> str:
-        """``per`` and ``ordered`` as one text, which the ledger notes for each ordered or debounced handler. If
-        a deploy changes it, earlier tasks may be in another partition than the later ones of their value, so the
-        nodes look for them. A change of ``defaults`` or ``call`` does not show here."""
+        """``per`` and ``ordered`` as one text, which the ledger notes for each ordered or debounced handler.
+        Submitters put the tasks of one value into one partition of the task log. If a deploy changes this text, a
+        value's earlier tasks may be in another partition than its later ones. The nodes then search all partitions,
+        to keep the order. A change of ``defaults`` or ``call`` does not show here."""
         return f"{self.per} {self.ordered}"
 
     @property
@@ -156,8 +157,8 @@ def rule_in_force(declared: str, carried: str) -> str:
     """Returns the text of the rule that a task obeys. ``declared``: the rule in this node's code; ``carried``: the
     rule that the submitter has put into the task's message. "" stands for no rule.
 
-    During a deploy nobody knows which of the two is newer. So the code's rule counts, unless it promises less: an
-    order is more than a debounce, a debounce more than any other rule, and each rule more than none."""
+    During a deploy nobody knows which of the two is newer. So ``declared`` counts, unless ``carried`` is stricter.
+    From the strictest down, the levels are: an order, a debounce, any other rule, no rule."""
     return declared if carried == declared or _strictness(carried) <= _strictness(declared) else carried
 
 

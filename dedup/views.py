@@ -3,7 +3,8 @@
 Such an object holds, for example, the *keys* (hashed ids) of executed tasks. Taking a view is quick, because the
 keys are not copied then. Instead, the object tells its views what it is about to change, and a view keeps the old
 value. So writing a *snapshot* (the stored state) of fifty million keys does not stop the thread that adds keys, and
-needs memory only for what changes meanwhile, and for a copy of the Bloom filters that still get keys.
+needs memory only for what changes meanwhile, and for a copy of those Bloom filters (which speed up the look-up of
+keys) that still get keys.
 
 This is safe between two threads, because CPython runs the simple list, dict and bitarray operations that views use
 as one step each. The object must call its views *before* it changes a value. The reader must first copy the present
@@ -11,8 +12,8 @@ value, and only then look whether the view has kept an old one. In the reverse o
 between.
 
 To store a snapshot of the ids of executed tasks, the event loop makes such a view, and a thread writes it to the
-snapshot's file. We do not fork for that, because Python's reference counts would double the memory, and a fork is
-unsafe in a process with threads.
+snapshot's file. We do not fork for that. Updates of reference counts would make the kernel copy the shared pages,
+which doubles the memory. And a fork is unsafe in a process with threads.
 
 The executed keys are in one table for each period of time (dedup/key_generation.py), and only the newest table gets
 keys. So each older table could be written once, to a file of its own. We do not do that, because the newest table

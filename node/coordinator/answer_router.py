@@ -1,14 +1,15 @@
 """Passes each answer of the *ledger*, the cluster's replicated record of tasks, on to the tasks that it concerns
-(no I/O). node/coordinator/claimer.py has made the proposal, and its *ticket* lists what was asked, in the order of
-the commands.
+(no I/O). A *proposal* is the commands that the node sends to the ledger together (node/coordinator/claimer.py). Its
+*ticket* lists what was asked, in the order of the commands.
 
 A *claim* asks for the right to run tasks, and a *settlement* tells how their attempt has ended. A *ruling* cancels
-tasks, or decides whether an attempt with an unknown result took effect. With the handler's option ``per``, an
-*admit* first asks for a task's *permit*, for which the task waits in the *line* of its value, such as one customer.
+tasks, or decides whether an attempt with an unknown result took effect. With the handler's option ``per``, limits
+or an order hold for each *value*, such as each customer. A task of such a handler also needs a *permit*. It waits
+for that in its value's *line*, and the command that asks for it is an *admit*.
 
-A *piece* is a part of one batch of tasks, or single tasks that the node has joined. A *span* is the ledger's answer
-for several ids in a row. A node holds its claims under its *session*, and a remote worker under its *lease*. Both
-end unless they are renewed.
+A *piece* is tasks that the node handles together. A *span* is the ledger's answer for several ids in a row. A
+node's registration in the ledger is its *session*, and a remote worker's is its *lease*. Claims belong to one of
+these, and both end unless they are renewed.
 """
 
 from __future__ import annotations
@@ -30,18 +31,21 @@ class AnswerRouter:
     def __init__(self, state: CoordinatorState, intake: Intake, dispatcher: Dispatcher) -> None:
         self._state = state
         self._lanes = state.lanes  # counts the claimed tasks of each pool of workers
-        self._ledger = state.ledger  # this node's replica
+        self._ledger = state.ledger  # this node's replica of the ledger
         self._settings = state.settings
         self._claimed_ids = state.claimed_ids  # the ids that this node has claimed or is claiming
         self._gate = state.gate  # says how much the limits of queues and handlers let this node claim
         self._intake = intake  # gets the tasks that were not granted, and decides where they wait next
-        self._line_up = intake.line_up  # queues tasks for a later claim; without a permit, in their line
+        self._line_up = intake.line_up  # queues tasks for a later claim, or for a permit if they lack one
         self._dispatcher = dispatcher
         """Gets the granted tasks for the workers, and the answers to settlements."""
 
     def route(self, ticket: Ticket, answers: tuple[object, ...]) -> None:
-        """``answers``: one for each command of the proposal. Their order is: settlements, rulings, the admits that
-        must precede the claims (``goes_first``), claims, and the other admits. Further answers are not read."""
+        """``answers``: one for each command of the proposal. Their order is: settlements, rulings, the admits with
+        ``goes_first``, claims, and the other admits. Further answers are not read.
+
+        An admit goes first if the proposal also claims its tasks. So does an admit under the option ``unique``, so
+        that its tasks can still be merged into an earlier task before that one is claimed."""
         if ticket.claims:
             self._lanes.round_trip.answered(self._state.now_ms - ticket.claims[0].asked_ms)
         rest = iter(answers)
@@ -53,7 +57,7 @@ class AnswerRouter:
                 self._intake.back(piece)
         early = [(admitting, next(rest)) for admitting in ticket.admits if admitting.goes_first]
         for admitting, answer in early:
-            if admitting.is_claimed:  # this proposal also claims them, and that answer says how they go on
+            if admitting.is_claimed:  # the answer to their claim, below, decides where these tasks go
                 self._state.admissions.answered(admitting, answer, self._state.now_ms)
         for claiming in ticket.claims:
             self._claim_answered(ticket.session, claiming, next(rest))
@@ -69,8 +73,9 @@ class AnswerRouter:
         spans = self._state.admissions.answered(admitting, answer, self._state.now_ms)
         for piece, span in share_out(admitting.pieces, spans) if spans else ():
             piece.enter(SliceState.SORTING)
-            # For an admit, SETTLED means that the task has its permit. LIMITED: none is free, or the whole command
-            # was refused. UNALLOCATED: the task's id is a number that the cluster has never given out.
+            # For an admit, SETTLED means that the task has its permit. LIMITED: no permit is free, or the whole
+            # command was refused. UNALLOCATED: the task's id is a number that the cluster has never given out, so
+            # ``refuse`` makes it a dead letter (a task that has failed for good).
             if span.outcome is Outcome.SETTLED:
                 admitted.append(piece)
             elif span.outcome is Outcome.LIMITED:
@@ -82,25 +87,26 @@ class AnswerRouter:
         self._intake.admitted(admitted, admitting.rule)
 
     def _refused(self, claiming: Claiming, piece: TaskSlice, answer: object) -> None:
-        """The claim was refused for a reason that is not about the tasks, such as the end of this node's
-        session."""
+        """Lets the piece wait again. Its claim was refused for a reason that is not about the tasks, such as the
+        end of this node's session."""
         if claiming.is_at_once:
             # Admit and claim were sent in one proposal, so the admit may have failed, too. Then the task has no
-            # permit, and must return to its line: while it waited elsewhere, it would hold up the tasks behind it.
+            # permit. It returns to its line without the pause below, because the later tasks of that line cannot go
+            # on without it.
             self._line_up.add(piece)
         elif answer is m.LOG_UNCONFIRMED and self._state.partitions.is_ours(piece):
-            # The *task log* stores the tasks. A *recovery* restarts the cluster from a copy of its ledger, and
-            # notes that in the log. So before tasks start, the log must confirm that no recovered cluster has
-            # replaced ours, and must note for a later recovery that they may have started. The log has not done
-            # that in time, so this node has not sent the claim, or has given it back. Queue the tasks again without
-            # the pause below: the next claim waits for the log anyway, and during a pause less urgent tasks would
-            # overtake them.
+            # Before tasks start, the node needs two things from the *task log*, which stores the tasks. Both guard
+            # against second runs after a *recovery*, a restart of the cluster from a copy of its ledger. The log
+            # must confirm that no recovered cluster has replaced ours. And it must store, for a later recovery,
+            # that these tasks may have started. The log has not done that in time, so this node has not sent the
+            # claim, or has given it back. Queue the tasks again without the pause below: the next claim waits for
+            # the log anyway, and during a pause less urgent tasks would overtake them.
             self._intake.back(piece)
-        else:  # ask again after a short pause, as for tasks that another node holds
+        else:  # ask again after a short pause, as if another node had the claim (HELD)
             self._intake.wait(piece, self._settings.held_look_ms, Outcome.HELD)
 
     def _closed(self, piece: TaskSlice) -> None:
-        """This node has no claim on the piece any more."""
+        """Stops counting the piece as claimed, because its claim was not granted."""
         self._claimed_ids.leave(piece)
         self._lanes.left(piece)
 
@@ -120,9 +126,10 @@ class AnswerRouter:
                     self._dispatcher.granted(part, span, past, session, claiming, asked_ms)
                 continue
             self._closed(piece)
-            # LIMITED: a limit allows no more now or has just changed, or the task lacks its permit. UNALLOCATED:
-            # the id is a number that the cluster has never given out. LAPSED: the session or the remote worker's
-            # lease has ended, or was not renewed in time and gets no claims until it is.
+            # LIMITED: a limit of rate or concurrency allows no more tasks now, or has just changed, or the task
+            # lacks its permit. UNALLOCATED: the id is a number that the cluster has never given out. LAPSED: the
+            # session or the remote worker's lease has ended, or was not renewed in time and gets no claims until it
+            # is.
             if span.outcome is Outcome.LIMITED:
                 self._line_up.add(piece)
                 continue

@@ -3,32 +3,34 @@
 The others are on disk, in one of two places. The *log* has the submitted tasks in partitions, which the node reads
 in order. A task that it reads and does not keep is *left* there: the node notes its offset, and gets it back by a
 *second read*. The *store* is a table of waiting tasks beside the log, from which the node *fetches* them. A *piece*
-is a part of one batch of tasks, or single tasks that the node has joined. ``piece.row`` is its row in the store
-(one of them, if it is joined), or None if it came from the log.
+is tasks that the node handles together: a part of one submitted batch, or single tasks that it has joined.
+``piece.row`` is the piece's row in the store (for joined tasks, one of their rows), or None if it came from the
+log.
 
 A node has room for ``ready_max`` tasks that wait only for a worker and their *claim*, the grant of the *ledger*
 (the cluster's replicated record of tasks) to run them. The tasks of one handler in one queue are a *stream*. No
-stream may take all of the room, or the node would not even read the tasks that stand behind it. So a stream's
-*share* is only as large as the room that is still unused, down to a small minimum (Choudhury and Hahne, "Dynamic
-Queue Length Thresholds for Shared-Memory Packet Switches", IEEE/ACM Transactions on Networking 6 (2), 1998).
+stream may take all of the room, or the node would not even read the tasks of other streams that stand later in the
+log. So a stream's *share*, the number of tasks that it may have in memory, equals the room that is still unused,
+but has a small minimum (Choudhury and Hahne, "Dynamic Queue Length Thresholds for Shared-Memory Packet Switches",
+IEEE/ACM Transactions on Networking 6 (2), 1998).
 
 Each priority given at a submit makes a separate stream, and so does a delay: a stream's name is (queue, handler,
 priority or None, whether delayed). So a flood of ordinary tasks cannot keep an urgent one out of memory, nor the
 reverse.
 
-A stream is *slow* if its queue or handler has a limit of rate or concurrency, if its tasks count as long (they are
-declared so, take over about 0.1 s on average, or one is stuck at a worker), or if they wait for an outside program
-to pull them. Such a stream may keep its room for days, so it gets much less, and an equal part for each partition.
-Thus each partition has room for its oldest tasks.
+A stream is *slow* if its queue or handler has a limit of rate or concurrency, if its tasks count as long (the
+handler declares that, they take over about 0.1 s on average, or one is stuck at a worker), or if they wait for an
+outside program to ask for them. Such a stream may keep its room for days, so its share is much smaller, and is
+divided equally among the partitions. Thus each partition has room for its oldest tasks.
 
     a task for which there is no room   waits          and comes back
     if it was just read from the log    in the log     by a second read
     if it came from the store           in the store   by another fetch
     if it has been in memory            in the store   by a fetch, once the node has written it there
 
-In the last two cases, only a slow stream sends tasks away because of their number, once it has twice its share.
-Other streams may keep any number of them. And some tasks are not left in the log, however little room there is
-(``_may_be_left``).
+In the last two cases, a slow stream has room for twice its share, and other streams for any number of tasks. But
+any stream sends tasks to the store for the reasons below: retries, delayed, heavy and old tasks. And some tasks are
+not left in the log, however little room there is (``_may_be_left``).
 
 A retry queues up behind the tasks that wait already, like a new task. So it waits in the store while other tasks of
 its stream and partition wait on disk for room. Otherwise tasks that are tried again and again would keep their room
@@ -38,10 +40,10 @@ Tasks with large arguments (*bodies*) are *heavy*, and are bounded by their byte
 (node/coordinator/base/body_room.py). ``piece.weight`` is the bytes of all bodies in a heavy piece's batch, and 0
 for all other pieces.
 
-A partition's *position* is the offset at which its next owner would begin to read. It cannot pass a task that waits
-only in the log. The next owner would read all later tasks again, and only the ledger keeps those from running
-twice. But the ledger forgets after some weeks that a task with an idempotency key was executed. So tasks that have
-waited for a day are *old*: they go to the store, and the position moves on.
+A partition's *position* is the offset at which its next owner would begin to read. It cannot move past a waiting
+task that has no row in the store. So the next owner would read all later tasks again, even executed ones, and only
+the ledger keeps those from running twice. But the ledger forgets after some weeks that a task with an idempotency
+key was executed. So tasks that have waited for a day are *old*: they go to the store, and the position moves on.
 """
 
 from __future__ import annotations
@@ -63,17 +65,18 @@ from oncekeeper.node.coordinator.waiting.delays import Delays
 from oncekeeper.node.coordinator.waiting.second_copies import SecondCopies
 
 SLOW_PART = 16
-"""A slow stream gets 1 / SLOW_PART of the unused room, for all partitions together. The same part of ``ready_max``
-is the least share of a stream that is not slow and has no priority."""
+"""A slow stream gets 1 / SLOW_PART of the unused room, for all partitions together. A stream that is not slow, and
+has no priority, gets at least ``ready_max`` / SLOW_PART."""
 PRIORITY_PART = 256
 """The least share of a stream that has a priority, and is not slow, is only 1 / PRIORITY_PART of ``ready_max``. A
 handler may have many such streams, and together they must not fill the room."""
 SLOW_TASKS_MIN = 2
 """A slow stream's least share in each partition: one task to claim, and one more for the limit to refuse. The node
-needs that refusal, because only a refused claim gives it a place among those who wait for the limit."""
+needs that refusal, because the ledger queues a node up for a limit only when it refuses the node's claim."""
 OLD_MS = 86_400_000  # tasks are old after this wait, or sooner if the ledger forgets early (``take_old``)
 OLD_LOOKS = 288
-"""How many times a node looks for old tasks in the wait that makes a task old: with a day, every five minutes."""
+"""The time between two looks for old tasks is the age that makes a task old, divided by this: five minutes if that
+age is a day."""
 OLD_LOOK_MS_MIN = 100  # the least time between two such looks
 
 
@@ -91,15 +94,15 @@ class Backlog:
     """Counts the bytes of the heavy tasks in memory."""
     _copies: SecondCopies
     """On Kafka, holds tasks that were just read, while the node finds out whether their idempotency key was
-    submitted before. They will soon need room, so they count for their stream already."""
+    submitted before. They will soon need room, so they count against their stream's share already."""
 
     store: Delays | None = field(default=None, init=False)
-    """The node's access to the store. Its ``left`` lists the rows that wait there only for room. None while the
-    ledger's version allows nodes of an old release, which might not fetch such rows. Then no task is sent to the
-    store for lack of room."""
+    """The node's access to the store. ``store.left`` lists the rows that wait there only for room. The field is
+    None while the cluster may have nodes of an old release (as the ledger's version tells), which might not fetch
+    such rows. Then no task is sent to the store for lack of room."""
     _old_ms: int = field(default=0, init=False)
-    """Tasks that have been ready to run since before this time (wall clock) are old. 0: none are, from the
-    node's start until its second look for old tasks."""
+    """Tasks that have been ready to run since before this time (wall clock) are old. It is 0, and no task is old,
+    until the node's second look for old tasks (``take_old``)."""
     _old_look_ms: int | None = field(default=None, init=False)
     """When to look for old tasks again (monotonic clock). None before the first call of ``take_old``."""
     _stored_bytes: dict[StreamName, int] = field(factory=dict, init=False)
@@ -118,8 +121,8 @@ class Backlog:
         """Returns how many more tasks may be read or fetched; 0 or less: none.
 
         Slow streams must not stop the reading for all others. So together they count for at most half of the room.
-        The exception is when the list of rows that wait in the store for room is full: then further tasks of slow
-        streams would have to stay in memory, so all count.
+        But they count in full while ``store.left`` is full, because their further tasks could not go to the store,
+        and would stay in memory.
         """
         if self._bodies.free <= 0:
             return 0
@@ -143,8 +146,8 @@ class Backlog:
 
     def _share(self, stream: StreamName, partition: int) -> tuple[int, int]:
         """Returns how many tasks the stream may keep in memory, and how many it has. For a slow stream both numbers
-        are of this partition, else of the whole node. Tasks that ``_copies`` is still looking up count only for
-        their own partition."""
+        are of this partition, else of the whole node. The second number includes the stream's tasks in ``_copies``,
+        but always only those of this partition."""
         unused = self._unused()
         counts = self._lanes.counts
         coming = self._copies.looked_up_of(stream, partition)
@@ -161,8 +164,8 @@ class Backlog:
         return share - waiting if 2 * waiting <= share and self._bodies.wants(stream, partition) else 0
 
     def wanted_from_store(self, stream: StreamName, partition: int) -> int:
-        """Like ``wanted``, but fewer if the stream's heavy tasks have found no room before. Further tasks would
-        be fetched in vain."""
+        """Like ``wanted``, but fewer if the stream's heavy tasks have found no room before. Otherwise the node
+        would fetch tasks only to leave them in the store again."""
         wanted = self.wanted(stream, partition)
         if size := self._stored_bytes.get(stream):
             # All partitions together fetch up to a quarter of the free bytes.
@@ -171,14 +174,14 @@ class Backlog:
 
     def wanted_from_log(self, stream: StreamName, partition: int, left: LeftStream) -> int:
         """Like ``wanted``. ``left``: the tasks that the stream has left in this partition. If they are old, it
-        wants a full read whatever room it has, to move them to the store."""
+        wants as many as one read may bring, even without room, because they will move to the store."""
         return self._settings.read_max if self._is_old(left.since_ms) else self.wanted(stream, partition)
 
     # --- tasks in the log -------------------------------------------------------------------------------------
 
     def admit(self, partition: int, pieces: Iterable[TaskSlice]) -> Iterator[TaskSlice]:
-        """Takes tasks that were just read. Yields those that have room or may not be left, and leaves the others in
-        the log."""
+        """Takes tasks that were just read. Yields those that have room or must not be left in the log, and leaves
+        the others there."""
         for piece in self._admitted(partition, pieces):
             if piece.weight:
                 self._bodies.add(piece)
@@ -189,10 +192,11 @@ class Backlog:
         rooms: dict[StreamName, int] = {}
         for piece in pieces:
             stream = stream_name(piece.batch)
-            # Tasks whose message has a rule of ``per`` are never left in the log (see ``_may_be_left``). If only
-            # their handler's code has the rule, they are kept, too, unless their stream has left tasks in this
-            # partition already. Then they must be left: a second read takes all of the stream's tasks from the
-            # first left one on, so the node would get them twice.
+            # A rule of ``per`` sets limits or an order for each customer, say. Tasks whose message has such a rule
+            # are never left in the log (see ``_may_be_left``). If only their handler's code has the rule, the node
+            # keeps them, too, unless some tasks of their stream are left in this partition already. A second read
+            # takes all of the stream's tasks from the first left one on. So if the node kept these now, it would
+            # get them twice.
             if not _may_be_left(piece) or (stream not in left and self._lanes.rule_of(piece) is not None):
                 yield piece
                 continue
@@ -251,8 +255,9 @@ class Backlog:
     # --- tasks for the store ----------------------------------------------------------------------------------
 
     def admit_due(self, piece: TaskSlice) -> bool:
-        """Takes tasks that were fetched from the store, and counts their bodies as in memory. Returns False if
-        there is no room for these: then the caller leaves the tasks in the store."""
+        """Takes tasks that were fetched from the store, and counts their bodies as in memory. Returns False if the
+        bodies are heavy and find no room, and the tasks may wait in the store: then the caller leaves them
+        there."""
         stream = stream_name(piece.batch)
         if not piece.weight:
             self._stored_bytes.pop(stream, None)
@@ -263,12 +268,12 @@ class Backlog:
         return True
 
     def divide(self, piece: TaskSlice) -> tuple[TaskSlice | None, TaskSlice | None]:
-        """Divides tasks that may be claimed into those that wait in memory, and those that wait in the store. None:
-        there are no such tasks."""
+        """Divides tasks that may be claimed. Returns (the part that waits in memory, the part that must go to the
+        store), with None for an empty part."""
         if self._must_go(piece):
             return None, piece
-        # A piece with a ``sort_key`` has its place in the order already, for example after a limit has refused its
-        # claim.
+        # ``sort_key`` is a piece's place among the tasks that wait for a claim. A piece that has one was queued
+        # before, and stays in memory, for example after a limit has refused its claim.
         if piece.sort_key is not None:
             return piece, None
         is_retry = any(is_retry for _, is_retry in self._ledger.retries(piece.ids))
@@ -312,15 +317,15 @@ class Backlog:
         return piece.part(0, room), piece.part(room, piece.count - room)
 
     def _must_go(self, piece: TaskSlice) -> bool:
-        """Whether the tasks are old and only in the log, so that they keep the position from moving. In a partition
-        that belongs to a paused queue they may stay: no later task runs there, so none could run twice after the
-        ledger has forgotten it."""
+        """Whether the tasks are old and have no row in the store, so that they keep the position from moving. In a
+        partition that belongs to a paused queue they may stay: no later task runs there, so none could run twice
+        after the ledger has forgotten it."""
         is_old = piece.row is None and self._is_old(piece.ready_ms)
         return is_old and not self._partitions.is_paused(piece.partition)
 
     def _is_old(self, since_ms: int) -> bool:
-        """Whether tasks that could run since this time (wall clock; 0: unknown) are old. None are while no more
-        tasks may wait in the store."""
+        """Whether tasks that have been ready to run since this time (wall clock; 0: unknown) are old. Always False
+        while ``_may_store`` is False."""
         return 0 < since_ms < self._old_ms and self._may_store
 
     def take_old(self, now_ms: int, wall_ms: int) -> list[TaskSlice]:
@@ -343,6 +348,6 @@ class Backlog:
 def _may_be_left(piece: TaskSlice) -> bool:
     """Whether the tasks may be left in the log. Delayed tasks may not, because the node would not notice when they
     are due. Nor may those whose message has a rule of ``per``, such as one task at a time for each customer: one
-    customer's backlog would hide all other customers. Nor may an entry without a handler, which could not be
-    decoded, and becomes a dead letter."""
+    customer's tasks could fill the stream's share, and those of all other customers would stay unread. Nor may an
+    entry without a handler, which could not be decoded, and becomes a dead letter."""
     return bool(piece.batch.handler) and not piece.batch.per and not is_delayed(piece.batch)
