@@ -1,8 +1,8 @@
 """Reads the waiting tasks of some handlers from all partitions, page by page. Only ``step`` does I/O.
 
 This finds *strays*. Tasks that must run in order, such as those of one customer, normally share a partition. A
-stray was submitted without knowing that, so it may stand in any partition. A waiting task may have moved
-to the *store*, a table beside the log, so a search may read that, too.
+stray's submitter did not know of that order, so the stray may be in any partition. A waiting task may have moved to
+the *store*, a table beside the log, so a search may read that, too.
 
 A handler's option ``per`` names the arguments that make up a task's *value*, such as a customer. The handler's
 *rule* is ``per`` together with the options that hold for each value (dedup/value_rules.py). With ``ordered``, the
@@ -10,8 +10,9 @@ tasks of a value run in order. With ``debounce``, a newer task replaces a waitin
 Each message carries the whole rule as its submitter knew it, as a text in ``batch.per``.
 
 Usually there is no stray, but there may be millions of other tasks. So a search at first only tests each task
-(``has_strayed``), and reports nothing. If it meets a stray, it begins again at the *committed offsets*, below which
-all waiting tasks are in the store. It then reads the store, too, and reports all tasks of these handlers."""
+(``has_strayed``), and reports nothing. If it meets a stray, it begins again at each partition's *committed offset*,
+below which all waiting tasks are in the store. It then reads the store, too, and reports all tasks of these
+handlers."""
 
 from __future__ import annotations
 
@@ -29,31 +30,33 @@ from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.message.value_keys import value_keys
 
 PAGE_TASKS = 1_024
-"""About how many tasks a page has; a large batch or row may exceed it. Few, because the event loop decodes the
-arguments of each."""
+"""About how many tasks a page has; a large batch or row may exceed it. The number is low, because the event loop
+decodes the arguments of each task."""
 STEP_PAGES = 16
-"""Pages that one step reads at most while it finds nothing. The store may have very many rows of other handlers."""
+"""The most pages that one step reads while it finds no wanted task. The bound is needed because the store may have
+very many rows of other handlers."""
 
 
 class DeclaredOrder(NamedTuple):
-    """What a handler declares whose tasks must run in order: it has ``ordered`` or ``debounce``."""
+    """The options of a handler whose tasks must run in order, because it has ``ordered`` or ``debounce``."""
 
-    name: str  # of the order, which several handlers may share; with ``debounce``, the handler's name
+    name: str  # the order's name, which several handlers may share; with ``debounce``, the handler's name
     rule: str  # the handler's rule, as text
     queue: str
     """The handler's queue. If queues have partitions of their own, a search reads only the partitions of such
     queues."""
 
     def rule_of(self, batch: TaskBatch) -> ValueRule:
-        """Returns the rule that these tasks obey: the handler's, unless that is a debounce and their message has
-        ``ordered``, which is stricter."""
+        """Returns the rule that these tasks obey. That is the handler's rule, with one exception: if the handler
+        has only ``debounce``, and the message's rule has ``ordered``, the message's stricter rule counts."""
         rule = parse_rule(rule_in_force(self.rule, batch.per))
         assert rule is not None
         return rule
 
     def is_stray(self, batch: TaskBatch) -> bool:
-        """Whether the message has no rule, or one that differs from the rule that its tasks obey in ``per``,
-        ``ordered``, ``unique``, or in whether it debounces. A longer debounce or the like makes no stray."""
+        """Whether the message has no rule, or its rule differs from that of ``rule_of``. Only ``per``, ``ordered``,
+        ``unique``, and whether there is a debounce are compared. The length of the debounce, for example, is
+        not."""
         if batch.per == self.rule:
             return False
         carried = parse_rule(batch.per)
@@ -61,8 +64,8 @@ class DeclaredOrder(NamedTuple):
 
     def has_strayed(self, entry: Entry) -> bool:
         """Whether the tasks are strays, or count as such because a node with another rule has put them into the
-        store. The store finds a value's waiting tasks by a hash that depends on the rule (``row.line``). So a
-        load by the present rule would miss these."""
+        store. The store finds a value's waiting tasks by a hash that depends on the rule (``row.line``). So a node
+        that looks them up by the present rule would miss them."""
         batch = entry.item.batch
         if self.is_stray(batch):
             return True
@@ -79,17 +82,18 @@ class StraySearch(msgspec.Struct, frozen=True):
     orders: Mapping[str, DeclaredOrder]
     """The handlers whose tasks are wanted, each with what it declares."""
     ends: Mapping[int, int]
-    """An offset for each partition. Before the first step: where earlier searches have stopped, and this one
-    begins (no entry: at the committed offset). After it: the end at which this one stops (exclusive)."""
+    """An offset for each partition. Before the first step, it is where earlier searches have stopped, and so where
+    this one begins (no entry: at the committed offset). The first step replaces it by the offset at which this
+    search stops (exclusive)."""
     with_store: bool
-    """Whether the store is read, too. The caller asks for that if strays may wait there, and it lacks an earlier
-    search of the store. A search that meets the first stray sets it itself."""
+    """Whether the store is read, too. The caller sets it if strays may wait there, and no earlier search has read
+    the store. A search that meets the first stray sets it, too."""
     reports_tasks: bool
     """Whether this search, or an earlier one that it continues, has met a stray, or the caller expects some. Only
     then are tasks reported."""
     cursors: tuple[PageCursor[list[Entry]], ...] | None = None
     """What is left to read, in order: a cursor for each partition of the log, then for each one's rows in the
-    store. None before the first step, which only plans these. Empty: the search is over."""
+    store. None before the first step, which makes the cursors and reads no page. Empty: the search is over."""
     look_ups: tuple[LogPosition, ...] = ()
     """Places in the log of delayed tasks that may have been rescheduled since a search found them. The first step
     reads their rows in the store, which have the present due times."""

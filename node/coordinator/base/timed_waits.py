@@ -19,8 +19,8 @@ class TimedWaits:
         """Gives each waiting piece a number."""
         self._pieces: dict[int, tuple[TaskSlice, Outcome | None, bytes]] = {}
         """By that number: the piece, why it waits, and the *key* (a hash) of the value that may end its wait early
-        (empty: none). This class only hands the reason back. It is EARLY for a retry's delay, for example, and None
-        if the tasks wait for a node that can run them (``Partitions.wait`` lists all)."""
+        (empty: none). This class only hands the reason back. The reason is EARLY for a retry's delay, for example,
+        and None if the tasks wait for a node that can run them (``Partitions.wait`` lists all reasons)."""
         self._times: list[tuple[int, int]] = []
         """A heap of (until when a piece waits, the piece's number). A piece that is taken out early leaves its
         entry behind, which is skipped later."""

@@ -41,8 +41,8 @@ class CancelledSearch:
         return self._look_ms if self._cancelled else None
 
     def take_due(self, now_ms: int) -> list[TaskSlice]:
-        """If a search is due, takes out and returns the pieces that may have cancelled tasks: all, after
-        ``note(None)``. The caller must put back the tasks that are not cancelled."""
+        """If a search is due, takes out and returns the pieces that may have cancelled tasks. After ``note(None)``,
+        these are all pieces. The caller must put back the tasks that are not cancelled."""
         if not self._cancelled or now_ms < self._look_ms:
             return []
         named = [ids for ids in self._cancelled if ids is not None]
@@ -53,8 +53,9 @@ class CancelledSearch:
 
 
 def _holds_some(ids: Ids) -> Callable[[TaskSlice], bool]:
-    """Returns a function that tells whether a piece holds some of these ids. Their ranges (``runs``), each
-    (start, count), must be sorted, and must not overlap."""
+    """Returns a function that tells whether a piece holds some of these ids. An id is a number or 16 bytes
+    (``keys``). The numbers come as ranges (``runs``), each (start, count), which must be sorted and must not
+    overlap."""
     keys = frozenset(ids.keys)
     runs = ids.runs
 

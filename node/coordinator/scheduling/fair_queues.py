@@ -70,14 +70,14 @@ class Stream(msgspec.Struct, eq=False):
     level: int  # the level that its tasks have, unless they are lifted
     pieces: deque[TaskSlice] = msgspec.field(default_factory=deque)
     overtaking: Overtaking | None = None
-    """The first task's credit towards a lift, in slot time. Lifts give tasks that are always passed about a tenth
-    of the slot time. None: no task of a higher level has passed the stream since it began, or since one of its
-    tasks was taken without needing a lift.
+    """The first task's progress towards a lift: its *credit*, in slot time. Lifts give tasks that are always passed
+    about a tenth of the slot time. None: no task of a higher level has passed the stream since it began, or since
+    one of its tasks was taken without needing a lift.
 
     The slot time of a passing task is shared among the streams that it passes. The credit begins at -PASSES (-9)
     times the first such share. A short burst earns nothing: further shares are added only once the passing has gone
     on for 10 s for each step of priority between the tasks (node/coordinator/scheduling/urgency.py). At 0 the first
-    task is lifted, and the next one begins at -PASSES times the lifted tasks' slot time."""
+    task is lifted, and the next task's credit begins at -PASSES times the lifted tasks' slot time."""
 
     @property
     def sort_key(self) -> SortKey:
@@ -150,13 +150,14 @@ class FairQueues:
         would not count."""
         self._served = 0.0  # the highest start at which a queue was served; an empty queue catches up to it
         self._last_cost = 1.0
-        """The slot time of the last task that was taken for this pool; 1 before the first. ``give_away`` computes
-        from it the credit of the streams that are passed. So tasks that another node borrows are assumed to take as
-        long."""
+        """The slot time of the last task that was taken for this pool; 1 before the first. ``give_away`` assumes
+        that each task takes this long, even one that another node borrows, when it gives credit to the streams that
+        are passed."""
         self._numbers = itertools.count()
         """Gives out the second part of a sort key, which orders the pieces that come in the same millisecond. Under
-        a limit (``since_ms`` of ``push``), keys are compared between nodes, where this counter means nothing. Such
-        a key has the piece's first id instead if that is a number, or else its offset in the log."""
+        a limit (``since_ms`` of ``push``), keys are compared between nodes, where this counter means nothing. The
+        second part of such a key is the piece's first task id if ids are numbers, or else the piece's offset in the
+        log."""
 
     def __bool__(self) -> bool:
         """False means that no task waits here. True does not prove that one does, because ``_queues`` keeps some
@@ -169,7 +170,8 @@ class FairQueues:
         """Adds the piece to its stream. A piece that comes back before it ran gets its old place again.
 
         ``since_ms`` is given only under a limit: the time since which the piece is ready, by the clock of
-        ``now_ms``. ``handler``: the name under which it is queued, the same for all unknown handlers.
+        ``now_ms``. ``handler``: the name under which it is queued. All handlers that this node has never known
+        share one name.
         """
         piece.enter(SliceState.READY)
         if piece.sort_key is None or piece.sort_key is AS_NEW:
@@ -361,13 +363,14 @@ def _among_queues(stream: Stream) -> tuple[int, float]:
 
 
 def _goes_ahead(piece: TaskSlice, since_ms: int | None) -> bool:
-    """Whether the piece gets one level more than the other tasks of its queue and priority. Delayed tasks do when
-    they are due. So do those of ``_has_waited_for_queue``, except under a limit: there they are queued by their
-    real age (``since_ms``), which puts them ahead of newer tasks anyway. A piece that has a sort key already keeps
-    the answer that is in the key's level. Retries and debounced tasks come with a key of level 0, and so do not go
-    ahead."""
+    """Whether the piece gets one level more than the other tasks of its queue and priority. Delayed tasks get it
+    when they are due. So do those of ``_has_waited_for_queue``, except under a limit: there they are queued by
+    their real age (``since_ms``), which puts them ahead of newer tasks anyway.
+
+    If the piece has a sort key already, the key's level says whether it goes ahead. Retries and debounced tasks
+    come with a key of level 0, and so do not go ahead."""
     if piece.sort_key is not None:
-        # A lifted key has the level of the tasks that passed the piece.
+        # A lifted key has the level of the tasks that passed the piece. ``lift`` is (own level, lifted level).
         return goes_ahead(level_of(piece.sort_key) if piece.lift is None else piece.lift[0])
     return _is_due(piece) or (since_ms is None and _has_waited_for_queue(piece))
 

@@ -10,8 +10,8 @@ Every node claims tasks for every worker that it reaches, so the nodes share eac
 other how many slots they use, and for which queues they find no room: for those they are *hungry*.
 
 - A node takes any slot that it knows to be free. Two nodes may take the same one, because their news is a moment
-  old. The worker queues the extra tasks, unless long ones fill all its slots. Then it refuses them, and their node
-  leaves it alone for REST_MS.
+  old. The worker queues the extra tasks, unless long ones fill all its slots. Then it returns them, and their node
+  gives it no more for REST_MS.
 - While another node is hungry for a worker, this one takes only its share of the slots. Otherwise the node whose
   task has just ended would always be first, and the tasks of the other partitions would wait. The shares rotate
   with the ledger's clock, so that a worker with one slot serves all nodes, too.
@@ -21,9 +21,10 @@ other how many slots they use, and for which queues they find no room: for those
 A handler's tasks are *long* above an average of 100 ms, and else *short*; long ones become short only below 50 ms
 (node/coordinator/scheduling/learned_classes.py). They also count as long if they are declared so, are not measured
 yet, or must run alone after a crash. And they count as long while one of them is *stuck*: a worker got it at least
-250 ms ago, and since then later ones have overtaken it, or none has come back for that long (``Working.stuck``). A
-long task takes a whole slot. A short one takes a part, so that the worker has the next ones at hand. A wrong guess
-about room only costs time, because the ledger decides whether a task may run.
+250 ms ago, and since then later ones have overtaken it, or none has come back for that long (``Working.stuck``).
+
+A long task takes a whole slot. A short one takes a fraction of a slot, so that the next ones already wait at the
+worker. A wrong guess about room only costs time, because the ledger decides whether a task may run.
 """
 
 from __future__ import annotations
@@ -108,8 +109,8 @@ class Fleet:
         self._own: dict[LoadKey, int] = {}
         """How many parts of slots this node's tasks take: by lease, lane, and whether the tasks are long."""
         self._others: dict[str, NodeLoad] = {}
-        """By the name of each other node: how many parts of slots it uses, and where it is hungry, as it has last
-        told."""
+        """By the name of each other node: how many parts of slots it uses, and for which lanes and queues it is
+        hungry, as it has last told."""
         self._used: Counter[LoadKey] = Counter()
         """How many parts of slots all nodes use together (``_own`` plus ``_others``), with the same keys as
         ``_own``."""
@@ -124,10 +125,10 @@ class Fleet:
         (monotonic clock), or until one of this node's tasks ends there. By lease."""
         self._refused: RunMap[frozenset[str]] = RunMap()
         """During a deploy, workers may have a handler with different parameters, so one may refuse arguments that
-        another accepts. This has, by task id, the parameter types (as in ``_Group.takes``) of the workers that have
-        refused the task, be they remote or this node's own. The task then goes only to a worker with other types.
-        All entries are dropped when the number of groups falls: the workers with other types may be gone, and the
-        task would wait for them for ever."""
+        another accepts. This map has, by task id, the parameter types (as in ``_Group.takes``) of the workers that
+        have refused the task, be they remote or this node's own. The task then goes only to a worker with other
+        types. All entries are dropped when the number of groups falls: the workers with other types may be gone,
+        and the task would wait for them for ever."""
         self._now_ms = 0
         """The time of the last ``begin`` (monotonic clock)."""
 
@@ -178,13 +179,14 @@ class Fleet:
             self._use(key, load.parts.get(key, 0) - before.get(key, 0))
 
     def load(self) -> NodeLoad:
-        """Returns what to tell the other nodes of this node's use. It is rounded to whole slots. Otherwise the
-        start and the end of each short task would each be news."""
+        """Returns what to tell the other nodes of this node's use. It is rounded to whole slots. Otherwise it would
+        change whenever a short task starts or ends."""
         slots = ((key, (parts + SLOT // 2) // SLOT) for key, parts in self._own.items())
         return NodeLoad({key: SLOT * count for key, count in slots if count}, frozenset(self._hungry))
 
     def count(self, seat: Seat, queue: str, count: int) -> None:
-        """This node has claimed so many tasks for the seat's worker. ``count`` is negative if they have left it."""
+        """Notes that this node has claimed ``count`` tasks for the seat's worker. ``count`` is negative if they
+        have left that worker, or will not reach it."""
         key = seat.lease, seat.lane, seat.parts == SLOT
         if total := self._own.get(key, 0) + count * seat.parts:
             self._own[key] = total
@@ -243,8 +245,8 @@ class Fleet:
         reserved: Mapping[str, int],
         beyond_share: bool = False,
     ) -> tuple[Seat, int] | None:
-        """Returns a seat for the first tasks of the piece, and how many get it; None if no worker has room,
-        or this look has reached WORKERS_A_LOOK. ``parts``: of a slot, for each task.
+        """Returns a seat for the first tasks of the piece, and how many get it; None if no worker has room, or this
+        look has reached WORKERS_A_LOOK. ``parts``: how many parts of a slot each task takes.
 
         ``reserved``: how many slots each queue has reserved on every worker that serves it. Long tasks of other
         queues must not take these. ``beyond_share``: the tasks may also take free slots of other nodes' shares."""
@@ -279,8 +281,8 @@ class Fleet:
         return None
 
     def _prefer_near(self, group: _Group, lane: str) -> None:
-        """Lets a worker that is connected to this node be next if it has nothing to do. For a short task, the way
-        through another node would take longer than the task."""
+        """Tests one of the workers that are connected to this node, each in turn, and lets it be next if it has no
+        task in this lane. For a short task, the way through another node would take longer than the task."""
         if group.near:
             lease = next(iter(group.near))
             group.near.move_to_end(lease)
@@ -335,8 +337,9 @@ class Fleet:
 
     def refused(self, piece: TaskSlice, takes: str, own_takes: str) -> bool:
         """Notes that a worker whose handler has the parameter types ``takes`` has refused the arguments of the
-        tasks. Returns whether some worker has the handler with types that were not tried yet. ``own_takes``: the
-        types in this node's own workers; "" if those cannot run the tasks."""
+        tasks. Returns whether some worker has the handler with types that were not tried yet. If none has, this
+        forgets all refusals of the tasks. ``own_takes``: the types in this node's own workers; "" if those cannot
+        run the tasks."""
         unfit = self._refused.spans(piece.ids)[0][1] or frozenset()
         if not self._types(piece, own_takes) - unfit - {takes}:
             self.forget(piece.ids)

@@ -7,13 +7,14 @@ the *ledger* (the cluster's replicated record of tasks) to run it. If the node t
 may or may not have taken effect.
 
 A node claims only tasks that it is about to start, so that few are in doubt when it dies. "About to" is a span of
-time, the *horizon* (the setting ``horizon_ms``), and not a number of tasks. For short tasks (see below), the target
-is twice what was finished of their handler in the last horizon (an exponentially weighted rate), and at least one
-task for each free slot and a small prefetch. So tasks of five microseconds are claimed by the thousand.
+time, the *horizon* (the setting ``horizon_ms``), and not a number of tasks. For a handler with short tasks (see
+below), the node aims to have twice as many claimed as it has finished in the last horizon (by an exponentially
+weighted rate). It aims for at least one task for each free slot, plus about a quarter more. So tasks of five
+microseconds are claimed by the thousand.
 
 The factor of two lets the claim grow while the workers keep up: it doubles with each round trip, as in TCP's slow
-start (Jacobson, 1988). When something limits the workers (their number, a lock, a disk),
-the rate stops growing, and so does the claim.
+start (Jacobson, 1988). When something limits the workers (their number, a lock, a disk), the rate stops growing,
+and so does the claim.
 
 If the ledger takes longer to answer than the horizon, that *round trip* takes the horizon's place. Otherwise the
 rate would have faded before the next tasks arrive, and the claim would stay at one task for each slot.
@@ -23,10 +24,12 @@ need find out whether they took effect.
 
 A handler's tasks count as *short* or *long* by their measured times
 (node/coordinator/scheduling/learned_classes.py). Long tasks are claimed only for a slot that no other long task
-has, and not for the *last slots* of a pool, a tenth of all, but at least one. These are kept for short tasks, so
-that they need not wait behind long ones. A pool of one slot keeps none. Nor does the I/O pool if the application or
-the node's settings limit it to fewer than 16 threads, nor the isolated pool if ``App(processes=...)`` sets its
-size. A handler also counts as long while one of its tasks is *stuck*: it has been at the workers for STUCK_MS
+has, and not for the *last slots* of a pool, a tenth of all, but at least one. The last slots are kept for short
+tasks, so that these need not wait behind long ones. A pool of one slot keeps none. Nor does the I/O pool if the
+application or the node's settings limit it to fewer than 16 threads, nor the isolated pool if
+``App(processes=...)`` sets its size.
+
+A handler also counts as long while one of its tasks is *stuck*: it has been at the workers for STUCK_MS
 (node/coordinator/working.py), and later tasks of the handler have come back before it, or none has come back in
 that time.
 """
@@ -64,8 +67,8 @@ SHARED_SLOTS_MIN = 8
 """A node that keeps no files, as in a container, cannot prove after a crash which tasks had not begun. So it claims
 only for ``idle_slots``, except for handlers with ``on_doubt="rerun"``. On such a node, one busy handler could take
 every slot that becomes idle. So if a pool has at least this many slots in started processes, it keeps one idle slot
-for a handler whose tasks wait while none of them runs. A smaller pool cannot afford that, because a limit may keep
-that handler from using the slot."""
+for a handler whose tasks wait while none of them runs. A smaller pool cannot afford that, because a limit of rate
+or concurrency may keep that handler from using the slot, which then stays idle."""
 
 
 class LaneHandlerStats:
@@ -106,7 +109,7 @@ class LaneHandlerStats:
         self.round_trip_ms = 0  # how long the ledger usually took to answer a claim, as of ``_finished_ms``
 
     def measured(self, count: int, busy_us: int) -> None:
-        """Handlers took ``busy_us`` in all for ``count`` tasks."""
+        """Notes that ``count`` tasks have run for ``busy_us`` microseconds in all."""
         self.run_us = max(1.0, self._run_us.add(count, busy_us))
 
     @property
@@ -139,15 +142,15 @@ class Lane:
     """How many of the slots run nothing, and only hold a task that is claimed ahead, so that it is ready when a
     process becomes free. Only the lane for I/O handlers that turned out to compute has such slots."""
     number: int = 0
-    """Tells the lanes of one node apart in the ledger; they count from 0. The ledger keeps a queue of those whose
-    claims a limit of rate or concurrency has refused, and each lane has its own place in that queue."""
+    """Tells the lanes of one node apart in the ledger; they count from 0. If a limit of rate or concurrency refuses
+    a lane's claim, the ledger gives that lane a place of its own in a queue for the limit."""
 
     name: str = field(default="", kw_only=True)
     """The kind of the pool, such as "io" or "cpu". The lane of a pulled handler is named after that handler."""
     waiting: FairQueues = field(factory=FairQueues, kw_only=True)
     """The tasks that are ready for this pool, and not claimed yet."""
     by_queue: Counter[str] = field(factory=Counter, init=False)
-    """For each queue: the sum of its tasks in ``outstanding``, over all handlers."""
+    """For each queue: how many of its tasks count in ``LaneHandlerStats.outstanding``, over all handlers."""
     _handlers: dict[str, LaneHandlerStats] = field(factory=dict, init=False)
     """What is known of each handler, by its name."""
     keeps_spare: bool = field(default=True, init=False)
@@ -178,9 +181,9 @@ class Lane:
     def room(self, name: str, rerun: bool, now_ms: int, reserved: int = 0) -> int:
         """How many tasks of the handler ``name`` may be claimed now; 0 or less: none. ``rerun``: it has
         ``on_doubt="rerun"``. ``reserved``: slots that long tasks must not take, because other queues have reserved
-        them. One slot is left to long tasks all the same."""
-        # A pulled handler has a lane to itself. That has one slot for each task that outside programs are running
-        # or asking for, and so may have none.
+        them. But long tasks may use one slot even if all are reserved."""
+        # A pulled handler has a lane to itself. That lane has one slot for each task that outside programs are
+        # running or asking for, and so may have no slot.
         if self.name == pulled_lane(name):
             return min(self._settings.claim_max, self.slots) - self.handler(name).outstanding
         if now_ms < self.held_up_until_ms and self.by_queue:
@@ -211,7 +214,7 @@ class Lane:
                 and not self.handler(name).outstanding
                 and self.slots - long > 1
             ):
-                free = 1  # it may be short: one task tries one of the last slots, but not the very last
+                free = 1  # it may be short: one task tries a last slot, if another stays free of long tasks
             return min(self._settings.claim_max - total, free)
         if long >= self.slots and not self.keeps_spare:
             return 0
@@ -234,8 +237,8 @@ class Lane:
         slots in processes that have started. ``is_claimed_ahead``: whether a handler's tasks are claimed before a
         slot is idle, which they are with ``on_doubt="rerun"``.
 
-        Short tasks that are claimed ahead do not count as taking a slot. There are so many that no slot would ever
-        seem idle, and yet a new task need not wait for them, because the workers take the handlers in turns.
+        Short tasks that are claimed ahead do not count as taking a slot. They are so many that no slot would ever
+        seem idle. And a new task need not wait for them, because the workers take the handlers in turns.
         """
         long = short = 0
         for other, stats in self._handlers.items():
@@ -260,9 +263,9 @@ class Lane:
         return any(other != name and not self.handler(other).outstanding for other in self.waiting.handlers())
 
     def _would_wait(self, name: str) -> bool:
-        """Whether a task in a slot of ``_ahead`` may wait longer than AHEAD_US, because those before it are slow
-        or not measured. That does harm, because a claimed task counts against a limit of ``concurrency`` while it
-        only waits, and may keep another node from starting one."""
+        """Whether a task in a slot of ``_ahead`` may wait longer than AHEAD_US, because those before it are slow or
+        not measured. Such a wait does harm, because a claimed task counts against a limit of ``concurrency`` while
+        it only waits, and may keep another node from starting one."""
         running = (stats for other, stats in self._handlers.items() if stats.outstanding or other == name)
         return any(stats.run_us > AHEAD_US or stats.run_us == RUN_US_UNKNOWN for stats in running)
 
@@ -277,7 +280,7 @@ class Lane:
             stats.length = None
 
     def chunk(self, name: str, work_ms: int, tasks_max: int, now_ms: int) -> int:
-        """How many tasks one Work holds: about ``work_ms`` of running.
+        """Returns how many tasks one Work holds: as many as run for about ``work_ms``, from 1 to ``tasks_max``.
 
         Tasks that wait for I/O run side by side. So a Work may also hold as many tasks as the pool finishes in this
         time, but no more than an eighth of the slots, so that all workers get some.
@@ -285,7 +288,7 @@ class Lane:
         stats = self.handler(name)
         alone = int(work_ms * 1000.0 / stats.run_us)
         if stats.run_us == RUN_US_UNKNOWN and self.length(name) == LONG:
-            alone = 1  # declared long, stuck, or measured by another node or before a restart
+            alone = 1  # not measured here, but declared long, stuck, or found long by an earlier measurement
         beside = min(int(work_ms * stats.rate(now_ms)), self.slots // 8)
         return max(1, min(tasks_max, max(alone, beside)))
 

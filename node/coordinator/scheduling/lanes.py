@@ -6,15 +6,16 @@ at once. Before a task runs, the node *claims* it in the *ledger* (the cluster's
 of urgency (node/coordinator/scheduling/urgency.py). *Pulled* tasks are fetched and run by a program outside of the
 cluster. A *seat* names the remote worker that gets a task.
 
-A handler without ``kind`` or ``isolate`` that is no coroutine begins in the I/O lane. If it turns out to compute,
-it moves to the lane COMPUTING, if the node has that lane, and moves back when it stops computing. Its tasks move
-with it, those that wait and those that run. So their counts stay right.
+A handler begins in the I/O lane if it is no coroutine, and has neither the option ``kind`` nor ``isolate``. If its
+tasks turn out to need much processor time (they *compute*), it moves to the lane COMPUTING, if the node has that
+lane, and moves back when it stops computing. Its tasks move with it, those that wait and those that run. So their
+counts stay right.
 
 A task that was in a shared process when that crashed or hung may be the cause, so it runs alone in a process from
 then on. Such tasks have the lane APART, because there are few such processes. Otherwise they would take the slots
 of other tasks while they wait for a process.
 
-Which of the waiting tasks is next: see node/coordinator/scheduling/fair_queues.py. Who gets it: see
+Which of the waiting tasks is next: see node/coordinator/scheduling/fair_queues.py. Which worker gets it: see
 node/coordinator/scheduling/slot_finder.py.
 """
 
@@ -47,9 +48,10 @@ from oncekeeper.worker.messages import (
 
 UNKNOWN_KIND = "?"
 """The lane of handlers that this node has never known, of log entries that cannot be decoded, and of submits that
-were refused, as for an id that another task has. A task of an unknown handler comes here only if no other node
-seems to have that handler. All these become *dead letters* (they fail for good), unless the handler turns up first.
-The ledger records a dead letter only for a claimed task, so they wait for a claim like all others."""
+were refused, for example because another task has their id. A task of an unknown handler comes here only if no
+other node seems to have that handler. All these become *dead letters* (they fail for good), unless the handler
+turns up first. The ledger records a dead letter only for a claimed task, so they wait for a claim like all
+others."""
 UNKNOWN_SLOTS = 64  # that lane has no workers; its claims are sized as if it had so many slots
 LEARNED_LOOK_MS = 50  # how often ``learn`` reads the handlers' classes from the ledger
 
@@ -89,8 +91,8 @@ class Lanes:
         """Usually queues share a pool by their weights. Celery's workers may ask instead that priorities, and an
         order of the queues, decide between queues. This object holds that choice for all lanes."""
         self._numbers = itertools.count()
-        """Gives each lane a number. If a limit refuses a claim, the ledger notes who waits for that limit by node
-        and lane number, so that each lane gets its own turn."""
+        """Gives each lane a number. If a limit of rate or concurrency refuses a claim, the ledger queues the node
+        and lane number for that limit, so that each lane gets its own turn."""
         self._lanes = {UNKNOWN_KIND: self._lane(UNKNOWN_KIND, UNKNOWN_SLOTS)}
         """The lanes, by name. That is usually the kind of the pool, such as "io". Each pulled handler has a lane
         of its own, named "pulled: " and the handler's name."""
@@ -107,9 +109,9 @@ class Lanes:
         )
 
     def size(self, slots: Mapping[str, int], without_spare: Container[str] = ()) -> None:
-        """Sets how many slots these lanes have. Each keeps about a tenth of them for short tasks, unless it is in
-        ``without_spare``. If a lane was pausing its claims because its workers had given back tasks, that pause
-        ends."""
+        """Sets how many slots each named lane has, and makes the lane if it is new. Each keeps about a tenth of
+        them for short tasks, unless it is in ``without_spare``. If a lane was pausing its claims because its
+        workers had given back tasks, that pause ends."""
         for kind, count in slots.items():
             if kind not in self._lanes:
                 self._lanes[kind] = self._lane(kind, count, COMPUTING_AHEAD if kind == COMPUTING else 0)
@@ -215,8 +217,8 @@ class Lanes:
 
     def push(self, piece: TaskSlice, now_ms: int, since_ms: int | None = None) -> None:
         """Lets the piece wait in its lane. ``since_ms`` is given only under a limit of rate or concurrency: since
-        when the tasks could run (monotonic clock). A piece that has no place in the order yet (``sort_key``) then
-        queues as of that time, and not as of now."""
+        when the tasks could run (monotonic clock). If the piece has no place in the order yet (``sort_key``), it
+        then gets the place for that time, and not for ``now_ms``."""
         priority = piece.batch.priority
         if priority is None:
             info = self.info(piece)
@@ -224,7 +226,8 @@ class Lanes:
         self.of(piece).waiting.push(piece, self._stream(piece), now_ms, priority, since_ms)
 
     def for_guests(self, handler: str) -> Lane | None:
-        """Returns the handler's lane, if nodes may lend its tasks to each other. None: it is unknown or pulled."""
+        """Returns the handler's lane, if a busy node may lend its tasks to another node, where they are *guests*.
+        None: the handler is unknown or pulled, so its tasks are never lent."""
         info = self.handlers.get(handler)
         return None if info is None or info.kind == "pulled" else self.of_handler(handler)
 
@@ -276,7 +279,7 @@ class Lanes:
             self.learned.grew(handler, report.memory_bytes)
 
     def left(self, piece: TaskSlice) -> None:
-        """The workers are done with the piece, or will not get it."""
+        """Stops counting the piece as claimed, because the workers are done with it, or will not get it."""
         self._count(piece, -piece.count)
 
     def learn(self, ledger: LedgerReads, now_ms: int) -> list[PutClass]:

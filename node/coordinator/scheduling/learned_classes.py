@@ -4,9 +4,9 @@
 *last slots*, for short tasks, so that these need not wait for long ones. node/coordinator/scheduling/lane.py says
 which pools keep none. A handler is long if its last tasks took more than LONG_US on average, and short if they took
 less than SHORT_US. A handler that was declared ``length="long"`` is long, whatever is measured. Any other is
-UNKNOWN until some node has measured SURE_TASKS of its tasks. It counts as long, with one exception, because it may
-be short: while the pool has none of its tasks, one task may take a last slot, if that leaves at least one slot
-without a long task.
+UNKNOWN until some node has measured SURE_TASKS of its tasks. An UNKNOWN handler counts as long. But it may be
+short, so there is one exception: while the pool has none of its tasks, one may take a last slot, if that leaves at
+least one slot without a long task.
 
 **I/O or CPU.** A handler on threads is a CPU handler if its tasks need more than CPU_US of processor time on
 average (unless it was declared ``kind="io"``). If the node has processes for such handlers, its tasks then run
@@ -16,9 +16,9 @@ computes would be a bad measure: while many tasks compute in a process, each of 
 Between the thresholds a handler stays what it was, so that it does not change back and forth (hysteresis). But an
 UNKNOWN one becomes short there.
 
-Every node measures the tasks on which workers report to it, also remote ones. The classes that count are in the
-*ledger* (the cluster's replicated record of tasks). If a node finds a wrong one there, it proposes the right one
-(``PutClass``), and all nodes follow.
+Every node measures the tasks on which its own or remote workers report to it. The classes that count are in the
+*ledger* (the cluster's replicated record of tasks). If a node's measurements give another class, it proposes that
+class (``PutClass``), and all nodes then use it.
 """
 
 from __future__ import annotations
@@ -133,12 +133,12 @@ class LearnedClasses:
         return times
 
     def length(self, handler: str) -> str:
-        """Returns SHORT, LONG or UNKNOWN. Unless the handler is declared long, the ledger decides. Until it knows
-        the handler, this node's own measurements do."""
+        """Returns SHORT, LONG or UNKNOWN. A handler that is declared long is LONG. For any other, the class in the
+        ledger counts, or this node's own measurements if the ledger has none yet."""
         info = self.handlers.get(handler)
         if info is None:
-            # No worker knows it, so its tasks are claimed only to become dead letters. They never start, so they
-            # need not be kept from the last slots.
+            # No worker knows it, so its tasks are claimed only to be recorded as failed for good. They never start,
+            # so they may use the last slots.
             return SHORT
         if info.length == LONG:
             return LONG
@@ -213,8 +213,8 @@ class LearnedClasses:
             kind = IO if info.kind == IO else CPU
             length = LONG if info.length == LONG else UNKNOWN
             before = self.known.get(handler) or HandlerClass(kind, length)
-            # A class that the code declares also waits for AGAIN_MS, because during a deploy other nodes may run
-            # code that declares another one.
+            # The wait of AGAIN_MS also holds for a class that the code declares, because during a deploy other
+            # nodes may run code that declares another one.
             if now_ms - times.computed.changed_ms < AGAIN_MS:
                 kind = before.kind
             elif is_learned(info):

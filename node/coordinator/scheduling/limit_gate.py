@@ -4,7 +4,8 @@ A queue or handler may have a *limit* of rate or concurrency. To *claim* a task 
 cluster's replicated record of tasks) for the right to run it, and the ledger enforces the limits then
 (raft/ledger/limits.py). This node reads its own replica first, so that it rarely asks in vain. If nothing is free,
 it asks for one task, in order to be refused: that gives it a *ticket*, a place in the ledger's *limit queue* of
-those who wait for the limit. Then it waits for its turn, and renews the ticket in the same way before it ends.
+those who wait for the limit. Then it waits for its turn. A ticket expires, so the node renews it in time by another
+such claim.
 
 A *lane* is one of the node's pools of workers, and has a *slot* for each task that it can hold. Each lane asks for
 itself, so that none of them can starve another. A *look* is one round in which the node decides what to claim.
@@ -13,7 +14,7 @@ A *scope* names a limit, such as "queue:mail". A task's *sort key* is a pair: th
 earlier if it is urgent), and a number that breaks ties. The lowest key is next, also among the tickets. Within a
 node that time is by the monotonic clock, and in the ledger by the wall clock.
 
-The application's code may *declare* limits. The node proposes them to the ledger once it has a *session*, its
+The application's code may *declare* limits. The node proposes them to the ledger once the node has a *session*, a
 registration there. Until the ledger has answered, the node claims no task that they concern.
 """
 
@@ -37,26 +38,27 @@ LIMITED_SINCE = 2
 """The first version of the ledger that knows limits. While the cluster runs an older one, none is proposed."""
 LOOK_MS_MIN = 20
 LOOK_MS_MAX = 500
-"""With LOOK_MS_MIN: the bounds of the wait for the next look, after a limit has held tasks back. Within them, the
-node waits until the rates allow a start. If no rate is used up, it waits LOOK_MS_MIN."""
+"""After a limit has held tasks back, the node waits for its next look until the rates allow a start, but at least
+LOOK_MS_MIN and at most LOOK_MS_MAX. If no rate is used up, it waits LOOK_MS_MIN."""
 ANSWER_TIME_FACTOR = 4
 """Two deadlines allow for this multiple of the ledger's answer time (``answer_ms``), because a machine that is slow
-to answer is slow at other things, too. Under a rate, a claimed task must start soon or be given back, and gets at
-least this multiple for that (``start_within_ms``). And when a node lends ready tasks to another, both add it to
-their timeout for the loan."""
+to answer is slow at other things, too. First: under a rate, a claimed task must start soon or be given back. It
+gets at least this multiple for that, up to START_WITHIN_MS_MAX (``start_within_ms``). Second: when a node lends
+ready tasks to another, both nodes add this multiple to their timeout for the loan."""
 FADING = 0.9
 """With each new answer, ``answer_ms`` shrinks by this factor, but not below the time of that answer. So one slow
 answer is forgotten gradually."""
 CLOCKS_DIFFER_MS = 1_000
-"""How far clocks may disagree. Sort keys ignore it if the wall clock moves against the monotonic one by up to this
-much (``set_clocks``). And a task's ready time, which may come from its client's clock, counts as at most this far
-in the future."""
+"""How far clocks may disagree. If the wall clock moves against the monotonic one by up to this much, the conversion
+of sort keys does not change (``set_clocks``). And a task's ready time, which may come from its client's clock,
+counts as at most this far in the future."""
 
 
 def declared_limits(handlers: Mapping[str, HandlerInfo]) -> dict[str, Limit]:
     """Returns the limits that the application declares, by scope. A rate allows ``starts`` tasks in each
-    ``window_ms``. A queue's limit also has its weight and its reserved slots. ``owner="code"`` tells these limits
-    from those that a person has set. For a queue, ``by`` names the application."""
+    ``window_ms``. A queue's limit also has the queue's weight (its share of the workers' time) and its reserved
+    slots. ``owner="code"`` tells these limits from those that a person has set. For a queue, ``by`` names the
+    application."""
     found: dict[str, Limit] = {}
     for name, info in handlers.items():
         if info.starts or info.concurrency:
@@ -98,9 +100,9 @@ class LimitGate:
         self._new_handlers: Mapping[str, HandlerInfo] | None = None
         """The handlers of the last ``declare``, while the node has yet to find out which limits in the ledger they
         no longer declare; else None. ``declarations`` does that, and proposes to remove those limits. ``declare``
-        cannot, because a node loads its code while its replica is still catching up."""
+        cannot do it, because the replica may still be catching up when a node loads its code."""
         self._declaring: dict[str, PutLimit] = {}
-        """The commands that were proposed and are not answered yet; else empty. It is the same object as
+        """The commands that were proposed and are not answered yet, by scope. It is the same object as
         ``_unconfirmed``, unless ``declare`` has replaced that since. Then the new commands are proposed after the
         answer."""
         self._session = 0
@@ -109,8 +111,8 @@ class LimitGate:
         """The time of that call (monotonic clock)."""
         self._revision = -1
         """Which state of the limits ``_weights`` and ``reserved`` were copied from: the index of the ledger's last
-        entry that had changed a limit. ``begin`` copies them anew if that has changed. 0: no entry had; -1: they
-        were never copied."""
+        entry that had changed a limit. ``begin`` copies them anew if that has changed. 0: no entry had changed a
+        limit; -1: they were never copied."""
         self.answer_ms = 0.0
         """How long the ledger's slowest recent answer to a claim took (see FADING); 0 before the first. It
         lengthens deadlines (ANSWER_TIME_FACTOR). Also, a node without a disk claims only for idle slots, so a slot
@@ -178,7 +180,7 @@ class LimitGate:
 
     def _counts(self, scope: str) -> bool:
         """Whether the scope has a limit of rate or concurrency, or may have one when the ledger has answered the
-        declarations. A weight alone is none."""
+        declarations. A weight alone is no such limit."""
         declared = self._unconfirmed.get(scope)
         limits = self._ledger.limits.by_scope.get(scope), declared.limit if declared else None
         return any(limit is not None and limit.counts for limit in limits)
@@ -237,11 +239,12 @@ class LimitGate:
 
     def room(self, queue: str, handler: str, lane: int, sort_key: SortKey) -> int:
         """How many tasks of the handler and queue may be claimed now. ``lane``: the number of their lane.
-        ``sort_key``: that of the first task. The result is NO_LIMIT if they have no limit. If nothing is free, it
-        is 1 all the same if the lane needs a new ticket. That is so if it has none, if its ticket ends within half
-        of TICKET_MS, or if its ticket is for a less urgent task than this one. The lane asks for no ticket while
-        one of its claims for the same limits awaits its answer. The result is always 0 while the ledger has not
-        answered a declaration for the queue or handler."""
+        ``sort_key``: that of the first task. The result is NO_LIMIT if they have no limit.
+
+        If nothing is free, the result is still 1 if the lane needs a new ticket. The lane needs one if it has none,
+        if its ticket ends within half of TICKET_MS, or if its ticket is for a less urgent task than this one. The
+        lane asks for no ticket while one of its claims for the same limits awaits its answer. The result is always
+        0 while the ledger has not answered a declaration for the queue or handler."""
         return self._room(queue, handler, lane, sort_key, queues_up=True)
 
     def free(self, queue: str, handler: str, lane: int, sort_key: SortKey) -> int:
@@ -275,10 +278,11 @@ class LimitGate:
         return 0
 
     def rival(self, queue: str, handler: str, lane: int) -> SortKey | None:
-        """Returns the sort key, by this node's clock, of the first other ticket for one of the same limits; None if
-        there is none. That ticket belongs to another node or lane, or to this lane's tasks with another set of
-        scopes. If it is more urgent than the caller's tasks, the caller counts its tasks as overtaken. Tasks that
-        are overtaken for long are made more urgent, so that they do not starve."""
+        """Returns the sort key, by this node's clock, of the most urgent ticket that competes with these tasks for
+        one of their limits; None if there is none. Their own ticket does not count. So the ticket that is found
+        belongs to another node or lane, or to this lane's tasks with another set of scopes. If it is more urgent
+        than the caller's tasks, the caller counts its tasks as overtaken. Tasks that are overtaken for long are
+        made more urgent, so that they do not starve."""
         limits = self._ledger.limits
         if not limits.queue.tickets or not (scopes := limits.of(queue, handler)):
             return None
@@ -289,7 +293,7 @@ class LimitGate:
         return None
 
     def start_within_ms(self, scopes: Scopes, value_window_ms: int = 0) -> int:
-        """Returns how long after their claim was sent tasks must have started; 0: at any time.
+        """Returns the time within which tasks must start, counted from when their claim was sent; 0: no deadline.
 
         A task that starts late would crowd the next window of its rate. The ledger allows for this time when it
         counts starts, so a longer time lowers the rate that tasks can reach. Therefore it is as short as the

@@ -12,9 +12,9 @@ Tasks for which the node's own pool has no room go to remote workers, if there a
 (node/coordinator/sharing/offering.py). Some tasks never count as crowded: those that a program outside of the
 cluster pulls, those of unknown handlers, and those in the lane APART, which run alone in a process.
 
-A *guest* is a task that this node has borrowed from another one; its ``epoch``, which otherwise tells under
-which assignment of its partition a piece was read, is GUEST. A *seat* names the remote worker that gets a task. A
-queue counts as *paused* if a person has paused it, or neither this node nor the owner of any partition serves it.
+A *guest* is a task that this node has borrowed from another one. Its piece is marked by ``epoch == GUEST``. A
+*seat* names the remote worker that gets a task. A queue counts as *paused* if a person has paused it, or neither
+this node nor the owner of any partition serves it.
 """
 
 from __future__ import annotations
@@ -59,9 +59,9 @@ class SlotFinder:
         a node without a disk. Such a node claims only for these slots, except for handlers with
         ``on_doubt="rerun"`` (``_own_room`` says why). A lane without an entry has no such bound.
 
-        A node without a disk keeps the ledger in PostgreSQL. All counts are 0 while that refuses new logins: the
-        node could not replace a lost connection, so it might fail to record how tasks end, and leave them *in
-        doubt*, so that nobody knows whether they took effect. Handlers with ``on_doubt="rerun"`` go on, because
+        A node without a disk keeps the ledger in PostgreSQL. All counts are 0 while PostgreSQL refuses new logins,
+        because the node could not replace a lost connection. It might then fail to record how tasks end, and leave
+        them *in doubt*: nobody knows whether they took effect. Handlers with ``on_doubt="rerun"`` go on, because
         their tasks would simply run again."""
         self.lack_workers: dict[str, None] = {}
         """An ordered set of the names of the lanes that would claim more if they had more ``ready`` slots. The
@@ -69,10 +69,10 @@ class SlotFinder:
         self.crowded: dict[Kind, int] = {}
         """The pairs of queue and handler whose ready tasks found no slot when this node last chose what to claim.
         The value is since when the pair has been crowded without any of its tasks being claimed here (monotonic
-        clock). Its tasks are offered to other nodes only after a wait, which counts from then."""
+        clock). If its tasks must wait before they are offered to other nodes, that wait counts from then."""
         self._was_crowded: dict[Kind, int] = {}
-        """What ``crowded`` was one choice earlier. A pair that is still crowded keeps its time from here. When one
-        of its tasks is claimed, the pair is removed from here, so that its time begins anew."""
+        """What ``crowded`` was before the last call of ``claims``. A pair that is still crowded keeps its time from
+        here. When one of its tasks is claimed, the pair is removed from here, so that its time begins anew."""
 
     def claims(
         self, paused: frozenset[str], gate: LimitGate, now_ms: int, enough: set[str]
@@ -80,9 +80,9 @@ class SlotFinder:
         """Takes out and yields what may be claimed now. If the caller claims a piece, it must call
         ``Lanes.claimed`` before it takes the next one.
 
-        The caller cancels expired tasks instead of claiming them, but only so many at once. When it has got that
-        many, it adds the last piece's handler to ``enough``, and that piece's lane yields no more. So other
-        handlers do not take the free slots, and this one goes on at the next call."""
+        The caller cancels expired tasks instead of claiming them, but only a limited number at once. When it has
+        got that many, it adds the last piece's handler to ``enough``, and that piece's lane yields no more. So the
+        lane's other handlers do not take the free slots, and the stopped handler goes on at the next call."""
         self._was_crowded = self.crowded
         self.crowded = {}
         for lane in self._lanes:
@@ -139,15 +139,16 @@ class SlotFinder:
         assert first.sort_key is not None
         queue = first.batch.queue
         is_guest = first.epoch == GUEST
-        # ``gate.room`` may allow one task beyond a limit, whose refused claim gets the lane a place among those
-        # that wait for the limit. Guests do not wait here, so they must take no such place.
+        # ``gate.room`` may allow one task beyond a limit. When the ledger refuses that claim, it gives the lane a
+        # place in the queue for the limit. Guests do not wait here, so ``gate.free`` never does that.
         allows = gate.free if is_guest else gate.room
         room = 0
         if lane.name == UNKNOWN_KIND or self.is_own(first):
             room = self._own_room(lane, handler, now_ms, lane.kept_for_others(gate.reserved, queue))
         if self._fleet.workers and room > 0 and (takes := self.own_takes(first)):
-            # During a deploy, this node's own code may have refused the tasks' arguments already. ``unfit``:
-            # the digests of the parameter types that have refused the first ``count`` tasks.
+            # During a deploy, this node's own code may have refused the tasks' arguments already. ``takes`` is a
+            # digest of the handler's parameter types, and ``unfit`` has those of the workers that have refused the
+            # first ``count`` tasks.
             count, unfit = self._fleet.unfit(first)
             room = 0 if takes in unfit else min(room, count)
         if room > 0:
@@ -179,9 +180,10 @@ class SlotFinder:
         return self._seated(piece, gate, now_ms, remote)
 
     def seat_guest(self, piece: TaskSlice, gate: LimitGate, now_ms: int) -> TaskSlice | None:
-        """The same for tasks that this node has borrowed. It had room for them when it asked, but its share of a
-        remote worker may have moved to another node since. Then they take a free slot all the same, because that
-        other node does not know of these tasks, and would give the slot to a less urgent one."""
+        """Like ``seat_offered``, for tasks that this node has already borrowed. It had room for them when it asked,
+        but its share of a remote worker may have moved to another node since. The tasks then take a free slot
+        beyond the share, because that other node does not know of these tasks, and would give the slot to a less
+        urgent one."""
         return self._seated(piece, gate, now_ms, RemoteSlots.FREE)
 
     def _seated(
@@ -244,11 +246,11 @@ class SlotFinder:
         """Whether this node's own workers may get the tasks. Not if only remote workers have the handler, or only
         they serve the queue.
 
-        If neither own nor remote workers serve the queue, the answer is True. That is because
-        node/coordinator/line_up.py lets such tasks into a lane only if this node must claim them itself, which it
-        must in two cases. A task may be so old that the ledger may have forgotten its run. It would look new to
-        another node, so it is claimed here, only to be put in doubt. Or a task is in a Kafka partition of a queue
-        that is served here, although its message names another queue."""
+        If neither own nor remote workers serve the queue, the answer is True. Such tasks enter a lane only if this
+        node must claim them itself (node/coordinator/line_up.py). That happens in two cases. First, a task is so
+        old that the ledger may have forgotten its run. It would look new to another node, so it is claimed here,
+        only to be put in doubt. Second, a task is in a Kafka partition of a queue that is served here, although its
+        message names another queue."""
         if piece.batch.handler in self._lanes.remote:
             return False
         served = self._settings.served

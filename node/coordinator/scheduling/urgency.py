@@ -1,14 +1,16 @@
 """How urgent a ready task is, as one value that nodes can compare: its *sort key*. The lowest is next (no I/O).
 
 Each task has a *level*, which may be negative. Within a queue, a higher level goes first, however long the others
-have waited. Between queues, levels count only if Celery's workers ask for that (``QueueOrder.is_strict``). These
-make the level, and the first one that differs decides:
+have waited. Between queues, levels count only if Celery workers that take their tasks from Oncekeeper ask for that
+(``QueueOrder.is_strict``). Three things make the level, and the first one that differs decides:
 
 1. the task's priority, the highest number first;
-2. the rank of its queue, if Celery's workers want to empty their queues in an order (``QueueOrder``);
-3. whether it goes ahead of its queue, as a delayed task does when it is due. So may a task that has waited on
-   disk for a pause to end, or for room in memory. A retry does not, nor a debounced task, nor one whose submitter
-   has asked for the end of the queue.
+2. the *rank* of its queue: its place in the order in which Celery's workers want to empty their queues, if they
+   name one (``QueueOrder``);
+3. whether it *goes ahead* of the other tasks of its queue and priority, as a delayed task does when it is due. So
+   may a task that has waited on disk for a pause to end, or for room in memory. A retry does not, nor a debounced
+   task (which has waited in case a newer one replaces it), nor one whose submitter has asked for the end of the
+   queue.
 
 Queues of one level share the workers by their weights. Within a queue and level, the task that has been ready for
 longest is next. The key is a pair: the time at which the task became ready (monotonic clock), less LEVEL_MS for
@@ -33,16 +35,17 @@ LEVEL_MS: Final = 1 << 44
 """What one level subtracts from a key. It is more than twice any time of a clock, so level and time can be told
 apart again."""
 AS_NEW: Final[SortKey] = (LEVEL_MS // 4, -1)
-"""A placeholder for a retry's sort key, recognized by identity. Its numbers are chosen so that it has level 0, and
-so does not go ahead. When the retry is queued, it gets the key of a task that is submitted at that moment. If
-retries kept their age, or went ahead like delayed tasks, a task that polls by retrying would always be first."""
+"""A placeholder for a retry's sort key; callers test for it with ``is``. Its numbers are chosen so that it has
+level 0, and so does not go ahead. When the retry is queued, it gets the key of a task that is submitted at that
+moment. If retries kept their age, or went ahead like delayed tasks, a task that polls by retrying would always be
+first."""
 RANKS: Final = 64
-"""How many ranks of queues there are. In a longer order, the last queues share the last rank."""
+"""How many ranks of queues there are. If an order has more queues, the last ones share the last rank."""
 PATIENCE_MS: Final = 10_000
 """The unit of the *patience*: how long more urgent tasks may pass a waiting task before it begins to earn credit
 towards a *turn*, which raises it to their level. The patience is PATIENCE_MS times the difference of the two
-priorities. At equal priorities it is RANK_STEPS times PATIENCE_MS if the queues' ranks differ, and else just
-PATIENCE_MS: then the passing tasks only go ahead of the queue."""
+priorities. At equal priorities it is RANK_STEPS times PATIENCE_MS if the queues' ranks differ. If the ranks are
+equal, too, the tasks pass only because they go ahead, and the patience is PATIENCE_MS."""
 RANK_STEPS: Final = 10
 """If a task is passed only because of its queue's rank, its patience is as long as if the priorities differed by
 this much. That equals a difference of 1 in Celery's priorities, which Oncekeeper multiplies by 10 (by less if the
@@ -93,7 +96,8 @@ def _patience_ms(level: int, higher: int) -> int:
 
 
 class Overtaking(msgspec.Struct):
-    """Counts the tasks of higher levels that pass a waiting task. When it is owed a turn, it gets their level.
+    """Counts the slot time of the tasks of higher levels that pass a waiting task. When the waiting task is owed a
+    turn, the caller raises it to their level.
 
     A short burst of urgent tasks passes as a whole. The waiting task earns credit only from tasks that became ready
     at least the patience (``_patience_ms``) after the first one that passed. No clock is needed for that, because
@@ -113,8 +117,8 @@ class Overtaking(msgspec.Struct):
 
     def passed(self, level: int, by: SortKey, slot_time: float, tasks: object) -> bool:
         """Returns whether the waiting task, which has ``level``, is owed a turn now. ``by``: the sort key of the
-        passing tasks. ``slot_time``: the waiting task's share of their slot time. ``tasks``: any value that tells
-        them from the next ones."""
+        passing tasks. ``slot_time``: the waiting task's share of their slot time. ``tasks``: any value that
+        identifies them (see ``last``)."""
         is_new = tasks != self.last
         self.last = tasks
         if not is_new or ready_ms_of(by) - self.first_ms < _patience_ms(level, level_of(by)):

@@ -4,25 +4,28 @@ A *slot* is the room for one task in a *lane*, a pool of workers. Other nodes *o
 none, by *kind* (a queue and a handler). This node sends such a node a *wish*, and gets a *loan*. A *piece* is some
 neighbouring tasks of one *batch*, the tasks that were stored together. To *claim* a task is to get the grant of the
 *ledger* (the cluster's replicated record of tasks) to run it. Nodes are named by their *session*, their
-registration in the ledger. An offer's ``waited_ms`` says how urgent it is: how long its first task has waited, plus
-a large amount for each *level* of urgency. The level, which may be negative, comes from the priority, then from the
-queue's rank, if it has one, and last from whether the task goes ahead of its queue, as a delayed one does when it
-is due.
+registration in the ledger.
 
-A borrowed task is a *guest*. This node asks for its claim within LOAN_MS (300 ms) of its arrival, or forgets it,
-and then its *owner*, the node that has read it from the log of submitted tasks, takes it back by itself. This node
-runs a claimed guest, and reports its result. If the guest fails for good, this node saves its message for a person.
-A retry is left to the owner, and so is a task of which nobody knows whether it took effect
-(node/coordinator/lender.py).
+An offer's ``waited_ms`` says how urgent it is: how long its first task has waited, plus a large amount for each
+*level* of urgency. The level, which may be negative, comes from the priority, then from the queue's *rank* (its
+place in a fixed order of queues, if there is one), and last from whether the task goes ahead of the others in its
+queue, as a delayed one does when it is due.
 
-A free slot goes to the node's own tasks, unless another node's are more urgent. Within a queue, those need a higher
-level, or the same level and a wait that is OLDER_MS (1 s) longer. Queues take turns at a pool, by their weights. So
-to go ahead of another queue, it must be their queue's turn, and they must have waited OLDER_MS. The exception is
-the *strict* mode, for Celery applications that expect the rules of their former broker, Redis
+A borrowed task is a *guest*. If this node has not asked to claim a guest within LOAN_MS (300 ms) of its arrival, it
+forgets the guest. The *owner*, the node that has read the task from the log of submitted tasks, then takes it back
+without being told. This node runs a claimed guest, and reports its result. If the guest fails for good, this node
+saves its message for a person. A retry is left to the owner, and so is a task of which nobody knows whether it took
+effect (node/coordinator/lender.py).
+
+A free slot goes to the node's own tasks, unless another node's are more urgent. Within a queue, offered tasks need
+a higher level, or the same level and a wait that is OLDER_MS (1 s) longer. Queues take turns at a pool, by their
+weights. So offered tasks go ahead of another queue only if it is their queue's turn, and they have waited OLDER_MS.
+The exception is the *strict* mode, for Celery applications that expect the rules of their former broker, Redis
 (oncekeeper/celery/priorities.py). Only there do queues have ranks, and a higher priority or a better rank decides
-first, without that wait. While a wish waits for its answer, the slots for it count as taken. Slots that become free
-meanwhile are kept for the same offer, without a second wish. The answer frees them all, so that the next wish can
-ask for them together.
+first, without that wait.
+
+While a wish waits for its answer, the slots for it count as taken. Slots that become free meanwhile are kept for
+the same offer, without a second wish. The answer frees them all, so that the next wish can ask for them together.
 """
 
 from __future__ import annotations
@@ -134,10 +137,14 @@ class Borrower:
     def wishes(
         self, session: int, paused: frozenset[str], now_ms: int, only_urgent: bool
     ) -> Iterator[m.Borrow]:
-        """Yields a wish for each offer for which there is a slot, and no wish yet. If this node's own tasks wait,
-        the caller first asks with ``only_urgent``, for the offers that go ahead of them. It then claims its own
-        tasks, and asks for the slots that are left, unless its next request to the ledger already has its fill of
-        claims or of expired tasks. ``paused``: the queues whose tasks this node does not claim now."""
+        """Yields wishes for offered tasks for which this node has free slots, and keeps those slots for them. If an
+        offer already has an unanswered wish, no second wish is sent, but more slots may be kept.
+
+        ``only_urgent``: skip an offer if this node's own tasks in that lane go first. If own tasks wait, the caller
+        first passes True, and then claims its own tasks. Last it passes False, to fill the slots that are left. It
+        omits that call if its next request to the ledger cannot take more claims or more expired tasks.
+
+        ``session``: this node's. ``paused``: the queues whose tasks this node does not claim now."""
         if now_ms < self._looked_ms + TINY_LOOK_MS and self._lanes.wait_only_below(TINY_US):
             self.heard.look_ms = self._looked_ms + TINY_LOOK_MS
             return
@@ -145,7 +152,9 @@ class Borrower:
             self._looked_ms = now_ms
         kinds = self.heard.by_kind(session, now_ms)
         lanes = {kind: lane for kind in kinds if (lane := self._lane_for(*kind, paused)) is not None}
-        levels = None  # made only for a wish, which asks for at least the level of the next best offer
+        # Made at the first wish. A wish asks for at least the level of the next best offer, so that the owner lends
+        # no less urgent task if the offered one has left.
+        levels = None
         places = {}
         for kind, lane in lanes.items():
             sort_key = _sort_key_of(kinds[kind][0][1], now_ms)
@@ -160,7 +169,9 @@ class Borrower:
                     continue
                 least_ms = self._least_ms(lanes[kind], offer, paused, now_ms) if only_urgent else None
                 if least_ms is not None and offer.waited_ms < least_ms:
-                    break  # offers are sorted only to within OLDER_MS, so one that just qualifies may be missed
+                    # The most urgent offers come first. But they are sorted only to within OLDER_MS, so this may
+                    # skip one that is just urgent enough.
+                    break
                 asking = self._asking_for(owner, kind)
                 if (count := _unasked(offer, asking)) <= 0:
                     continue
@@ -192,7 +203,8 @@ class Borrower:
 
     def _least_ms(self, lane: Lane, offer: Offer, paused: frozenset[str], now_ms: int) -> int | None:
         """Returns the least ``waited_ms`` with which tasks like the offered ones go ahead of those that wait here;
-        None if none waits, or pauses and limits hold back all that do; _NEVER if it is another queue's turn."""
+        None if no task waits in this lane, or pauses and limits hold back all that wait; _NEVER if it is another
+        queue's turn."""
         sort_key = _sort_key_of(offer, now_ms)
         # A queue's *place* is a pair, and the lowest is next. The first part is 0, except in the strict mode: then
         # it is lower if the queue's first task has a higher priority, or the queue a better rank. The second, its
@@ -230,9 +242,9 @@ class Borrower:
         if not loan.tasks and left and (wish.waited_ms is None or left.waited_ms >= wish.waited_ms):
             # The owner has lent nothing, but still offers (``loan.left``) tasks that are urgent enough for the
             # wish. An offer counts all waiting tasks, and only at a wish does the owner check which it may lend.
-            # For example, the ledger forgets some executed tasks after weeks. A message that is older may be of a
-            # task that has run. Only its owner can see that age, so it keeps the task. Asking again at once would
-            # bring nothing, so forget this offer until the owner sends it again.
+            # For example, the ledger forgets some executed tasks after weeks. So a task with an older message may
+            # have run already. Only its owner can see that age, so it does not lend the task. Asking again at once
+            # would bring nothing, so forget this offer until the owner sends it again.
             self.heard.forget(wish.session, kind)
         if session == asking.session and now_ms < asking.asked_ms + ASK_MS:
             self._guests += [(_guest(each, now_ms), now_ms + LOAN_MS) for each in loan.tasks]

@@ -16,9 +16,9 @@ from oncekeeper.node.coordinator.base.messages import LedgerReads
 
 WAVE_MS: Final = 20
 """All idle nodes hear of a new offer at the same moment, and must not all ask for it. So all nodes but the offering
-one line up by their sessions, in an order that rotates with each message of offers. If the offer has n tasks, the
+one are sorted by their sessions, and that order rotates with each message of offers. If the offer has n tasks, the
 first n nodes may ask at once, the first 2n after WAVE_MS, the first 4n after twice that, the first 8n after three
-times that, and so on. Repeating an offer does not put off a node's turn."""
+times that, and so on. If an offer is repeated, a node keeps the earlier of its two times."""
 REST_MS: Final = 250
 """How long a node is not asked after an unanswered wish. Each further one in a row doubles it, up to
 REST_MS_MAX."""
@@ -37,7 +37,7 @@ class _Owner:
     failures: int = 0
     """How many wishes in a row have got no answer in time, or one that could not be read."""
     rests_until_ms: int = 0
-    """After such a failure, it is not asked before this time."""
+    """After such a failure, the node is not asked before this time; 0: it has never failed."""
 
 
 class HeardOffers:
@@ -84,8 +84,8 @@ class HeardOffers:
             owner.failures = 0
 
     def failed(self, session: int, now_ms: int) -> None:
-        """The node has not answered a wish. This node keeps a worker's room free while a wish waits, so it asks
-        such a node less and less often."""
+        """Notes that the node with this session has not answered a wish. While a wish waits, this node keeps room
+        free at its workers, which is then wasted. So it asks a silent node less and less often."""
         if (owner := self._owners.get(session)) is not None:
             owner.rests_until_ms = now_ms + min(REST_MS << min(owner.failures, 16), REST_MS_MAX)
             owner.failures += 1
@@ -97,7 +97,8 @@ class HeardOffers:
             self._tidy()
 
     def by_kind(self, own_session: int, now_ms: int) -> dict[Kind, list[tuple[int, Offer]]]:
-        """Returns the offers that may be asked for now, with their sessions, the most urgent first.
+        """Returns, for each kind, the offers that may be asked for now, as (the offering node's session, the
+        offer). The most urgent is first.
 
         Among offers of about equal urgency (within OLDER_MS, which is 1 s), the order depends on this node's
         session, so that the nodes do not all ask the same one."""

@@ -1,10 +1,11 @@
 """How urgent the tasks must be that a node asks another one to lend (no I/O).
 
-Nodes *offer* the tasks for which they have no room, and each offer says how urgent its first task is. That task
-may have left since. If its owner then lent the next one, that could pass more urgent tasks of a third node. So a
-request names the *level* of the next best offer: the highest one, up to the asked offer's own, among the other
-offers of its queue (of all queues if ``is_strict``). An owner that has nothing so urgent lends nothing, and answers
-with what it offers now.
+Nodes *offer* the tasks for which they have no room, and each offer says how urgent its first task is. That task may
+have left since. If the offering node (the *owner*) then lent its next task, that task could pass more urgent ones
+of a third node. So a request names the least *level* of urgency that it accepts: that of the next best offer. Among
+the other offers of the same queue (of all queues if ``is_strict``), this is the highest level that is not above the
+level of the requested offer. An owner that has nothing so urgent lends nothing, and answers with what it offers
+now.
 
 A higher level is more urgent. It comes from the priority, then from the order of queues in Celery's workers. Its
 lowest bit says that the task goes ahead of its own queue, as a delayed one does when it is due. An offer's
@@ -38,8 +39,9 @@ class OfferedLevels:
                 self._in_all.append(2 * between_queues(level))
 
     def least_ms(self, offer: Offer, own_ms: int | None) -> int | None:
-        """Returns the least urgency to ask for with one of these offers, counted as in ``Offer.waited_ms``; None:
-        any. ``own_ms``: the urgency needed to go ahead of the asking node's own tasks; None: any will do."""
+        """Returns the least urgency that a request for ``offer`` must name, counted as in ``Offer.waited_ms``;
+        None: any. ``offer`` must be one of those given to the constructor. ``own_ms``: the urgency needed to go
+        ahead of the asking node's own tasks; None: any will do."""
         needed = [] if own_ms is None else [own_ms]
         for levels in (self._in_queue[offer.queue], self._in_all):
             # ``count`` offers have at most this offer's level. The last of them stands for this offer itself, so

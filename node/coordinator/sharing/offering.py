@@ -3,11 +3,12 @@
 An *offer* names a *kind* of tasks (a queue and a handler) that is *crowded*: this node finds no room for them, at
 its own or at remote workers. Another node may then ask for a *loan* of some. Tasks of unknown handlers, those that
 an outside program pulls, and those that must run alone in a process are never offered. A *lane* is one pool of this
-node's workers, with the tasks that wait for it, and the cluster has one *session* for each live node. Offers travel
-in the node's heartbeats. An offer that is new, or has become more urgent by over OLDER_MS (1 s), causes a heartbeat
-at once. An offer that has ended waits for the next regular heartbeat, unless the node notices the end when it
-answers a request for a loan. So a cluster in which no task waits sends nothing more than its heartbeats, and
-neither does one in which all nodes have a steady backlog.
+node's workers, with the tasks that wait for it, and the cluster has one *session* for each live node.
+
+Offers travel in the node's heartbeats. An offer that is new, or has become more urgent by over OLDER_MS (1 s),
+causes a heartbeat at once. An offer that has ended waits for the next regular heartbeat, unless the node notices
+the end when it answers a request for a loan. So a cluster in which no task waits sends nothing more than its
+heartbeats, and neither does one in which all nodes have a steady backlog.
 
 A handler's tasks count as *short* if they run for less than 50 ms on average, and as *long* above 100 ms. In
 between they usually keep their class (node/coordinator/scheduling/learned_classes.py). They are also long if they
@@ -15,8 +16,9 @@ are declared so, or while one of them is stuck at a worker.
 
 To *claim* a task is to ask the cluster for the right to run it. An offer's ``waited_ms`` is its urgency: how long
 its first task has waited. Each *level* adds far more than any real wait, and a negative one subtracts as much. The
-level comes from the task's priority, its queue's rank in the order of Celery's workers, and whether it goes ahead
-of its queue, as a delayed task does when it is due. The level may be raised, so that no task starves.
+level comes from the task's priority, its queue's place in the order in which Celery's workers want to empty the
+queues, and whether it goes ahead of the others in its queue, as a delayed task does when it is due. The level may
+be raised, so that no task starves.
 """
 
 from __future__ import annotations
@@ -37,11 +39,11 @@ LOOK_MS: Final = 20
 wait so long before they are offered (``_patience_ms``)."""
 SHORT_WAIT_MS: Final = 150
 """Short tasks are offered only if their backlog would take longer than this, or this node has claimed none of them
-for so long. Otherwise their own node runs them sooner than a loan could."""
+for this long. Otherwise their own node runs them sooner than a loan could."""
 SHORT_WAIT_ROUND_TRIPS: Final = 4
 """If the cluster is slow to answer claims, this node may claim nothing while it waits for an answer, although its
-workers have room. That is no reason to offer tasks. So short tasks that are offered because none was claimed wait
-at least so many times the usual time of such an answer."""
+workers have room. That is no reason to offer tasks. So before short tasks are offered because none was claimed,
+they wait at least this many times the usual time of such an answer."""
 LENT_US_MIN: Final = 100
 """Short tasks that run for less than this cost as much to lend as to run. So they are offered only if this node has
 claimed none of them for at least SHORT_WAIT_MS, however large their backlog is."""
@@ -105,7 +107,8 @@ class Offering:
         return Offers(next(self._numbers), offers)
 
     def for_loan(self, paused: frozenset[str], now_ms: int) -> Offers:
-        """Returns the offers that go with a loan. Only the borrower gets these, so they do not count as told."""
+        """Returns the offers that go with a loan. Only the borrower gets these, so ``_told`` stays as it is. May
+        set ``_is_outdated``."""
         offers = self._offers(paused, now_ms)
         firsts_ms = {offer.kind: now_ms - offer.waited_ms for offer in offers}
         for kind, told_ms in self._told.items():
@@ -144,7 +147,8 @@ def _patience_ms(lane: Lane, handler: str, count: int) -> int:
 
 
 def _most_urgent(offers: list[Offer]) -> tuple[Offer, ...]:
-    """Keeps OFFERS_MAX. Each queue gets one before any gets two, because a node may serve only that queue."""
+    """Returns at most OFFERS_MAX offers, the most urgent ones of each queue. Each queue gets one before any gets
+    two, because another node may serve only one of the queues."""
     ranks = {}
     seen = Counter[str]()
     for offer in sorted(offers, key=lambda each: -each.waited_ms):

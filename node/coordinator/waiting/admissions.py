@@ -1,18 +1,19 @@
-"""Asks the *ledger* (the cluster's replicated record of tasks) for permits, for the first tasks of the lines that
-may go on (node/coordinator/waiting/value_lines.py; no I/O).
+"""Asks the *ledger* (the cluster's replicated record of tasks) for permits for the first tasks of lines
+(node/coordinator/waiting/value_lines.py; no I/O).
 
-A *line* has the waiting tasks of one value of ``per``, such as one account. A task may start only with a *permit*
-for its value, and is *admitted* when it has one. The handler's *rule* says how many permits a value has. With
-``unique`` or ``debounce`` it *merges* tasks, so that one runs in place of several: the first with ``unique``, and
-the newest, after a wait, with ``debounce``. The lines of a *group* take turns to ask. Their first tasks agree in
-partition, handler, queue, and whether they need a new permit (``adds``).
+A *line* has the waiting tasks of one *value*, such as one account. A handler's option ``per`` names the arguments
+that make up the value. A task may start only with a *permit* for its value, and is *admitted* when it has one. The
+handler's *rule* says how many permits a value has. With ``unique`` or ``debounce`` it *merges* tasks, so that one
+runs in place of several: the first with ``unique``, and the newest, after a wait, with ``debounce``. The lines of a
+*group* take turns to ask. Their first tasks agree in partition, handler, queue, and whether they need a new permit
+(``adds``).
 
 A *proposal* is the commands that the node sends to the ledger together. A *settlement* tells the ledger how a task
 has ended, which may free its permit; a *closing* is one that waits to be proposed. After a success, the request for
-the next task's permit can go into the same proposal. So can its *claim*, the request to run it
-(node/coordinator/claimer.py), if the rule does not merge, the node has no remote workers, one of its own is free,
-and nothing else holds the task back. Then the next task of an account starts just one entry of the ledger after the
-task before it has ended.
+the next task's permit can go into the same proposal. So can that task's *claim*, the request to run it
+(node/coordinator/claimer.py). For this, the rule must not merge, the node must have a free worker of its own and no
+remote ones, and nothing else may hold the task back. Then the next task of an account starts just one entry of the
+ledger after the task before it has ended.
 """
 
 from __future__ import annotations
@@ -61,8 +62,8 @@ class Admitting(msgspec.Struct):
     rule: ValueRule  # the rule that the tasks obey: their handler's, or a stricter one in their message
     queue: str
     """The queue of their group. Their permits count against that queue's bound on unclaimed permits. With
-    ``unique``, later tasks of a line may have another queue. They are usually merged, and take no permit. One that
-    must not be merged gets a permit under ``named_queue``."""
+    ``unique``, later tasks of a line may have another queue. Those are usually merged, and take no permit. If the
+    ledger does not merge one, its permit counts for ``named_queue``."""
     named_queue: str
     """The queue that the command tells the ledger. Usually it is ``queue``, or "" if the ledger's version is too
     old to count permits by queue. With ``unique="waiting"`` (a task is merged only into one that is not claimed
@@ -125,8 +126,8 @@ class Admitting(msgspec.Struct):
             batch = entry.piece.batch
             from_ms = expires_from_ms(entry.piece, ledger.expires_from_ms(entry.piece.id_at(offset)))
             # A message may have no time, or one from a clock that is ahead. Then the present time counts.
-            # ``has_moved``: it was appended to the log again after its delay. ``passes``: it may be overtaking an
-            # earlier task of its value, which still waits for its time or for other tasks.
+            # ``has_moved``: the task was appended to the log again after its delay. ``passes``: it may be
+            # overtaking an earlier task of its value, which still waits for its time or for other tasks.
             yield SubmitTimes(
                 at_ms=min(wall_ms, batch.submitted_ms or wall_ms),
                 expires_from_ms=min(wall_ms, from_ms or wall_ms),
@@ -137,8 +138,8 @@ class Admitting(msgspec.Struct):
 
 
 _Found = dict[object, Admitting]
-"""The requests of one proposal, by all that their tasks must have in common: (partition, handler, queue), the rule,
-``named_queue``, and whether their ids have 16 bytes or are numbers."""
+"""The requests of one proposal. The key is what the tasks of one request must have in common: (partition, handler,
+queue), the rule, ``named_queue``, and whether their ids have 16 bytes or are numbers."""
 
 
 def _parents(pieces: Iterable[TaskSlice]) -> tuple[TaskId, ...]:
@@ -231,8 +232,8 @@ class Admissions:
             head = lines.head(line)
             if is_paused and head is not None and head.rule.ordered and head.piece.batch.queue == queue:
                 # With ``ordered``, a value's tasks run in the order of their submits. Such a task gets no permit
-                # while its queue is paused, because one that was submitted before it with a delay may become due
-                # during the pause.
+                # while its queue is paused. A delayed task that was submitted earlier may become due during the
+                # pause, and must then run first.
                 break
             count = most - total
             if head is not None and adds:
@@ -250,9 +251,9 @@ class Admissions:
             rule = head.rule
             if rule.debounce_ms and lines.strays.has_other_lines(line.key):
                 # With ``debounce`` the newest task replaces the others, and usually many ask at once. But this
-                # value also has tasks in another partition (*strays*, whose submitter did not know the rule), and
-                # one of those may be next. If a newer task started before that one has asked, the older arguments
-                # would run last. So take only one.
+                # value also has tasks in another partition (*strays*, whose submitter did not know the rule). A
+                # stray may be older than our later tasks. If one of these started before the stray has asked for a
+                # permit, the older arguments would run last. So take only one task.
                 count = 1
             tasks = lines.take(line, line.next_tasks(head, count if rule.merges or count < free else free))
             for task in tasks:
@@ -273,8 +274,8 @@ class Admissions:
     def answered(self, admitting: Admitting, answer: object, now_ms: int) -> Sequence[Span]:
         """Lets the lines ask again, and returns the ledger's outcomes for the tasks. If a task got no permit
         (LIMITED), its line still has its offset, but not its message. So the line waits until the caller gives the
-        task back (``LineUp.add``). If the whole command was refused, all are LIMITED. Returns nothing if this node
-        has lost the partition meanwhile."""
+        task back (``LineUp.add``). If the whole command was refused, all are LIMITED. Each Span has the outcome of
+        some consecutive tasks. The result is empty if this node has lost the partition meanwhile."""
         self._asked -= Counter({(admitting.partition, admitting.handler, admitting.queue): admitting.counted})
         if not isinstance(answer, Answered):
             answer = Answered((Span(len(admitting.tasks), Outcome.LIMITED),))

@@ -4,7 +4,7 @@
 The replica may lag. It may show a task as dead, for example, although a person has retried it since. A *Confirm* is
 a request that is answered when the replica has all that the ledger decided before the request. A Confirm that is
 under way already may miss the latest decisions. So a *piece* (some tasks that the node handles as one) always waits
-for the next one.
+for the next Confirm.
 """
 
 from __future__ import annotations
@@ -26,10 +26,12 @@ class Confirmations:
         """The pieces of the Confirm that is under way, by its ticket. A Confirm never fails: the node tries again
         until it has the answer."""
         self.unasked_tasks = 0
-        """How many tasks the pieces in ``unasked`` have. node/coordinator/line_up.py uses it to bound memory. Under
-        the option ``per``, a task needs its turn among the tasks of one customer, say. If another node may have
-        forwarded the task to this one, it may wait for a Confirm, because the replica may not show yet that it has
-        that turn. Once this count reaches UNCONFIRMED_MAX there, such tasks go on without one."""
+        """How many tasks the pieces in ``unasked`` have. node/coordinator/line_up.py uses this count to bound
+        memory: once it reaches UNCONFIRMED_MAX, one kind of task goes on without a Confirm.
+
+        These are tasks that another node may have forwarded to this one, and that need a *permit*: the ledger's
+        permission to run under an order or limit, as for each customer. They would wait for a Confirm because the
+        replica may not show yet that they have their permit."""
 
     def wait(self, piece: TaskSlice) -> None:
         """Lets the piece wait for the next Confirm."""

@@ -5,7 +5,7 @@ wait there. Then its partition's *position*, the offset at which the next owner 
 *piece* is a ``TaskSlice``: some tasks in memory that are in the same state.
 
 A person may *reschedule* a task. That writes or changes its row, and not its message in the log. So a node that
-reads the message again must not run the task by the time in it, even if that has come. Therefore the message, and
+reads the message again must not trust the due time in it, even if that time has come. Therefore the message, and
 not the clock, decides whether a task spends its delay in the store (``always_goes_to_store``), and each node that
 reads such a message hands it on. If the store has a row for it already, that row keeps its time.
 
@@ -20,8 +20,8 @@ waiting one.
 In one more case a task goes to the store, however short its delay is: its handler keeps an order, and it was
 submitted with ``when_due="enqueue"``, which has the store append a copy of it to its queue when it is due. Its
 message may name no order, because the submitter did not know of it. The nodes then search the log for the tasks of
-that order, and this search lists only the copy. A task that waited in memory would run without a copy, and could
-overtake an earlier one. This case depends on the handler, so node/coordinator/intake.py decides it.
+that order. The search lists the copy, and not the first message. A task that waited in memory would run without a
+copy, and could overtake an earlier one. This case depends on the handler, so node/coordinator/intake.py decides it.
 """
 
 from __future__ import annotations
@@ -39,11 +39,12 @@ RETRY_HAND_ON_MS = 60_000
 """Retries with a longer delay go to the store. So do tasks that wait longer for a debounce, or for a limit of
 ``per``, such as a rate for each customer.
 
-The bound is far above HAND_ON_MS, because the store knows only the wall clock. If that was an hour fast when the
-retry was written, the retry runs an hour late, although the ledger (the cluster's replicated record of tasks),
-which has its own clock, would allow it. In memory a retry waits by the machine's monotonic clock, and so avoids
-this. The price is that the position cannot pass it meanwhile. And a reschedule of it is usually refused, because
-that changes only a row, which cannot end a wait in memory (node/operations/reschedule.py has the exceptions).
+The bound is far above HAND_ON_MS, because the store knows only the wall clock. If the wall clock was an hour fast
+when the retry was written, the retry runs an hour late, although the ledger (the cluster's replicated record of
+tasks), which has its own clock, would allow it. In memory a retry waits by the machine's monotonic clock, and so
+avoids this. The price is that the position cannot pass it meanwhile. And a reschedule of such a retry is usually
+refused, because a reschedule changes only a row, which cannot end a wait in memory (node/operations/reschedule.py
+has the exceptions).
 """
 DUE_LOOK_MS = 10_000
 """A task that waits in memory for its due time, or for a debounce or limit of ``per``, is looked at again after at
@@ -61,14 +62,14 @@ The ledger decides by its own clock whether a retry is due, and that clock moves
 Without the rounding, a node would look at a retry again and again until the next step, even each millisecond.
 
 There is a second use. When a task's debounce is over, the node may have newer tasks of that customer, which the
-ledger has not seen yet. The task then waits EARLY_LOOK_MS longer, so that they can still replace it. It does not if
+ledger has not seen yet. The task then waits EARLY_LOOK_MS longer, so that they can still replace it, unless
 ``debounce_max``, the bound on the whole wait, is over, too."""
 
 
 def always_goes_to_store(batch: TaskBatch) -> bool:
     """Whether the tasks of this message go to the store, whichever node reads them, and even if they are due by
-    then. The caller leaves out those that have ended or came from the store, and due ones that are so old that the
-    ledger may have forgotten a run."""
+    then. The caller makes exceptions for tasks that have ended or came from the store, and for due tasks that are
+    so old that the ledger may have forgotten that they ran."""
     return is_delayed(batch) and (is_far(batch.due_ms - batch.submitted_ms) or has_order(batch))
 
 
@@ -83,8 +84,8 @@ def due_by_message(piece: TaskSlice) -> int:
 
 
 def expires_from_ms(piece: TaskSlice, rescheduled_ms: int) -> int:
-    """Returns from when the handler's ``expires``, the longest wait before a task is cancelled, counts for these
-    tasks (wall clock); 0 if their message has no time. That is the submit or the due time, whichever is later.
+    """Returns the time (wall clock) from which these tasks' wait counts towards ``expires``, the longest wait
+    before a task is cancelled. That is the submit or the due time, whichever is later; 0 if neither is known.
 
     ``rescheduled_ms``: the due time that the ledger has kept from a reschedule; 0: none. It counts only if it is
     later than that of the message. The ledger may have missed a further reschedule, and must not cancel early.
@@ -102,10 +103,11 @@ def expires_from_ms(piece: TaskSlice, rescheduled_ms: int) -> int:
 
 
 def far_retry_end_ms(ledger: LedgerReads, task_id: TaskId, wall_ms: int) -> int:
-    """Returns when the long delay of the retry for which this task waits ends or has ended (wall clock); 0 if it
-    waits for none. A task's expiry may count from that time (``expires_from_ms``). But if the task has since had to
-    wait for something else, such as a paused queue, its row no longer has the time, so this computes it from the
-    ledger. If the ledger's clock has stood still meanwhile, the result is too late, which cancels no task early.
+    """If the task waits for a retry with a long delay, returns the end of that delay (wall clock), which may be in
+    the past. Otherwise returns 0. A task's expiry may count from that time (``expires_from_ms``). But if the task
+    has since had to wait for something else, such as a paused queue, its row no longer has the time, so this
+    computes it from the ledger. If the ledger's clock has stood still meanwhile, the result is later than the true
+    end. That is safe, because no task is then cancelled early.
 
     Any wait in the ledger counts as such a retry if it ends over RETRY_HAND_ON_MS after it began, also one that a
     reschedule has made that long."""
